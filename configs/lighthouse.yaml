@@ -16,7 +16,7 @@ bind: 127.0.0.1
 port: 29510
 
 # Directory that `procguard keys new` made: only those whom it lists are let in, and all is encrypted
-# (docs/security.md). Default null: nobody is asked for a key.
+# (docs/deployment/security.md). Default null: nobody is asked for a key.
 keys: null
 
 # true: listen beyond this machine although nobody who connects is asked for a key; only in a network you
@@ -63,7 +63,7 @@ disconnect_grace_ms: 300
 # Default null: a directory under the user's state directory.
 state_dir: null
 
-# TCP port for the page and the HTTP API of docs/web.md; 0: none. Default 0.
+# TCP port for the page and the HTTP API of docs/reference/http-api.md; 0: none. Default 0.
 # Needs: pip install '.[web]' in the clone.
 http_port: 0
 

@@ -3,7 +3,7 @@
 #   ./start_manager.sh                                                       # here
 #   ./start_worker.sh --worker-id worker1 --command "python train.py"        # in another shell
 #
-# Then look at http://localhost:5000. docs/launcher.md says how to reach it from other machines, and
+# Then look at http://localhost:5000. docs/guides/remote-workers.md says how to reach it from other machines, and
 # configs/procguard_config.yaml explains every key.
 
 workers: []

@@ -189,7 +189,7 @@ logging:
   # "%(asctime)s %(message)s". Default text.
   format: text
 
-# --- the HTTP API and the page; see docs/web.md. Needs: pip install '.[web]' ---
+# --- the HTTP API and the page; see docs/reference/http-api.md. Needs: pip install '.[web]' ---
 
 web:
   # true: serve them, and let launchers of other machines report here. Default false.

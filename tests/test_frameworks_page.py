@@ -1,4 +1,4 @@
-"""The three scripts of docs/frameworks.md, run as they stand there, each by a replica that is alone."""
+"""Runs the scripts of docs/guides/frameworks.md unchanged, each as a single replica."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def test_a_script(
     package = request.node.callspec.id
     if find_spec(package) is None:
         pytest.skip(f"{package} is not installed: pip install 'procguard[{package}]'")
-    page = (REPOSITORY / "docs" / "frameworks.md").read_text()
+    page = (REPOSITORY / "docs" / "guides" / "frameworks.md").read_text()
     common, *scripts = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
     assert len(scripts) == 3
     (tmp_path / "train.py").write_text(common + scripts[number - 1])

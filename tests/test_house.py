@@ -345,7 +345,7 @@ def test_what_a_module_may_not_do(module: str, source: str, said: str) -> None:
 
 NAMED = re.compile(r"\bprocguard(?:\.[a-z_]+)+(?<!\.service)\b")
 SHOWN = re.compile(r"^\s*from (procguard[\w.]*) import ([\w, ]+)$", re.MULTILINE)
-PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").glob("*.md"))]
+PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("[a-z]*.md"))]
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)

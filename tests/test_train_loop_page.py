@@ -1,4 +1,4 @@
-"""The script of docs/train-loop.md, run as its reader would run it."""
+"""The script of docs/guides/custom-loop.md, run as its reader would run it."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ DEADLINE_S = 120
 
 
 def test_two_replicas_end_with_the_same_weights_and_a_checkpoint_goes_on(tmp_path: Path) -> None:
-    page = (REPOSITORY / "docs" / "train-loop.md").read_text()
+    page = (REPOSITORY / "docs" / "guides" / "custom-loop.md").read_text()
     found = re.search(r"```python\n(.*?)```", page, re.DOTALL)
     assert found
     script, count = re.subn(r"(?m)^(STEPS, .*) = .*$", r"\1 = 20, 2, 10", found[1])

@@ -1,4 +1,4 @@
-# One lighthouse for all jobs of a namespace. It needs the two Secrets that docs/clusters.md makes.
+# One lighthouse for all jobs of a namespace. It needs the two Secrets that docs/deployment/kubernetes.md makes.
 apiVersion: v1
 kind: Service
 metadata:
@@ -114,6 +114,6 @@ spec:
           secret:
             secretName: procguard-lighthouse
             defaultMode: 0400
-        - name: state # survives the container, not the pod; docs/clusters.md says what a lasting one changes
+        - name: state # survives the container, not the pod; docs/deployment/kubernetes.md says what a lasting one changes
           emptyDir:
             sizeLimit: 10Mi

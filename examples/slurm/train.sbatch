@@ -27,7 +27,7 @@
 #SBATCH --signal=USR1@120
 
 # One lighthouse for the job, on its first node, where this script runs.
-# Whoever reaches its ports can take part in the job; docs/security.md says how to ask for keys.
+# Whoever reaches its ports can take part in the job; docs/deployment/security.md says how to ask for keys.
 port=$((20000 + SLURM_JOB_ID % 5000 * 2)) # jobs that share a node do not meet
 export PROCGUARD_LIGHTHOUSE="$(hostname):$port"
 procguard-lighthouse --port "$port" --bind 0.0.0.0 --insecure --log-level warning &

@@ -1,7 +1,7 @@
 """``procguard keys``: make, add, revoke and list the keys of a cluster.
 
 Secrets are written to files and shown nowhere; what is printed are names and fingerprints of public keys.
-docs/security.md says what keys protect from, and how to hand them out.
+docs/deployment/security.md says what keys protect from, and how to hand them out.
 """
 
 from __future__ import annotations

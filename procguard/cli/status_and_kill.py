@@ -2,7 +2,7 @@
 
 Which of the two is asked: a lighthouse that is named (``--lighthouse`` or ``PROCGUARD_LIGHTHOUSE``), or
 else the guard that runs here, or else the lighthouse at localhost. ``--guard`` insists on the guard. The
-first word of what is printed says who answered. docs/decisions/0012 says why it is so.
+first word of what is printed says who answered. See docs/decisions/guard.md.
 
 Imports neither side before it is chosen.
 """

@@ -93,7 +93,7 @@ def _setting(key: str, text: str) -> Callable[[Callable[..., Any]], Callable[...
     "standing_lease_ms", "How long replicas train on without the lighthouse. 0: they ask for each step."
 )
 @_setting("state_dir", "Directory that remembers the number of the last start.")
-@_setting("http_port", "Port for the page and the HTTP API, see docs/web.md. 0: none.")
+@_setting("http_port", "Port for the page and the HTTP API, see docs/reference/http-api.md. 0: none.")
 @_setting("http_host", "IP address for them; beyond this machine a token is asked for.")
 @_setting("log_format", "Log as text, or as JSON objects, one a line.")
 @_setting("log_level", "The least that is logged.")

@@ -2,7 +2,7 @@
 
 A frame is one msgpack array ``[version, kind, field, field, ...]``. msgspec checks each field while it
 decodes the frame, against the annotations of the ``NamedTuple`` classes in ``messages`` and its neighbours
-(docs/decisions/0023).
+(docs/decisions/protocol.md).
 """
 
 from __future__ import annotations

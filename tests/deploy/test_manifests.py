@@ -29,7 +29,7 @@ LABELS = {
     "jobset.sigs.k8s.io/jobset-name": "digits",
     "jobset.sigs.k8s.io/job-index": "2",
 }
-PAGE = REPOSITORY / "docs" / "clusters.md"
+PAGE = REPOSITORY / "docs" / "deployment" / "kubernetes.md"
 SECRETS = {"procguard-lighthouse/token": "0123456789abcdef"}
 ALL = [manifest for documents in manifests().values() for manifest in documents]
 CONTAINERS = containers()

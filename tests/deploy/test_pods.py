@@ -1,4 +1,4 @@
-"""The containers of lighthouse.yaml and job.yaml run, die and end as docs/clusters.md says."""
+"""The containers of lighthouse.yaml and job.yaml run, die and end as docs/deployment/kubernetes.md says."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The command lines of docs/launcher.md, run as its reader would run them, in a copy of what a clone has."""
+"""Runs the commands of docs/guides/remote-workers.md in a copy of the repository."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.guard.processes import MARK, carriers_of, kill, lives, until
 from tests.lighthouse.running import free_ports
 
 REPOSITORY = Path(__file__).parents[2]
-PAGE = REPOSITORY / "docs" / "launcher.md"
+PAGE = REPOSITORY / "docs" / "guides" / "remote-workers.md"
 DEADLINE_S = 60
 TRAIN = """
 import os, sys, time

@@ -120,7 +120,7 @@ class ProcGuardStrategy(SingleDeviceStrategy):
         if not self.lightning_module.automatic_optimization:
             raise UsageError(
                 "a step that did not commit is repeated, which takes automatic_optimization=True; "
-                "docs/train-loop.md has a loop of one's own"
+                "docs/guides/custom-loop.md has a loop of one's own"
             )
         refuse_what_cannot_work(trainer)
         self._loops = TrainingLoops(trainer)

@@ -7,7 +7,7 @@ Three ways to use it::
     from procguard.adapters.torchft import LighthouseClient    # the classes themselves; no torch needed
 
 Names, arguments, attributes and exceptions are those of ``torchft._torchft``; what is spoken is ProcGuard's
-own wire, to a ``procguard-lighthouse``. What differs, and why, is in docs/migrating-from-torchft.md.
+own wire, to a ``procguard-lighthouse``. What differs, and why, is in docs/guides/migrating-from-torchft.md.
 
 Lazy: whoever wants a ``LighthouseServer`` need not load what only a trainer needs, and nobody but ``install``
 needs torch.
