@@ -7,6 +7,7 @@ it holds.
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import json
 import os
@@ -23,6 +24,7 @@ os.environ["OMP_NUM_THREADS"] = "1"  # two ranks share the machine
 WIDTH = 1024
 LAYER_MIB = 4 * WIDTH * WIDTH >> 20
 BATCH = 4
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
 
 Trainer = tuple[Any, Any]
 """The wrapped model, and the optimizer."""
@@ -34,7 +36,7 @@ def plain(model: Any, rank: int, address: str) -> Trainer:
     import torch.distributed as dist
 
     dist.init_process_group("gloo", store=dist.FileStore(address, 2), rank=rank, world_size=2)
-    wrapped = torch.nn.parallel.DistributedDataParallel(model)
+    wrapped = torch.nn.parallel.DistributedDataParallel(model, gradient_as_bucket_view=True)
     return wrapped, torch.optim.SGD(wrapped.parameters(), lr=1e-3)
 
 
@@ -45,7 +47,7 @@ def torchft(model: Any, rank: int, address: str) -> Trainer:
     os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # it logs some ten lines a step
     group = ProcessGroupGloo(timeout=PATIENCE)
     manager = new_manager(TORCHFT, group, address, f"rank{rank}", 2, model.load_state_dict, model.state_dict)
-    wrapped = DistributedDataParallel(manager, model)
+    wrapped = DistributedDataParallel(manager, model, gradient_as_bucket_view=True)
     return wrapped, Optimizer(manager, torch.optim.SGD(wrapped.parameters(), lr=1e-3))
 
 
@@ -74,6 +76,16 @@ def keep_to_a_core(rank: int) -> None:
     os.sched_setaffinity(0, {cores[rank % len(cores)]})
 
 
+def configure_allocator() -> None:
+    """Give every contender the glibc thresholds that ProcGuard's DDP wrapper would otherwise get alone.
+
+    Setting them explicitly also disables glibc's dynamic adjustment; see mallopt(3).
+    """
+    for parameter, value in ((M_MMAP_THRESHOLD, 32 << 20), (M_TRIM_THRESHOLD, 64 << 20)):
+        if not ctypes.CDLL(None).mallopt(parameter, value):
+            raise RuntimeError(f"mallopt({parameter}, {value}) failed; this benchmark requires glibc")
+
+
 def memory_mib(field: str) -> float:
     """``VmRSS`` or another line of this process's status."""
     with open("/proc/self/status") as status:
@@ -90,6 +102,7 @@ def main(kind: str, address: str, mib: int, rank: int) -> None:
     keep_to_a_core(rank)
     import torch
 
+    configure_allocator()
     torch.set_num_threads(1)
     torch.manual_seed(0)
     layers = max(1, mib // LAYER_MIB)

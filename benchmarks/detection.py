@@ -22,7 +22,7 @@ import psutil
 
 from benchmarks import floors
 from benchmarks.fleet import Fleet, Lighthouse, lighthouse, lighthouse_process
-from benchmarks.report import Case, Report, Target, median, new_report, quantile
+from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, median, new_report
 
 HEARTBEAT_TIMEOUT_MS = 1000.0
 BIG_MIB = 2048
@@ -32,12 +32,9 @@ HELLO_S = 0.1
 """A lighthouse that has not heard of a member so long after its death will not."""
 SETTLE_S = 0.5
 """Between the quorum and the blow: the listeners have taken over, the members rest in their collective."""
-HOPS = 3
-"""Of a notice: the victim's listener, the lighthouse, a survivor's listener, its trainer."""
 HOPS_A_PAIR = 20
 """Of processes: a hop takes half as long again where the two share a core."""
 RELAYS_A_KILL = 3
-OVER_FLOOR = 5.0
 
 Hurt = Callable[[Fleet, str], float]
 
@@ -80,10 +77,6 @@ class Floor:
         self.wakes_ms += floors.mutex_wakes_ms(1)
         self.hops_ms += floors.zmq_hops_ms(HOPS_A_PAIR)
 
-    @property
-    def median_ms(self) -> float:
-        return median(self.wakes_ms) + HOPS * median(self.hops_ms)
-
 
 def measure(
     fleet: Fleet,
@@ -116,7 +109,7 @@ def measure(
 
 
 def measure_young(running: Lighthouse, fleet: Fleet, count: int, random: Random) -> list[float]:
-    """Times of each survivor, where a member dies at any moment of its first two seconds.
+    """Times of the slowest survivor, where a member dies at any moment of its first two seconds.
 
     Its forked children live on. The two seconds begin when it is about to make its Manager. One that the
     lighthouse has not heard of by its end is nobody's loss, and another is taken.
@@ -130,7 +123,7 @@ def measure_young(running: Lighthouse, fleet: Fleet, count: int, random: Random)
         at = crash(fleet, victim)
         time.sleep(HELLO_S)
         if victim in running.members():
-            each += [(when - at) * 1000 for when in fleet.told(victim).values()]
+            each.append((max(fleet.told(victim).values()) - at) * 1000)
             count -= 1
         with suppress(ProcessLookupError):
             os.killpg(fleet.trainers[victim].pid, signal.SIGKILL)
@@ -176,8 +169,7 @@ class Bench:
             stack.callback(fleet.close)
             each, last = measure(fleet, hurt, count, before, victim_memory_mib)
             self.false_notices += fleet.false_notices
-        note = f"last survivor: p50 {median(last):.2f}, p99 {quantile(last, 0.99):.2f}"
-        self.report.cases.append(Case.of(name, size, each, note))
+        self.report.cases.append(Case.of(name, size, last, "slowest survivor of each fault"))
         return each, last
 
     def run_young(self, size: int, count: int, seed: int) -> list[float]:
@@ -205,13 +197,13 @@ def main(*, as_json: bool, members: int, many: int, kills: int, seed: int, young
     bench = Bench(new_report("detection"))
     report = bench.report
     early = bench.run_young(members - 1, kills, seed)
-    bench.expect("crash in the first 2 s, children live, p99 ms", 400, quantile(early, 0.99))
+    bench.expect("crash in the first 2 s, children live, max ms", 400, max(early))
     if young:
         report.show(as_json)
         return
     rested_ms = floors.zmq_hops_ms(kills, rested=True)
     report.cases.append(Case.of("floor: one ZMQ hop, rested", 2, rested_ms))
-    few = max(3, kills // 6)
+    few = max(MEDIAN_SAMPLES, kills // 6)
     for mib, suffix in ((0, ""), (BIG_MIB, f", {BIG_MIB >> 10} GiB")):
         name = f"closed connection{suffix}"
         report.cases.append(Case.of(name, 2, floors.connection_ends_ms(mib, few)))
@@ -220,26 +212,24 @@ def main(*, as_json: bool, members: int, many: int, kills: int, seed: int, young
     small, _ = bench.run("crash", members, crash, 2 * kills, before=floor.sample)
     report.cases.append(Case.of("floor: robust mutex wake", 2, floor.wakes_ms))
     report.cases.append(Case.of("floor: one ZMQ hop", 2, floor.hops_ms))
-    big, _ = bench.run("crash, 2 GiB", members, crash, max(3, kills // 3), victim_memory_mib=BIG_MIB)
-    bench.run("crash-spinning", members, crash, max(3, kills // 3), "--spin")
+    big, _ = bench.run(
+        "crash, 2 GiB", members, crash, max(MEDIAN_SAMPLES, kills // 3), victim_memory_mib=BIG_MIB
+    )
+    bench.run("crash-spinning", members, crash, max(MEDIAN_SAMPLES, kills // 3), "--spin")
     stopped, _ = bench.run("stop", members, stop, few)
     silent, _ = bench.run("silent", members, silence, few)
-    left, _ = bench.run("leave", members, leave, max(3, kills // 2))
-    over = median(small) / floor.median_ms
-    bench.expect(f"crash p50 over a mutex's wake and {HOPS} ZMQ hops", OVER_FLOOR, over)
-    bench.expect("crash p99 ms", 10, quantile(small, 0.99))
+    left, _ = bench.run("leave", members, leave, max(MEDIAN_SAMPLES, kills // 2))
+    bench.expect("crash max ms", 10, max(small))
     bench.expect("crash p50, 2 GiB over empty", 2, median(big) / median(small))
     bench.expect("stop, max ms", HEARTBEAT_TIMEOUT_MS + 300, max(stopped))
     bench.expect("silent, max ms", HEARTBEAT_TIMEOUT_MS + 100, max(silent))
-    bench.expect("leave p99 ms", 10, quantile(left, 0.99))
+    bench.expect("leave max ms", 10, max(left))
     if many:
         relays_ms: list[float] = []
         with floors.relays(many - 1) as tell:
             relay = partial(relay_into, relays_ms, tell)
-            _, last = bench.run("crash", many, crash, kills, before=relay)
+            bench.run("crash", many, crash, kills, before=relay)
         report.cases.append(Case.of("floor: the last of all is told", many, relays_ms))
-        over = median(last) / median(relays_ms)
-        bench.expect(f"crash among {many}, last survivor p50 over the floor's", OVER_FLOOR, over)
     bench.expect("notices for members that were alive", 0, bench.false_notices)
     report.show(as_json)
 

@@ -18,7 +18,7 @@ from typing import Any
 
 import click
 
-from benchmarks.ddp_rank import BATCH, WIDTH, keep_to_a_core, memory_mib
+from benchmarks.ddp_rank import BATCH, WIDTH, configure_allocator, keep_to_a_core, memory_mib
 
 os.environ["OMP_NUM_THREADS"] = "1"  # two ranks share the machine
 MIB = 1 << 20
@@ -83,7 +83,9 @@ def with_lightning(kind: str, mib: float, turns: Turns) -> None:
 
         strategy: dict[str, Any] = {"strategy": ProcGuardStrategy(min_replica_size=2)}
     else:
-        strategy = {"strategy": "ddp", "devices": 2}
+        from lightning.pytorch.strategies import DDPStrategy
+
+        strategy = {"strategy": DDPStrategy(gradient_as_bucket_view=True), "devices": 2}
     module = Module()
     samples = torch.randn(SAMPLES, module.layers[0].in_features)
     trainer = lightning.Trainer(
@@ -114,6 +116,8 @@ def with_transformers(kind: str, mib: float, turns: Turns) -> None:
 
     class Ends(TrainerCallback):
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+            if kind == "ddp" and not trainer.model_wrapped.gradient_as_bucket_view:
+                raise RuntimeError("the Trainer ignored gradient_as_bucket_view=True")
             turns.step_over()
 
     arguments = TrainingArguments(
@@ -133,7 +137,9 @@ def with_transformers(kind: str, mib: float, turns: Turns) -> None:
     if kind == "procguard":
         ProcGuardTrainer(module, arguments, min_replica_size=2, **given).train()
     else:
-        Trainer(module, arguments, **given).train()
+        trainer = Trainer(module, arguments, **given)
+        trainer.accelerator.ddp_handler.gradient_as_bucket_view = True
+        trainer.train()
 
 
 FRAMEWORKS = {"lightning": with_lightning, "transformers": with_transformers}
@@ -163,6 +169,7 @@ def main(framework: str, kind: str, address: str, mib: float, rank: str) -> None
     logging.disable(logging.WARNING)
     import torch
 
+    configure_allocator()
     torch.set_num_threads(1)
     torch.manual_seed(0)
     FRAMEWORKS[framework](kind, mib, Turns())

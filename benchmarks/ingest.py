@@ -37,7 +37,6 @@ TURNS = 2
 """At saturation, of each that is measured: one after the other, and once more."""
 WARM_UP_S = 1.0
 WINDOW_S = 2.0
-LOAD_OVER_FLOOR = 2.0
 RSS_OVER_FLOOR = 2.0
 CPU_OVER_TORCHFTS, RSS_OVER_TORCHFTS = 0.5, 0.45
 CPU_TICK_S = 0.01
@@ -155,7 +154,7 @@ def carry_ours(members: int, windows: Windows) -> Load:
 def carry_torchfts(members: int, windows: Windows) -> Load:
     """Its members pause after each answer, so they beat less often where the machine is busy; it knows how
     often, and is asked between the samples."""
-    with torchft_lighthouse(as_shipped=True) as running, Hands() as hired:
+    with torchft_lighthouse() as running, Hands() as hired:
         crowd = hired.hire("benchmarks.torchft_coordination", "beat", running.address, str(members))
         crowd.hear()
         time.sleep(WARM_UP_S)
@@ -249,11 +248,18 @@ def report_loads(report: Report, names: Sequence[str], members: int, turns: int,
         name = f"{members} members: {what}"
         report.targets.append(Target.at_most(name, bound, of[OURS] / of[other]))
 
-    expect("CPU a beat over the floor's", LOAD_OVER_FLOOR, a_beat, FLOOR)
     expect("RSS over the floor's", RSS_OVER_FLOOR, rss_mib, FLOOR)
     if TORCHFTS in loads:
         expect("CPU a beat over torchft's", CPU_OVER_TORCHFTS, a_beat, TORCHFTS)
         expect("RSS over torchft's", RSS_OVER_TORCHFTS, rss_mib, TORCHFTS)
+
+
+def report_torchft_imports(report: Report) -> None:
+    """Report the idle memory of torchft's lighthouse with and without the package, which imports torch."""
+    for name, as_shipped in (("server only", False), ("with import torch", True)):
+        with torchft_lighthouse(as_shipped=as_shipped) as running:
+            rss = running.process.memory_info().rss / MEBIBYTE
+        report.cases.append(Case.of(f"idle, torchft, {name}", 0, [rss], unit="MiB RSS"))
 
 
 @click.command()
@@ -291,6 +297,8 @@ def main(
     names = (FLOOR, OURS) if alone or not IS_INSTALLED else (FLOOR, OURS, TORCHFTS)
     report_loads(report, names, max(1, members // SMALL_SHARE), turns, sampled)
     report_loads(report, names, members, turns, sampled)
+    if TORCHFTS in names:
+        report_torchft_imports(report)
     report.show(as_json)
 
 

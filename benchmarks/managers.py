@@ -8,7 +8,8 @@ from datetime import timedelta
 from typing import Any
 
 from benchmarks.fleet import lighthouse
-from benchmarks.torchft_coordination import HEARTBEAT_TIMEOUT_MS, IS_INSTALLED, torchft_lighthouse
+from benchmarks.timeouts import DEFAULT, LIGHTHOUSE_TIMEOUTS, lighthouse_flags
+from benchmarks.torchft_coordination import IS_INSTALLED, torchft_lighthouse
 
 OURS, TORCHFT, TORCHFT_ON_OURS = "ProcGuard", "torchft", "torchft on ProcGuard"
 KINDS = (OURS, TORCHFT, TORCHFT_ON_OURS) if IS_INSTALLED else (OURS,)
@@ -16,15 +17,13 @@ PATIENCE = timedelta(seconds=60)
 
 
 @contextmanager
-def lighthouse_for(
-    kind: str, min_replicas: int = 1, heartbeat_timeout_ms: int = HEARTBEAT_TIMEOUT_MS
-) -> Iterator[str]:
-    """The address of the one that Managers of this kind speak to; the timeout is for torchft's."""
+def lighthouse_for(kind: str, min_replicas: int = 1, settings: str = DEFAULT) -> Iterator[str]:
+    """Run a lighthouse for this kind of Manager, and yield its address."""
     if kind == TORCHFT:
-        with torchft_lighthouse(min_replicas, heartbeat_timeout_ms=heartbeat_timeout_ms) as running:
+        with torchft_lighthouse(min_replicas, as_shipped=False, **LIGHTHOUSE_TIMEOUTS[settings]) as running:
             yield running.address
     else:
-        with lighthouse("--min-replicas", str(min_replicas)) as address:
+        with lighthouse("--min-replicas", str(min_replicas), *lighthouse_flags(settings)) as address:
             yield address
 
 

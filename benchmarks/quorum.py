@@ -31,7 +31,8 @@ import zmq
 from benchmarks import floors, torchft_coordination
 from benchmarks.fleet import Hands, lighthouse
 from benchmarks.report import Case, Target, median, new_report
-from benchmarks.torchft_coordination import compiled_part, log_dropped, torchft_lighthouse
+from benchmarks.torchft_coordination import torchft_lighthouse
+from benchmarks.torchft_server import compiled_part, log_dropped
 from procguard.client.membership.lighthouse_client import LighthouseClient
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.wire.messages import Hello, Participant, Process, Rank

@@ -7,32 +7,50 @@ import os
 import platform
 import statistics
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
 import click
 import psutil
 
+MEDIAN_SAMPLES, P99_SAMPLES = 5, 100
+"""The smallest sample sizes for which these statistics are reported."""
+
 
 @dataclass
 class Case:
-    """What was measured in one situation, ``n`` times; milliseconds unless the unit says otherwise."""
+    """Statistics of ``n`` samples. A statistic is None if the samples do not support it."""
 
     name: str
     members: int
     n: int
-    min: float
-    p50: float
-    p99: float
-    max: float
+    min: float | None
+    p50: float | None
+    p99: float | None
+    max: float | None
     unit: str = "ms"
     note: str = ""
+    cut_off: int = 0
+    """Trials, not counted in ``n``, that were unfinished after ``limit_s``."""
+    limit_s: float | None = None
 
     @classmethod
     def of(cls, name: str, members: int, values: Sequence[float], note: str = "", unit: str = "ms") -> Case:
-        figures = (min(values), quantile(values, 0.50), quantile(values, 0.99), max(values))
-        least, p50, p99, most = map(_short, figures)
+        p50 = _short(median(values)) if len(values) >= MEDIAN_SAMPLES else None
+        p99 = _short(quantile(values, 0.99)) if len(values) >= P99_SAMPLES else None
+        least, most = (_short(min(values)), _short(max(values))) if values else (None, None)
         return cls(name, members, len(values), least, p50, p99, most, unit, note)
+
+    @classmethod
+    def of_trials(
+        cls, name: str, members: int, times_ms: Sequence[float | None], limit_s: float, note: str = ""
+    ) -> Case:
+        """Summarize one time per fault. None marks a trial that was cut off, which rules out quantiles."""
+        case = cls.of(name, members, [ms for ms in times_ms if ms is not None], note)
+        if cut_off := len(times_ms) - case.n:
+            note = f"{cut_off} of {len(times_ms)} not within {limit_s:g} s; {note}".rstrip("; ")
+            return replace(case, p50=None, p99=None, note=note, cut_off=cut_off, limit_s=limit_s)
+        return case
 
 
 @dataclass
@@ -99,7 +117,7 @@ def _short(value: float) -> float:
 
 
 def _table(head: list[str], rows: list[list[Any]]) -> None:
-    cells = [head, *[[str(cell) for cell in row] for row in rows]]
+    cells = [head, *[["-" if cell is None else str(cell) for cell in row] for row in rows]]
     widths = [max(len(row[column]) for row in cells) for column in range(len(head))]
     for row in cells:
         line = [cell.ljust(widths[i]) if i == 0 else cell.rjust(widths[i]) for i, cell in enumerate(row)]

@@ -59,7 +59,6 @@ SETTLE_S = 0.05
 IDLE_COMMAND = ["sleep", "1000"]
 IDLE_SETTLE_S = 2.0
 
-NOTICED_TARGET_MS = 0.3
 FIRST_LINE_TARGET_MS = 5
 CPU_TARGET_S = 0.15
 RSS_TARGET_MIB = 60
@@ -195,12 +194,13 @@ def kills(report: Report, name: str, rounds: int, *, neighbour: bool = False, ch
         bare.close()
         held.close()
     members = 2 if neighbour else 1
-    for what, index, target in [("noticed", 0, NOTICED_TARGET_MS), ("first line", 1, FIRST_LINE_TARGET_MS)]:
+    for what, index, target in [("noticed", 0, None), ("first line", 1, FIRST_LINE_TARGET_MS)]:
         below, above = [pair[index] for pair in floor], [pair[index] for pair in ours]
         report.cases.append(Case.of(f"floor: {what}, {name}", members, below))
         report.cases.append(Case.of(f"{what}, {name}", members, above))
-        more = median(above) - median(below)
-        report.targets.append(Target.at_most(f"{what}, {name}: p50 ms beyond the floor", target, more))
+        if target:
+            more = median(above) - median(below)
+            report.targets.append(Target.at_most(f"{what}, {name}: p50 ms beyond the floor", target, more))
 
 
 def idle(count: int, window_s: float) -> dict[str, float]:

@@ -20,13 +20,12 @@ from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 import click
-import numpy as np
 
 from benchmarks.fleet import Hands
 from benchmarks.managers import KINDS, OURS, TORCHFT, lighthouse_for, new_manager
 from benchmarks.member import EndlessGroup
 from benchmarks.report import Case, Report, Target, median, new_report
-from benchmarks.torchft_coordination import log_dropped
+from benchmarks.torchft_server import log_dropped
 from procguard.client.step.process_group import Work
 
 SIZES = (1, 2)
@@ -102,16 +101,15 @@ def listen(lines: queue.SimpleQueue[str]) -> None:
 
 def be_replica(kind: str, name: str, address: str, replicas: int) -> None:
     """Take as many steps as a line says, tell of them, and go on until the next line."""
-    manager_kind, group, buffer = kind, None, None
-    if kind == ASKING:
-        manager_kind, group = OURS, InstantGroup()
-    elif kind == OURS:
-        group, buffer = InstantGroup(), np.zeros(1)
+    import torch
+
+    manager_kind, buffer = (OURS, None) if kind == ASKING else (kind, torch.zeros(1))
+    if manager_kind == OURS:
+        group = InstantGroup()
     else:
-        import torch
         from torchft.process_group import ProcessGroupDummy
 
-        group, buffer = ProcessGroupDummy(0, 1), torch.zeros(1)
+        group = ProcessGroupDummy(0, 1)
     with log_dropped():
         manager = new_manager(
             manager_kind, group, address, name, replicas, lambda state: None, dict, init_sync=False

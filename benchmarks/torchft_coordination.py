@@ -1,12 +1,10 @@
 """torchft's coordination as processes: its lighthouse, and members that beat without a trainer.
 
-They load its compiled part alone: the rest of the package loads torch, which takes seconds and 200 MiB. Where
-memory is measured, the lighthouse is run as torchft ships it, with the whole package.
+They load its compiled part alone: the rest of the package loads torch, which takes seconds and 200 MiB.
 """
 
 from __future__ import annotations
 
-import importlib
 import importlib.util
 import json
 import os
@@ -16,16 +14,15 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
-from importlib.machinery import ExtensionFileLoader
-from pathlib import Path
 from random import Random
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from urllib.request import urlopen
 
 import click
 import psutil
 
 from benchmarks.fleet import Hands, Lighthouse
+from benchmarks.torchft_server import compiled_part, log_dropped
 from procguard.system.open_files import raise_limit
 from procguard.transport.zmq.endpoints import OPEN_FILES_MAX
 
@@ -37,29 +34,6 @@ HEARTBEAT_INTERVAL = timedelta(milliseconds=100)
 PATIENCE = timedelta(seconds=60)
 LOOKS, LOOK_EVERY_S_MAX = 40, 0.15
 SEEN = re.compile(r"seen (\S+)s ago")
-
-
-def compiled_part() -> Any:
-    """``torchft._torchft``, without the package around it."""
-    (folder,) = importlib.util.find_spec("torchft").submodule_search_locations  # type: ignore[union-attr,misc]
-    (path,) = Path(folder).glob("_torchft*.so")
-    loader = ExtensionFileLoader("_torchft", str(path))
-    module = importlib.util.module_from_spec(importlib.util.spec_from_loader("_torchft", loader))  # type: ignore[arg-type]
-    loader.exec_module(module)
-    return module
-
-
-@contextmanager
-def log_dropped() -> Iterator[None]:
-    """torchft writes a line for each thing that it does."""
-    stderr = os.dup(2)
-    with open(os.devnull, "wb") as nowhere:
-        os.dup2(nowhere.fileno(), 2)
-    try:
-        yield
-    finally:
-        os.dup2(stderr, 2)
-        os.close(stderr)
 
 
 @contextmanager
@@ -75,9 +49,11 @@ def torchft_lighthouse(
     Args:
         as_shipped: with the whole package in its memory, as when it is started by torchft's own command.
     """
-    settings = [str(setting) for setting in (min_replicas, join_timeout_ms, heartbeat_timeout_ms)]
+    settings = [
+        str(setting) for setting in (min_replicas, join_timeout_ms, QUORUM_TICK_MS, heartbeat_timeout_ms)
+    ]
     with Hands() as hands:
-        served = hands.hire(__name__, "serve", *settings, *(["--as-shipped"] if as_shipped else []))
+        served = hands.hire("benchmarks.torchft_server", *settings, *(["--as-shipped"] if as_shipped else []))
         yield Lighthouse(served.hear()["address"], psutil.Process(served.pid))
 
 
@@ -112,23 +88,6 @@ def rate_per_s(ages_s: Sequence[float]) -> float:
 def main() -> None:
     """Parts of torchft, for benchmarks."""
     raise_limit(OPEN_FILES_MAX)
-
-
-@main.command()
-@click.argument("min_replicas", type=int)
-@click.argument("join_timeout_ms", type=int)
-@click.argument("heartbeat_timeout_ms", type=int)
-@click.option("--as-shipped", is_flag=True)
-def serve(min_replicas: int, join_timeout_ms: int, heartbeat_timeout_ms: int, as_shipped: bool) -> None:
-    """Be the lighthouse until this process is ended."""
-    compiled = importlib.import_module("torchft._torchft") if as_shipped else compiled_part()
-    with log_dropped():
-        server = compiled.LighthouseServer(
-            "127.0.0.1:0", min_replicas, join_timeout_ms, QUORUM_TICK_MS, heartbeat_timeout_ms
-        )
-        port = server.address().rpartition(":")[2]
-        print(json.dumps({"address": f"127.0.0.1:{port}"}), flush=True)
-        sys.stdin.read()
 
 
 @main.command()

@@ -20,7 +20,7 @@ import click
 import psutil
 
 from benchmarks.fleet import lighthouse
-from benchmarks.report import Case, Target, new_report, quantile
+from benchmarks.report import Case, Target, new_report
 
 TOLD, FORMED = "told", "formed"
 """What an agent says: the round is over; it is in the next one."""
@@ -39,7 +39,7 @@ WORKER_S = 300.0
 """For torch to start, however crowded the machine is."""
 SETTLE_S = 0.5
 TOLD_TARGET_MS, FORMED_TARGET_MS = 100, 500
-SIGTERM_EACH = 4
+SIGTERM_EACH = 2
 """Every so many times; the others are SIGKILLs."""
 
 
@@ -121,7 +121,7 @@ def main(*, rounds: int, as_json: bool) -> None:
         report.cases.append(Case.of(f"{by.name}: {word}", 2, values))
     for word, bound in ((TOLD, TOLD_TARGET_MS), (FORMED, FORMED_TARGET_MS)):
         values = [value for (each, _), some in found.items() if each == word for value in some]
-        report.targets.append(Target.at_most(f"{word}, p95 ms", bound, quantile(values, 0.95)))
+        report.targets.append(Target.at_most(f"{word}, max ms", bound, max(values)))
     report.show(as_json)
 
 

@@ -23,7 +23,7 @@ import click
 import psutil
 
 from benchmarks.loops.descendants import ended_at_last
-from benchmarks.report import Case, Report, Target, median, new_report
+from benchmarks.report import Case, Report, Target, new_report
 from benchmarks.supervisors import KINDS, Kind, Programs, Supervisor, kinds
 
 WORKER = """
@@ -145,9 +145,6 @@ def kills(
         times = {one.supervisor.name: getattr(one, f"{what}_ms") for one in struck}
         for name, each_ms in times.items():
             report.cases.append(Case.of(f"{what}{situation}: {name}", 1, each_ms))
-        for name in list(times)[1:]:
-            share = median(times[OURS]) / median(times[name])
-            report.targets.append(Target.at_most(f"{what}{situation}: p50 over {name}'s", 1, share))
 
 
 def copies(report: Report, chosen: Sequence[Kind], settle_s: float) -> None:

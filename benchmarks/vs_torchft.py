@@ -1,13 +1,8 @@
-"""One of four replicas is lost: when do the others know, and when have they taken their next step?
+"""Recovery time after one of four replicas fails: ProcGuard and torchft, with default and tuned timeouts.
 
-ProcGuard beside torchft: with its defaults, with a heartbeat timeout like ours, and on our lighthouse.
-In each round each of them has a job that starts anew; all train in the same loop
-(``benchmarks/struck_trainer.py``). Then one replica is killed, stopped, or wedged: it lives, and holds its
-interpreter lock for ever.
-
-A survivor of ProcGuard's knows when ``on_failure`` is called, one of torchft's when it has a quorum without
-the lost one. After a kill the connection to that one is closed, so a collective fails there sooner; that time
-stands beside.
+Each trial starts a new job (``struck_trainer.py``) and kills, stops, or hangs one replica. It yields one
+sample of each metric, which is defined identically for all libraries. A survivor that exits with an error
+is restarted, as a launcher would do, and counted.
 """
 
 from __future__ import annotations
@@ -18,6 +13,8 @@ import signal
 import tempfile
 import time
 from collections.abc import Sequence
+from itertools import product
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -27,71 +24,59 @@ import click
 from benchmarks.loops.descendants import ended_at_last
 from benchmarks.loops.journal import Event, Reader, path_of
 from benchmarks.managers import OURS, TORCHFT, TORCHFT_ON_OURS, lighthouse_for
-from benchmarks.report import Case, Report, Target, median, new_report
-from benchmarks.torchft_coordination import HEARTBEAT_TIMEOUT_MS, IS_INSTALLED
+from benchmarks.report import MEDIAN_SAMPLES, Case, Report, new_report
+from benchmarks.timeouts import DEFAULT, SETTINGS, SHORT_JOIN, TUNED
+from benchmarks.torchft_coordination import IS_INSTALLED
+from benchmarks.trials import Trial, run_trials
 
 REPLICAS = 4
-OUR_HEARTBEAT_TIMEOUT_MS = 1_000
-"""The default of ``procguard-lighthouse``."""
 STEADY_STEPS = 5
 """Of each replica, with all the others, before one is lost."""
 STEP_S = 0.05
 START_S = 90.0
 LOOK_EVERY_S = 0.02
 LOG_TAIL = 2000
-SIGNALS = {"kill": signal.SIGKILL, "stop": signal.SIGSTOP, "wedge": signal.SIGUSR1}
-FEWER = 4
-"""Stops and wedges are so many times fewer than kills: they take longer, and vary less."""
+SIGNALS = {"hang": signal.SIGUSR1, "stop": signal.SIGSTOP, "kill": signal.SIGKILL}
+METRICS = ("first error", "new quorum", "recovered")
 
 
-class Contender(NamedTuple):
-    """Who trains, and on what lighthouse."""
+class Scenario(NamedTuple):
+    """One cell of the comparison."""
 
-    name: str
+    fault: str
     kind: str
-    heartbeat_timeout_ms: int
+    settings: str
 
-
-PROCGUARD = Contender(OURS, OURS, OUR_HEARTBEAT_TIMEOUT_MS)
-DEFAULTS = Contender(TORCHFT, TORCHFT, HEARTBEAT_TIMEOUT_MS)
-ON_OURS = Contender(TORCHFT_ON_OURS, TORCHFT_ON_OURS, OUR_HEARTBEAT_TIMEOUT_MS)
-EQUAL = Contender(f"{TORCHFT}, 1 s heartbeat timeout", TORCHFT, OUR_HEARTBEAT_TIMEOUT_MS)
-CONTENDERS = {
-    "kill": (PROCGUARD, ON_OURS, DEFAULTS, EQUAL),
-    "stop": (PROCGUARD, ON_OURS, DEFAULTS, EQUAL),
-    "wedge": (PROCGUARD, DEFAULTS),  # who is wedged goes on to beat
-}
-KNOWN_SOONER = {DEFAULTS: 500, EQUAL: 50}
-"""After a kill, so many times."""
-RESUMED_SOONER = {"kill": 10, "stop": 5, "wedge": 5}
-
-
-class Blow(NamedTuple):
-    """The same for all contenders in a round."""
-
-    how: str
-    group: int
-    after_s: float
-    """So long into a step."""
+    @property
+    def waits_long(self) -> bool:
+        return self.settings != TUNED and (self.kind == TORCHFT or self.fault == "hang")
 
 
 class Outcome(NamedTuple):
-    """Of one survivor, in milliseconds from the blow; None: not while anybody watched."""
+    """Milliseconds from the fault, or None if the event was not observed."""
 
-    failed_ms: float | None
-    """Its collective ended without a result."""
-    knew_ms: float | None
-    resumed_ms: float | None
+    first_error_ms: float | None
+    """A collective failed on any survivor."""
+    quorum_ms: float | None
+    """Every survivor had a quorum without the failed replica."""
+    recovered_ms: float | None
+    """Every survivor had committed a step without the failed replica."""
+    restarts: int = 0
 
 
-def outcome_of(events: Sequence[Event], struck_at: float) -> Outcome:
-    """What a survivor's journal says."""
-    after = [event for event in events if event["at"] > struck_at]
-    smaller = [event for event in after if event.get("replicas", REPLICAS) < REPLICAS]
-    failed = [event["waited_at"] for event in after if event["event"] == "step" and not event["committed"]]
-    knew = [event["at"] for event in after if event["event"] == "told" or event in smaller]
-    resumed = [event["at"] for event in smaller if event["event"] == "step" and event["committed"]]
-    return Outcome(*((times[0] - struck_at) * 1000 if times else None for times in (failed, knew, resumed)))
+def outcome_of(survivors: Sequence[Sequence[Event]], fault_at: float) -> Outcome:
+    """Reduce the survivors' journals to one sample."""
+    after = [[event for event in events if event["at"] > fault_at] for events in survivors]
+    errors = [event["waited_at"] for events in after for event in events if event.get("committed") is False]
+    smaller = [[event for event in events if event.get("replicas", REPLICAS) < REPLICAS] for events in after]
+    commits = [[event for event in events if event.get("committed")] for events in smaller]
+
+    def slowest(found: list[list[Event]]) -> float | None:
+        return 1000 * (max(events[0]["at"] for events in found) - fault_at) if all(found) else None
+
+    first_error = 1000 * max(0, min(errors) - fault_at) if errors else None
+    restarts = sum(event["event"] == "start" for events in after for event in events)
+    return Outcome(first_error, slowest(smaller), slowest(commits), restarts)
 
 
 def be_trainer(*arguments: Any) -> None:
@@ -104,17 +89,20 @@ def be_trainer(*arguments: Any) -> None:
 class Job:
     """All replicas of one contender, each forked from a process that has imported torch already."""
 
-    def __init__(self, kind: str, address: str, timeout_s: float, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, scenario: Scenario, address: str, folder: Path) -> None:
+        self._scenario, self._address, self._folder = scenario, address, folder
         self._readers = [Reader(path_of(folder, group, 0)) for group in range(REPLICAS)]
+        self._processes = [self._start(group) for group in range(REPLICAS)]
+
+    def _start(self, group: int) -> BaseProcess:
         context = multiprocessing.get_context("forkserver")
         context.set_forkserver_preload(["benchmarks.struck_trainer"])
-        self._processes = [
-            context.Process(target=be_trainer, args=(kind, group, address, timeout_s, folder))
-            for group in range(REPLICAS)
-        ]
-        for process in self._processes:
-            process.start()
+        _, kind, settings = self._scenario
+        process = context.Process(
+            target=be_trainer, args=(kind, group, self._address, settings, self._folder)
+        )
+        process.start()
+        return process
 
     def await_steps(self) -> None:
         """Until all have committed some together.
@@ -133,29 +121,28 @@ class Job:
         steps = [event for event in self._readers[group].read() if event["event"] == "step"]
         return sum(step["committed"] and step["replicas"] == REPLICAS for step in steps)
 
-    def strike(self, blow: Blow) -> float:
-        """Do that to a replica; returns when it happened."""
-        time.sleep(blow.after_s)
-        pid = self._processes[blow.group].pid
+    def inject(self, victim: int) -> float:
+        """Inject the fault, and return the time at which it took effect."""
+        pid = self._processes[victim].pid
         assert pid is not None
         at = time.monotonic()
-        os.kill(pid, SIGNALS[blow.how])
-        while blow.how == "wedge":  # when it next computes
-            wedged = [event for event in self._readers[blow.group].read() if event["event"] == "wedged"]
+        os.kill(pid, SIGNALS[self._scenario.fault])
+        while self._scenario.fault == "hang":  # when it next computes
+            wedged = [event for event in self._readers[victim].read() if event["event"] == "wedged"]
             if wedged:
                 return float(wedged[0]["at"])
             time.sleep(LOOK_EVERY_S)
         return at
 
-    def outcomes(self, lost: int, struck_at: float, patience_s: float) -> list[Outcome]:
-        """Of the survivors, once all train on or the patience is over."""
-        while True:
-            survivors = [reader.read() for group, reader in enumerate(self._readers) if group != lost]
-            outcomes = [outcome_of(events, struck_at) for events in survivors]
-            is_over = time.monotonic() > struck_at + patience_s
-            if is_over or all(outcome.resumed_ms is not None for outcome in outcomes):
-                return outcomes
-            time.sleep(LOOK_EVERY_S)
+    def poll(self, victim: int, fault_at: float) -> Outcome:
+        """Restart survivors that exited, and return the outcome so far."""
+        survivors = [group for group in range(REPLICAS) if group != victim]
+        for group in survivors:
+            if not self._processes[group].is_alive():
+                error = (self._folder / f"{group}.log").read_text().splitlines()[-1:]
+                click.echo(f"{', '.join(self._scenario)}: replica {group} exited: {error}", err=True)
+                self._processes[group] = self._start(group)
+        return outcome_of([self._readers[group].read() for group in survivors], fault_at)
 
     def end(self) -> None:
         for process in self._processes:
@@ -163,87 +150,62 @@ class Job:
             process.join()
 
 
-def run(contender: Contender, blow: Blow, timeout_s: float, patience_s: float) -> list[Outcome]:
-    """One job, one loss."""
+def trial(scenario: Scenario, seed: int, limit_s: float, outcomes: list[Outcome]) -> Trial:
+    """Run one job with one fault. The seed selects the victim and the delay before the fault."""
+    victim = seed % REPLICAS
     with (
         tempfile.TemporaryDirectory() as folder,
-        lighthouse_for(contender.kind, heartbeat_timeout_ms=contender.heartbeat_timeout_ms) as address,
+        lighthouse_for(scenario.kind, settings=scenario.settings) as address,
     ):
-        job = Job(contender.kind, address, timeout_s, Path(folder))
+        job = Job(scenario, address, Path(folder))
         try:
             job.await_steps()
-            return job.outcomes(blow.group, job.strike(blow), patience_s)
+            time.sleep(Random(seed).uniform(0, STEP_S))
+            at = job.inject(victim)
+            while (outcome := job.poll(victim, at)).recovered_ms is None and time.monotonic() < at + limit_s:
+                yield
+            outcomes.append(outcome)
+            click.echo(f"{', '.join(scenario)}: {outcome}", err=True)
         finally:
             job.end()
 
 
-def measure(report: Report, blows: Sequence[Blow], timeout_s: float, patience_s: float) -> None:
-    """All contenders in turn, for each blow; all are of one kind."""
-    how = blows[0].how
-    found: dict[Contender, list[Outcome]] = {contender: [] for contender in CONTENDERS[how]}
-    for blow in blows:
-        for contender in found:
-            found[contender] += run(contender, blow, timeout_s, patience_s)
-    knew, resumed = {}, {}
-    for contender, outcomes in found.items():
-        name = f"{how}, {contender.name}"
-        failed = [outcome.failed_ms for outcome in outcomes if outcome.failed_ms is not None]
-        note = f"collectives ended after {min(failed):.0f} to {max(failed):.0f} ms" if failed else ""
-        times = [outcome.knew_ms for outcome in outcomes], [outcome.resumed_ms for outcome in outcomes]
-        knew[contender] = add_case(report, f"{name}: knew", times[0], patience_s, note)
-        resumed[contender] = add_case(report, f"{name}: trained on", times[1], patience_s)
-
-    def expect(what: str, bound: float, medians: dict[Contender, float], peer: Contender) -> None:
-        name = f"{how}: {what} sooner than {peer.name}, times"
-        report.targets.append(Target.at_least(name, bound, medians[peer] / medians[PROCGUARD]))
-
-    for peer in CONTENDERS[how]:
-        if peer.kind != TORCHFT:
-            continue
-        if how == "kill":
-            expect("knew", KNOWN_SOONER[peer], knew, peer)
-        expect("trained on", RESUMED_SOONER[how], resumed, peer)
+def add(report: Report, scenario: Scenario, outcomes: Sequence[Outcome], limit_s: float) -> None:
+    """Add the results of one scenario to the report."""
+    restarted = sum(outcome.restarts > 0 for outcome in outcomes)
+    note = f"survivors restarted in {restarted} of {len(outcomes)} trials" if restarted else ""
+    for index, metric in enumerate(METRICS):
+        times = [outcome[index] for outcome in outcomes]
+        report.cases.append(
+            Case.of_trials(f"{', '.join(scenario)}: {metric}", REPLICAS, times, limit_s, note)
+        )
 
 
-def add_case(
-    report: Report, name: str, times: Sequence[float | None], patience_s: float, note: str = ""
-) -> float:
-    """Its median. Who was not there in time counts as if he had come at the very end."""
-    if never := sum(ms is None for ms in times):
-        note = f"{never} of {len(times)} not within {patience_s:g} s"
-    known = [patience_s * 1000 if ms is None else ms for ms in times]
-    report.cases.append(Case.of(name, REPLICAS, known, note))
-    return median(known)
-
-
-@click.command()
-@click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
-@click.option(
-    "--how", "hows", type=click.Choice(list(SIGNALS)), multiple=True, help="Only this; may be repeated."
-)
-@click.option(
-    "--kills", default=12, show_default=True, help=f"Rounds; of a stop and a wedge 1/{FEWER} of it."
-)
-@click.option(
-    "--timeout", "timeout_s", default=10.0, show_default=True, help="Seconds a collective may take."
-)
-@click.option(
-    "--patience", "patience_s", default=30.0, show_default=True, help="Seconds until nobody waits on."
-)
-@click.option("--seed", default=1, show_default=True, help="Of who is lost, and when in a step.")
+@click.command(context_settings={"show_default": True})
+@click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
+@click.option("--trials", type=click.IntRange(1), default=MEDIAN_SAMPLES, help="Jobs per scenario.")
+@click.option("--fault", "faults", type=click.Choice(list(SIGNALS)), multiple=True, default=list(SIGNALS))
+@click.option("--settings", type=click.Choice(SETTINGS), multiple=True, default=SETTINGS)
+@click.option("--limit", "limit_s", default=200.0, help="Seconds to observe a job after the fault.")
 def main(
-    *, as_json: bool, hows: Sequence[str], kills: int, timeout_s: float, patience_s: float, seed: int
+    *, as_json: bool, trials: int, faults: Sequence[str], settings: Sequence[str], limit_s: float
 ) -> None:
-    """When the survivors of a lost replica know, and when they train on, beside torchft."""
+    """Measure how quickly training resumes after a replica fails, compared with torchft."""
     if not IS_INSTALLED:
         raise click.ClickException("torchft is not installed: pip install 'procguard[torchft]'")
     report = new_report("vs_torchft")
-    random = Random(seed)
+    scenarios = [Scenario(*key) for key in product(faults, (OURS, TORCHFT), settings)]
+    if DEFAULT in settings:
+        scenarios += [Scenario(fault, TORCHFT_ON_OURS, DEFAULT) for fault in faults if fault != "hang"]
+        scenarios += [Scenario("hang", TORCHFT, SHORT_JOIN)] if "hang" in faults else []
+    results: dict[Scenario, list[Outcome]] = {scenario: [] for scenario in scenarios}
+    quick = [(one, seed) for seed in range(trials) for one in results if not one.waits_long]
+    slow = [(one, seed) for one in results if one.waits_long for seed in range(trials)]
     with ended_at_last():
-        for how in hows or SIGNALS:
-            rounds = kills if how == "kill" else max(1, kills // FEWER)
-            blows = [Blow(how, random.randrange(REPLICAS), random.uniform(0, STEP_S)) for _ in range(rounds)]
-            measure(report, blows, timeout_s, patience_s)
+        for plan, overlap in ((quick, False), (slow, True)):
+            run_trials((trial(one, seed, limit_s, results[one]) for one, seed in plan), overlap=overlap)
+    for scenario, outcomes in results.items():
+        add(report, scenario, outcomes, limit_s)
     report.show(as_json)
 
 

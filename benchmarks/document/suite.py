@@ -1,4 +1,4 @@
-"""What ``make bench`` measures, in the order of the page, with flags that keep all of it under 40 minutes."""
+"""The benchmarks that ``make bench`` runs, and their flags."""
 
 from __future__ import annotations
 
@@ -18,21 +18,21 @@ class Benchmark(NamedTuple):
 
 
 SUITE = (
-    Benchmark("end_to_end", 6.5, ("--minutes 2.7",)),
-    Benchmark("vs_torchft", 3.5, ("--kills 6",)),
-    Benchmark("detection", 2.5, ("--kills 12",)),
-    Benchmark("ddp", 2.5, ("--mib 25 --mib 100 --turns 3", "--mib 400 --turns 4")),
-    Benchmark("frameworks", 2, ("--turns 12",)),
+    Benchmark("end_to_end", 8),
+    Benchmark("vs_torchft", 7),
+    Benchmark("detection", 2.5, ("--kills 6",)),
+    Benchmark("ddp", 2.5, ("--mib 25 --mib 100 --turns 5", "--mib 400 --turns 4")),
+    Benchmark("frameworks", 2, ("--turns 10",)),
     Benchmark("step", 0.5),
     Benchmark("state_check", 0.2),
-    Benchmark("quorum", 1.5, ("--rounds 40",)),
-    Benchmark("ingest", 3.7, ("--keys --turns 3 --windows 2",)),
+    Benchmark("quorum", 1.5, ("--rounds 20",)),
+    Benchmark("ingest", 3.7, ("--keys --rounds 5 --beats 200000 --turns 3 --windows 2",)),
     Benchmark("scale", 1.2, ("--windows 2 --deaths 30",)),
-    Benchmark("heal", 2.5, ("--rounds 10",)),
+    Benchmark("heal", 1),
     Benchmark("train_loops", 1.2, ("--variant workers --variant torchft",)),
     Benchmark("vs_supervisors", 3.5, ("--kills 20 --window 30",)),
     Benchmark("restart", 0.8, ("--kills 40 --window 20",)),
-    Benchmark("agent", 1.5, ("--rounds 2 --nodes 2",)),
-    Benchmark("torchrun", 0.7, ("--rounds 8",)),
+    Benchmark("agent", 8),
+    Benchmark("torchrun", 0.7, ("--rounds 10",)),
     Benchmark("web", 1.2, ("--commands 30 --window 2",)),
 )

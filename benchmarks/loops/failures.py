@@ -1,9 +1,4 @@
-"""Which failures strike a job, in an order that comes from a seed; and what they cost it. Pure.
-
-The job trains while it reaches steps that it had never reached before. Where the next one takes half as long
-again as usual, all beyond the usual is lost, to the failure that struck last. So steps that are taken again
-after a checkpoint are lost, too.
-"""
+"""Seeded fault schedules, and the goodput of a job under them. Pure."""
 
 from __future__ import annotations
 
@@ -19,7 +14,6 @@ from benchmarks.loops.verdict import Journals
 
 KILL, STOP, WEDGE, LIGHTHOUSE = KINDS = ("kill", "stop", "wedge", "lighthouse killed")
 """SIGKILL; SIGSTOP; a train loop that hangs while its process lives; SIGKILL for the lighthouse."""
-SLOW = 1.5
 
 
 class Failure(NamedTuple):
@@ -29,16 +23,15 @@ class Failure(NamedTuple):
     group: int
 
 
-def failures(seed: int, count: int, groups: int) -> list[Failure]:
-    """So many, each kind as often as the others, and no replica twice in a row.
+def failures(seed: int, count: int, groups: int, kinds: Sequence[str] = KINDS) -> list[Failure]:
+    """Return a schedule that uses each kind equally often and never picks a replica twice in a row.
 
-    The lighthouse is the last of each four, with which a turn ends: torchft's replicas may never train
-    together again after that, and then nothing is learned from what follows.
+    A lighthouse failure comes last in each cycle, because torchft's replicas may not regroup after it.
     """
     random, group = Random(seed), -1
     chosen: list[Failure] = []
     while len(chosen) < count:
-        for kind in (*random.sample(KINDS[:-1], len(KINDS) - 1), LIGHTHOUSE):
+        for kind in sorted(random.sample(kinds, len(kinds)), key=lambda kind: kind == LIGHTHOUSE):
             group = random.choice([other for other in range(groups) if other != group])
             chosen.append(Failure(kind, group))
     return chosen[:count]
@@ -83,19 +76,7 @@ def usual_s(times: Sequence[float]) -> float:
     return median(after - before for before, after in pairwise(times))
 
 
-def lost_s(times: Sequence[float], struck: Sequence[float], end: float, usual: float) -> list[float]:
-    """Seconds lost to each failure.
-
-    Args:
-        times: when the job advanced.
-        struck: when each failure did, in order.
-        end: of the last one's share.
-        usual: seconds between two advances.
-    """
-    lost = [0.0] * len(struck)
-    last = max((at for at in times if at <= struck[0]), default=struck[0])
-    for before, after in pairwise([last, *(at for at in times if struck[0] < at < end), end]):
-        if after - before > SLOW * usual:
-            for number, (since, until) in enumerate(pairwise([*struck, end])):
-                lost[number] += max(0.0, min(after, until) - max(before + usual, since))
-    return lost
+def goodput(steps: Sequence[Event], start: float, end: float, usual: float, groups: int) -> float:
+    """Return the batches that advanced the job, as a percentage of those of a fault-free job."""
+    batches: int = sum(step["replicas"] for step in advances(steps) if start < step["at"] <= end)
+    return 100 * batches * usual / (groups * (end - start))

@@ -16,6 +16,7 @@ from benchmarks.loops.failures import LIGHTHOUSE, STOP, WEDGE, Failure
 from benchmarks.loops.job import LOOK_EVERY_S, REPOSITORY, Trainer, TrainingStopped
 from benchmarks.loops.journal import stuck_path
 from benchmarks.loops.verdict import Journals
+from benchmarks.timeouts import COLLECTIVE_TIMEOUT, PROGRESS_TIMEOUT, lighthouse_flags
 from procguard.system.servers import HeldPort
 
 RESTART_AFTER_S = 0.5
@@ -25,35 +26,32 @@ START_S = 180.0
 """For the first step of all, on a crowded machine."""
 
 
-def procguard_lighthouse(port: int, folder: Path) -> list[str]:
+def procguard_lighthouse(port: int, folder: Path, settings: str) -> list[str]:
     command = [sys.executable, "-m", "procguard.lighthouse.cli", f"--port={port}", f"--state-dir={folder}"]
-    return [*command, "--min-replicas=1"]
+    return [*command, "--min-replicas=1", *lighthouse_flags(settings)]
 
 
-def torchft_lighthouse(port: int, folder: Path) -> list[str]:
-    """Its command line, with the defaults."""
+def torchft_lighthouse(port: int, folder: Path, settings: str) -> list[str]:
     program = str(Path(sys.executable).with_name("torchft_lighthouse"))
-    return [program, f"--bind=127.0.0.1:{port}", "--min_replicas=1"]
+    return [program, f"--bind=127.0.0.1:{port}", "--min_replicas=1", *lighthouse_flags(settings, "_")]
 
 
-LIGHTHOUSES: Mapping[str, Callable[[int, Path], list[str]]] = {
+LIGHTHOUSES: Mapping[str, Callable[[int, Path, str], list[str]]] = {
     "procguard": procguard_lighthouse,
     "torchft": torchft_lighthouse,
 }
-COLLECTIVE_TIMEOUT_S, QUORUM_TIMEOUT_S = "10", "20"
-"""For both. They ship with 60, with which torchft hardly trains. Who asks for a quorum has to wait for others
-whose collective times out."""
-ENVIRONMENT = {
-    "OMP_NUM_THREADS": "1",
-    "PYTHONPATH": str(REPOSITORY),
-    "PROCGUARD_PROGRESS_TIMEOUT_SEC": "2",
-    "PROCGUARD_TIMEOUT_SEC": COLLECTIVE_TIMEOUT_S,
-    "PROCGUARD_QUORUM_TIMEOUT_SEC": QUORUM_TIMEOUT_S,
-    "TORCHFT_TIMEOUT_SEC": COLLECTIVE_TIMEOUT_S,
-    "TORCHFT_QUORUM_TIMEOUT_SEC": QUORUM_TIMEOUT_S,
-    "TORCHFT_QUORUM_RETRIES": "3",  # or a trainer ends when the lighthouse does
-}
+ENVIRONMENT = {"OMP_NUM_THREADS": "1", "PYTHONPATH": str(REPOSITORY)}
 LOG_TAIL_CHARS = 2000
+
+
+def timeout_environment(settings: str) -> dict[str, str]:
+    """Return the environment variables that apply these settings to either library."""
+    timeouts = {
+        "PROCGUARD_TIMEOUT_SEC": COLLECTIVE_TIMEOUT[settings],
+        "TORCHFT_TIMEOUT_SEC": COLLECTIVE_TIMEOUT[settings],
+        "PROCGUARD_PROGRESS_TIMEOUT_SEC": PROGRESS_TIMEOUT[settings],
+    }
+    return {name: f"{timeout.total_seconds():g}" for name, timeout in timeouts.items() if timeout}
 
 
 class Kept:
@@ -108,12 +106,12 @@ class LastingJob:
     Whoever makes one sees to it that no process remains (``ended_at_last``).
     """
 
-    def __init__(self, contender: str, folder: Path, groups: int, step_time_s: float) -> None:
+    def __init__(self, contender: str, settings: str, folder: Path, groups: int, step_time_s: float) -> None:
         self._trainers = [Trainer(folder, group, 0) for group in range(groups)]
         self._folder = folder
         with closing(HeldPort()) as held:
             port = held.port
-        command = LIGHTHOUSES[contender](port, folder / "lighthouse")
+        command = LIGHTHOUSES[contender](port, folder / "lighthouse", settings)
         self._lighthouse = Kept(command, ENVIRONMENT, folder / "lighthouse.log", folder / "none")
         self._await_lighthouse(port)
         address = f"127.0.0.1:{port}"
@@ -123,6 +121,7 @@ class LastingJob:
                 [*trainer, str(step_time_s)],
                 {
                     **ENVIRONMENT,
+                    **timeout_environment(settings),
                     "PROCGUARD_LIGHTHOUSE": address,
                     "TORCHFT_LIGHTHOUSE": f"http://{address}",
                     "REPLICA_GROUP_ID": str(group),

@@ -37,7 +37,8 @@ def report_of(benchmark: str, *flags: str) -> dict[str, Any]:
     assert report["benchmark"] == benchmark
     for case in report["cases"]:
         assert case["n"] > 0
-        assert 0 <= case["min"] <= case["p50"] <= case["p99"] <= case["max"], case
+        values = [0, *(case[key] for key in ("min", "p50", "p99", "max") if case[key] is not None)]
+        assert values == sorted(values), case
     return report
 
 

@@ -26,7 +26,7 @@ def test_a_small_ingest() -> None:
         ("connections with CURVE", 3, "CPU ms each"),
         *((name, members, unit) for name in SMOOTHLY for members in (1, 10) for unit in LOADS),
     }
-    assert len(report["targets"]) == 2 * 2
+    assert len(report["targets"]) == 2
 
 
 @pytest.mark.chaos  # torchft's lighthouse imports torch

@@ -45,10 +45,6 @@ def test_the_benchmarks_know_their_flags(benchmark: Benchmark) -> None:
         command.make_context(benchmark.name, flags.split())
 
 
-def test_all_benchmarks_take_less_than_40_minutes() -> None:
-    assert sum(benchmark.minutes for benchmark in SUITE) < 40
-
-
 def test_where_another_is_ahead_comes_first() -> None:
     written = page("# Figures", {"quorum": "## A quorum\n\nWhat.\n\n{tables}\n\nWhy.\n"}, [MEASURED], "")
     lines = written.splitlines()

@@ -18,8 +18,23 @@ def test_a_quantile_is_one_of_the_values(share: float, value: int) -> None:
 
 def test_a_case_says_what_its_figures_are() -> None:
     times = Case.of("crash", 4, [3.0, 1.0, 2.0], "a note")
-    assert times == Case("crash", 4, 3, 1.0, 2.0, 3.0, 3.0, "ms", "a note")
+    assert times == Case("crash", 4, 3, 1.0, None, None, 3.0, "ms", "a note")
     assert Case.of("RSS", 4, [60.0], unit="MiB").unit == "MiB"
+
+
+@pytest.mark.parametrize(
+    ("n", "p50", "p99"), [(4, None, None), (5, 3, None), (99, 50, None), (100, 50.5, 99)]
+)
+def test_quantiles_require_enough_samples(n, p50, p99) -> None:
+    case = Case.of("crash", 4, range(1, n + 1))
+    assert (case.p50, case.p99) == (p50, p99)
+
+
+def test_cut_off_trials_are_not_measurements() -> None:
+    some = Case.of_trials("hang", 4, [1, 2, 3, 4, 5, None], limit_s=30)
+    assert (some.n, some.cut_off, some.p50, some.max) == (5, 1, None, 5)
+    none = Case.of_trials("hang", 4, [None], limit_s=30)
+    assert (none.n, none.cut_off, none.min, none.max) == (0, 1, None, None)
 
 
 def test_a_target_bounds_from_above_or_from_below() -> None:
@@ -43,6 +58,6 @@ def test_a_report_is_a_table_or_one_json_object(capsys: pytest.CaptureFixture[st
     }
     report.show(as_json=False)
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
-    assert ["heal", "2", "1", "1.25", "1.25", "1.25", "1.25", "GB/s"] in lines
+    assert ["heal", "2", "1", "1.25", "-", "-", "1.25", "GB/s"] in lines
     assert ["heal", "GB/s", "at", "least", "1", "1.25", "met"] in lines
     assert ["memory", "at", "most", "1.5", "2.0", "MISSED"] in lines

@@ -25,4 +25,4 @@ def test_a_few_restarts() -> None:
         ("start all", 5, "s"),
         ("stop all", 5, "s"),
     }
-    assert len(report["targets"]) == 10
+    assert len(report["targets"]) == 7

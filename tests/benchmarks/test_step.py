@@ -11,6 +11,7 @@ from tests.benchmarks.running import cases, report_of
 
 @pytest.mark.chaos
 def test_few_steps() -> None:
+    pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
     report = report_of("step", "--steps=5", "--members=2", "--alone")
     assert cases(report) == {(f"step, {kind}", 2, "ms") for kind in (OURS, ASKING)}
 

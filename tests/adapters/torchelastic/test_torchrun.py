@@ -16,9 +16,9 @@ import pytest
 
 pytest.importorskip("torch")
 
-from benchmarks.agent import SCRIPT as MEET
 from procguard.adapters.torchelastic import create
 from procguard.errors import UsageError
+from tests.adapters.torchelastic.meeting import MEET
 from tests.lighthouse.running import REPOSITORY, Lighthouse, Running
 
 WORKER_S = 120.0

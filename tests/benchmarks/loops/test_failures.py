@@ -12,8 +12,8 @@ from benchmarks.loops.failures import (
     KINDS,
     advances,
     failures,
+    goodput,
     in_order,
-    lost_s,
     steps_lost,
     usual_s,
 )
@@ -50,15 +50,14 @@ def test_lost_steps_did_not_count_or_are_taken_again() -> None:
     assert steps_lost(in_order({(0, 0): again})) == 3
 
 
-def test_what_is_longer_than_usual_is_lost_to_the_failure_that_struck_last() -> None:
-    times = [0.0, 1.0, 2.0, 3.0, 7.0, 8.0, 9.4]
-    assert usual_s(times) == 1.0
-    assert lost_s(times, struck=[2.5, 8.5], end=10.0, usual=1.0) == pytest.approx([3.0, 0.0])
+def test_usual_step_time_ignores_stalls() -> None:
+    assert usual_s([0.0, 1.0, 2.0, 3.0, 7.0, 8.0, 9.4]) == 1.0
 
 
-def test_a_long_silence_is_shared_by_those_that_struck_in_it() -> None:
-    assert lost_s([0.0, 1.0], struck=[1.5, 5.0, 8.0], end=10.0, usual=1.0) == pytest.approx([3.0, 3.0, 2.0])
-
-
-def test_a_job_that_never_advances_loses_all_but_a_step() -> None:
-    assert lost_s([], struck=[0.0, 5.0], end=10.0, usual=1.0) == pytest.approx([4.0, 5.0])
+@pytest.mark.parametrize(
+    ("numbers", "replicas", "percent"),
+    [([1, 2, 3, 4], 4, 100), ([1, 2, 3, 4], 3, 75), ([1, 2, 1, 2], 4, 50), ([1], 2, 12.5), ([], 4, 0)],
+)
+def test_goodput_counts_new_steps_weighted_by_replicas(numbers, replicas, percent) -> None:
+    steps = [step(at, number) | {"replicas": replicas} for at, number in enumerate(numbers, 1)]
+    assert goodput(steps, start=0, end=4, usual=1, groups=4) == percent

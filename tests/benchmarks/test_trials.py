@@ -1,0 +1,32 @@
+"""Scheduling of fault-injection trials, in virtual time."""
+
+from __future__ import annotations
+
+import pytest
+
+from benchmarks import trials
+
+
+class Clock:
+    now = 0.0
+
+    def monotonic(self):
+        return self.now
+
+    def sleep(self, seconds):
+        self.now += seconds
+
+
+@pytest.mark.parametrize(("overlap", "expected"), [(False, [60, 120]), (True, [60, 61])])
+def test_trials_overlap_only_on_request(monkeypatch, overlap, expected) -> None:
+    clock, finished = Clock(), []
+    monkeypatch.setattr(trials, "time", clock)
+
+    def trial():
+        deadline = clock.now + 60
+        while clock.now < deadline:
+            yield
+        finished.append(round(clock.now))
+
+    trials.run_trials([trial(), trial()], overlap=overlap)
+    assert finished == expected
