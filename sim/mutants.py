@@ -222,6 +222,20 @@ MUTANTS = (
         _rounds_of_cut_off,
     ),
     Mutant(
+        "a run succeeds when the surviving nodes have finished",
+        "lighthouse.rendezvous.run:Run.look",
+        "all(node.name in self.finished for node in self.round.nodes)",
+        "left and all(name in self.finished for name in left)",
+        _rounds,
+    ),
+    Mutant(
+        "a short stall evicts a node",
+        "lighthouse.rendezvous.requests:RendezvousRequests.decide",
+        "self._tolerate_stalls(job, run, now)",
+        "pass",
+        _rounds,
+    ),
+    Mutant(
         "a round outlives its nodes",
         "lighthouse.rendezvous.run:Run.look",
         "if node.name not in left and node.name not in self.finished:",
@@ -258,7 +272,7 @@ MUTANTS = (
     ),
     Mutant(
         "a run does not end when all have finished",
-        "lighthouse.rendezvous.run:Run._change",
+        "lighthouse.rendezvous.run:Run.report",
         "self.finished[name] = report.finish",
         "pass",
         _rounds,

@@ -18,7 +18,7 @@ from procguard.client.rendezvous.session import NodeSession
 from procguard.wire import codec
 from procguard.wire.listener_messages import IncarnationOver, Joined, Joining
 from procguard.wire.messages import Cause, CauseKind, Claim, Hello, Process, Welcome
-from procguard.wire.rendezvous_messages import Finish, NodeOffer, Round, RoundId, RunEnd, RunLimits
+from procguard.wire.rendezvous_messages import Finish, NodeOffer, Round, RoundId, RunEnd
 from sim.clock import Alarm, VirtualClock
 from sim.listening import SimListener, Status
 from sim.network import MemberEnd, Network, Path
@@ -49,6 +49,8 @@ class Sees(Protocol):
 
     def stops(self, node: SimNode, why: str) -> None: ...
 
+    def succeeds(self, node: SimNode) -> None: ...
+
 
 class SimNode:
     """One agent from its start to its end."""
@@ -60,7 +62,7 @@ class SimNode:
         path: Path,
         random: Random,
         numbers: Callable[[], int],
-        limits: RunLimits,
+        offer: NodeOffer,
         sees: Sees,
     ) -> None:
         self.name = name
@@ -68,13 +70,14 @@ class SimNode:
         self.doing = Doing.JOINING
         self.place: Round | None = None
         """The round in which its workers run, or ran last."""
+        self.finished_in: list[Round | None] = []
         self.computer = Computer(network.clock)
         self.status = Status()
         self.is_stopped = False
         self.cause: Cause | None = None
         self._clock: VirtualClock = network.clock
         self._network, self._random, self._numbers, self._sees = network, random, numbers, sees
-        self._offer = NodeOffer(name, 29500, 1, None, limits)
+        self._offer = offer
         self._session: NodeSession | None = None
         self._restarts_at = inf
         self._alarm: Alarm | None = None
@@ -127,6 +130,7 @@ class SimNode:
         if self.doing is Doing.WORKING and self._session is not None and self.computer.running:
             self._session.finished(Finish.FOR_NOW, self._clock.now)
             self.doing = Doing.FINISHED
+            self.finished_in.append(self.place)
             self.wake()
 
     def wake(self) -> None:
@@ -198,6 +202,8 @@ class SimNode:
             self._become_member()
         if session.end is not RunEnd.OPEN and self.doing in (Doing.WAITING, Doing.FINISHED):
             self._sees.line(f"{self.name} ends with its run")
+            if session.has_succeeded:
+                self._sees.succeeds(self)
             self.kill()
 
     def _stop_workers(self, why: str) -> None:

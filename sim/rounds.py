@@ -17,7 +17,7 @@ import click
 from procguard.lighthouse.events import Effect, Event, SendMessage
 from procguard.lighthouse.rendezvous.formation import STOP_S
 from procguard.wire.messages import Settings
-from procguard.wire.rendezvous_messages import Round, RoundFormed, RoundId, RunLimits
+from procguard.wire.rendezvous_messages import NodeOffer, Round, RoundFormed, RoundId, RunLimits
 from procguard.wire.snapshot_messages import MemberState
 from sim.clock import VirtualClock
 from sim.invariants import OWN_ERRORS, Findings, Violation
@@ -35,6 +35,7 @@ ANY = (
 )
 LAST_FAULT_S = 15.0
 LAST_CALL_S = 2.0
+KEEP_ALIVE_S = 15.0
 CALM_S = STOP_S + 15.0
 """After the last fault: one that is waited for in vain is so for no longer."""
 
@@ -54,6 +55,8 @@ class Rounds:
         self.lighthouse = Lighthouse(self.clock, self.network, SETTINGS, 1, self.stepped, self.turned)
         least = self.random.randint(1, 3)
         self.limits = RunLimits(least, self.random.randint(least, 5), LAST_CALL_S, None)
+        self.keep_alive_s = 0.0 if seed % 2 else KEEP_ALIVE_S
+        """With it, no stall or partition of these schedules may evict a node of a running round."""
         self.nodes: dict[str, SimNode] = {}
         self._numbers = numbering()
         self._formed: dict[RoundId, Round] = {}
@@ -78,6 +81,8 @@ class Rounds:
             self.clock.after(self.random.uniform(1.0, LAST_FAULT_S), self.random.choice(self._faults))
         self.clock.run_until(LAST_FAULT_S + CALM_S)
         self.check_calm()
+        if self.random.random() < 0.5:
+            self.lose_last_node()
         self.finish()
 
     # --- what happens
@@ -86,8 +91,9 @@ class Rounds:
         name = f"n{self._numbers()}"
         path = Path(0.0005, 0.005, self.random.choice([0.0, 0.01]), Random(f"path {name}"))
         self.line(f"{name} starts")
+        offer = NodeOffer(name, 29500, 1, None, self.limits, self.keep_alive_s)
         self.nodes[name] = SimNode(
-            name, self.network, path, Random(f"node {name}"), self._numbers, self.limits, self
+            name, self.network, path, Random(f"node {name}"), self._numbers, offer, self
         )
 
     def kill(self) -> None:
@@ -105,7 +111,8 @@ class Rounds:
     def stop(self) -> None:
         for node in self.some_node():
             length_s = self.random.uniform(0.2, 4.0)
-            self._unwell.add(node.name)
+            if not self.keep_alive_s:
+                self._unwell.add(node.name)
             self.line(f"{node.name} is stopped for {length_s:.2f} s")
             node.stop()
             self.clock.after(length_s, node.go_on)
@@ -125,7 +132,8 @@ class Rounds:
     def partition(self) -> None:
         for node in self.some_node():
             length_s = self.random.uniform(0.1, 3.0)
-            self._unwell.add(node.name)
+            if not self.keep_alive_s:
+                self._unwell.add(node.name)
             self.line(f"{node.name} is cut off for {length_s:.2f} s")
             self.block(node, 1)
             self.clock.after(length_s, self.block, node, -1)
@@ -193,6 +201,29 @@ class Rounds:
         lost, is_gone, _ = why.partition(" is gone")
         if is_gone and lost not in self._unwell:
             self.findings.report("never-lost", f"{node.name} stops its workers, for {why}; it is well")
+
+    def succeeds(self, node: SimNode) -> None:
+        """A node reports success only if every node of one round has finished in that round."""
+        if not any(
+            all(formed in self.nodes[each.name].finished_in for each in formed.nodes)
+            for formed in self._formed.values()
+        ):
+            self.findings.report("false-success", f"{node.name} reports success, but no round has finished")
+
+    def lose_last_node(self) -> None:
+        """All nodes but one finish, and that one is lost. The others must run again."""
+        working = [node for node in self.living() if node.doing is Doing.WORKING]
+        if not working:
+            return
+        lost = working.pop(self.random.randrange(len(working)))
+        for node in working:
+            node.finish()
+        self.clock.run_until(self.clock.now + self.random.uniform(0.0, 1.0))
+        self.line(f"{lost.name} is lost after the others have finished")
+        self._unwell.add(lost.name)
+        lost.kill(vanished=self.random.random() < 0.5)
+        self.clock.run_until(self.clock.now + self.keep_alive_s + 12.0)
+        self.check_calm()
 
     def check_calm(self) -> None:
         """Nobody waits for ever: as many as may work do so, in one round."""

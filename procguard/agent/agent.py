@@ -87,7 +87,7 @@ class LocalElasticAgent:
         spec: WorkerSpec,
         logs_specs: DefaultLogsSpecs | None = None,
         start_method: str = "spawn",
-        exit_barrier_timeout: float = 300.0,
+        exit_barrier_timeout: float = inf,
         log_line_prefix_template: str | None = None,
         shutdown_timeout: float = 30.0,
         health_check_server: HealthCheckServer | None = None,

@@ -145,6 +145,9 @@ class CalledOff:
 class OthersFinished:
     """The answer to ``AwaitOthers``."""
 
+    ending: Ending = Ending.SUCCEEDED
+    why: str = ""
+
 
 @dataclass(frozen=True, slots=True)
 class Signalled:
@@ -290,7 +293,7 @@ class AgentCore:
                 yield from self._workers_stopped(answer)
             case OthersFinished():
                 if self.phase is Phase.FINISHED:
-                    yield self._end(Outcome(Ending.SUCCEEDED))
+                    yield self._end(Outcome(answer.ending, answer.why))
 
     # --- a round ---
 

@@ -16,6 +16,7 @@ from procguard.guard.process.exits import WorkerState
 from procguard.guard.process.manager import ProcessManager
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.wire.codec import decode, encode
+from procguard.wire.rendezvous_messages import RunEnd
 from procguard.wire.snapshot_messages import MemberState, Snapshot, SnapshotRequest
 
 NAME = "lighthouse"
@@ -54,10 +55,17 @@ class EmbeddedLighthouse:
     def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
         """End it, once the others have heard that the run is over; at once where node 0 alone is to end."""
         is_told_to_end = kind is not None and issubclass(kind, (SignalException, KeyboardInterrupt))
-        until = time.monotonic() + (0.0 if is_told_to_end else LAST_NODES_S)
-        while time.monotonic() < until and self._has_members():
-            time.sleep(LOOK_S)
-        self._manager.close()
+        with closing(self._manager):
+            while kind is None and self._has_running_nodes():  # they need it to learn the job's result
+                time.sleep(10 * LOOK_S)
+            until = time.monotonic() + (0.0 if is_told_to_end else LAST_NODES_S)
+            while time.monotonic() < until and self._has_members():
+                time.sleep(LOOK_S)
+
+    def _has_running_nodes(self) -> bool:
+        found = self._ask(LAST_NODES_S)
+        runs = [job.run for job in found.jobs if job.run] if found else []
+        return any(run.nodes and run.status.end is RunEnd.OPEN for run in runs)
 
     def _await_answer(self) -> None:
         until = time.monotonic() + START_TIMEOUT_S
@@ -72,16 +80,16 @@ class EmbeddedLighthouse:
                 )
 
     def _has_members(self) -> bool:
-        found = self._ask()
+        found = self._ask(LAST_NODES_S)
         return found is not None and any(
             member.state in _LIVING for job in found.jobs for member in job.members
         )
 
-    def _ask(self) -> Snapshot | None:
-        """What it knows; None when it does not answer at once."""
+    def _ask(self, timeout_s: float = 10 * LOOK_S) -> Snapshot | None:
+        """What it knows; None when it does not answer in time."""
         with closing(ZmqMemberTransport(self._loopback, self._port, None)) as transport:
             transport.send(encode(SnapshotRequest("")))
-            transport.wait(10 * LOOK_S)
+            transport.wait(timeout_s)
             for frame in transport.receive(count_max=1):
                 try:
                     answer = decode(frame)

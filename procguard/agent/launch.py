@@ -11,6 +11,7 @@ import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from math import inf
 from typing import Any, Literal
 
 from procguard.agent.agent import STOP_SIGNALS, LocalElasticAgent
@@ -58,7 +59,7 @@ class LaunchConfig:
     virtual_local_rank: bool = False
     shutdown_timeout: float | None = None
     restart_timeout: float | None = None
-    exit_barrier_timeout: float = 300.0
+    exit_barrier_timeout: float = inf
     forward_signals: str = ""
     on_agent_death: OnAgentDeath = "kill"
     progress_timeout: float | Literal["auto"] | None = None

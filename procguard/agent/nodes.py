@@ -130,6 +130,7 @@ def _connected(
         master_port=0 if is_shared else job.master_port or MASTER_PORT,
         join_timeout_s=found.join_timeout_s,
         connect_timeout_s=found.connect_timeout_s,
+        keep_alive_s=found.keep_alive_s,
         is_shared=is_shared,
         environ=environment if is_shared else {},  # node 0's own lighthouse knows of no keys
     )

@@ -104,9 +104,15 @@ class RoundCalls:
 
     def _await_others(self, timeout_s: float) -> None:
         self._rendezvous.finished()
-        if not self._rendezvous.all_finished(timeout_s):
+        try:
+            succeeded = self._rendezvous.all_finished(timeout_s)
+        except Exception as error:  # noqa: BLE001 - raised again by the agent's thread
+            self.error = error
+            self._told(core.OthersFinished(Ending.NO_ROUND, str(error)))
+            return
+        if not succeeded:
             if self._rendezvous.called_off():
                 return  # which is told elsewhere
             self._others_run = True
-            _log.warning("Workers of other nodes still run after %.0f s; this one ends", timeout_s)
+            _log.warning("Stopped waiting for the other nodes. The exit code covers only this node's workers")
         self._told(core.OthersFinished())

@@ -80,7 +80,7 @@ class Core:
         self._joins = JoinRequests(options, self.members, self._leases, self._ids, self.timers, self._outbox)
         self._quorums = QuorumRequests(options.settings, self.members, self._ids, self.timers, self._outbox)
         self.rendezvous = RendezvousRequests(
-            options.settings, self.members, self._ids, self.timers, self._outbox
+            options.settings, self.members, self._leases, self._ids, self.timers, self._outbox
         )
         self._started_at = now
         self._handle: dict[type, Callable[[bytes, Any, float], None]] = {

@@ -64,7 +64,7 @@ class Leases:
             self._start(slot, now)
         if beat.stopped is not slot.stopped:
             slot.stopped = beat.stopped
-            length_s = self._settings.heartbeat_timeout_s
+            length_s = self._stopped_s(slot)
             self._timers.run_while(beat.stopped, Timer.STOPPED, slot, now, length_s)
         if beat.stops > member.stops:
             self._members.stop_wanted(member, beat.stops)
@@ -78,7 +78,9 @@ class Leases:
             return
         if not slot.suspect:
             slot.suspect = True
-            self._timers.start(Timer.GRACE, slot, now, self._settings.disconnect_grace_s)
+            self._timers.start(
+                Timer.GRACE, slot, now, max(self._settings.disconnect_grace_s, slot.min_grace_s)
+            )
         slot.member.transition(Trigger.CONNECTION_LOST, now)
         self._members.changed(slot.member.job_id)
 
@@ -146,10 +148,25 @@ class Leases:
 
     # --- the lease
 
+    def set_minimums(self, slot: Slot, timeout_s: float, grace_s: float, now: float) -> None:
+        """Set lower bounds for one rank's timeouts, and restart the timers that are affected."""
+        if timeout_s != slot.min_timeout_s:
+            slot.min_timeout_s = timeout_s
+            self._start(slot, now)
+            if slot.stopped:
+                self._timers.start(Timer.STOPPED, slot, now, self._stopped_s(slot))
+        if grace_s != slot.min_grace_s:
+            slot.min_grace_s = grace_s
+            if slot.suspect:
+                self._timers.start(Timer.GRACE, slot, now, max(self._settings.disconnect_grace_s, grace_s))
+
+    def _stopped_s(self, slot: Slot) -> float:
+        return max(self._settings.heartbeat_timeout_s, slot.min_timeout_s)
+
     def _start(self, slot: Slot, now: float, more_s: float = 0.0) -> None:
         settings = self._settings
         length_s = settings.thread_heartbeat_timeout_s if slot.threaded else settings.heartbeat_timeout_s
-        self._timers.leases.start(slot, now, length_s + more_s)
+        self._timers.leases.start(slot, now, max(length_s, slot.min_timeout_s) + more_s)
 
     def _recover(self, slot: Slot, trigger: Trigger, now: float) -> None:
         """Note that a rank is heard. Its member is alive again once no rank of it is suspect or missing."""

@@ -104,6 +104,8 @@ class Slot:
         "heartbeat_at",
         "listener_peer",
         "member",
+        "min_grace_s",
+        "min_timeout_s",
         "phase",
         "process",
         "progress",
@@ -127,6 +129,8 @@ class Slot:
         self.earlier: deque[Speaker] = deque(maxlen=SPEAKERS_REMEMBERED_MAX)
         """Listeners that another one has replaced, the last one last."""
         self.suspect = False
+        self.min_timeout_s = self.min_grace_s = 0.0
+        """Lower bounds for this rank's heartbeat timeout and disconnect grace period."""
         self.threaded = True
         self.stopped = False
         self.phase = Phase.STARTING

@@ -8,7 +8,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import NamedTuple
 
-from procguard.wire.messages import Incarnation, Name, Opaque, Seconds, Text, Token, UInt63
+from procguard.wire.messages import Incarnation, Name, Opaque, Seconds, Text, Token, UInt63, optional_fields
 
 
 class RunLimits(NamedTuple):
@@ -22,6 +22,7 @@ class RunLimits(NamedTuple):
     """So often the workers may fail, on whichever node; None: nobody counts."""
 
 
+@optional_fields("keep_alive_s")
 class NodeOffer(NamedTuple):
     """A node as it asks for a place in the next round."""
 
@@ -32,6 +33,8 @@ class NodeOffer(NamedTuple):
     node_rank: UInt63 | None
     """The group rank that it wants; None: any."""
     limits: RunLimits
+    keep_alive_s: Seconds = 0.0
+    """How long a node of this run may be silent before it is evicted; 0: the lighthouse's own timeouts."""
 
 
 class RoundNode(NamedTuple):

@@ -23,6 +23,8 @@ with open(name, "a") as file:
 while not os.path.exists("end"):
     if os.path.exists(f"{name}.fail{start}"):
         sys.exit(5)
+    if os.path.exists(f"{name}.done"):
+        break
     if os.path.exists(f"{name}.unfit"):
         sys.exit(94)
     time.sleep(0.01)
@@ -168,6 +170,17 @@ def test_who_loses_node_0_and_its_lighthouse_is_told_to_start_it_again(run: Run,
     _, errors = second.communicate()
     assert second.returncode == 200
     assert "start procguard-run again on node 0" in errors
+
+
+def test_finished_node_fails_if_node_0_is_lost_with_its_lighthouse(run: Run, tmp_path: Path) -> None:
+    options = ("--nnodes=2", f"--master-port={free_ports() - PORT_OFFSET}", "--rdzv-conf=connect_timeout=3")
+    job = Job(run, tmp_path, *options)
+    job.do("1.done")
+    first, second = (job.agent(name, f"--node-rank={name}") for name in "01")
+    job.told("1", "1 2 0")
+    first.kill()
+    second.communicate()
+    assert second.returncode == 200
 
 
 def test_a_shared_lighthouse_wants_a_name_for_the_job(run: Run, address: str) -> None:

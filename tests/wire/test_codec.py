@@ -39,6 +39,7 @@ from procguard.wire.messages import (
     UInt63,
 )
 from procguard.wire.protocol import KIND_OF, KINDS, PROTOCOL_VERSION
+from procguard.wire.rendezvous_messages import NodeOffer
 from procguard.wire.snapshot_messages import CostView, JobView, MemberView, QuorumView
 
 ITEMS_MAX = 3
@@ -455,6 +456,7 @@ def test_every_field_has_its_bounds():
             look_at(kind, seen)
     assert not seen & {int, float, str, bytes}
     assert {kind: kind._field_defaults for kind in seen if getattr(kind, "_field_defaults", None)} == {
+        NodeOffer: {"keep_alive_s": 0.0},
         Process: {"pid_namespace": 0},
         CostView: {"seconds_settled": None},
         JobView: {

@@ -52,6 +52,7 @@ def connect_backend(params: RendezvousParameters) -> LighthouseBackend:
             node_rank=found.node_rank,
             join_timeout_s=found.join_timeout_s,
             connect_timeout_s=found.connect_timeout_s,
+            keep_alive_s=found.keep_alive_s,
         )
     except LighthouseError as error:
         raise RendezvousConnectionError(str(error)) from None

@@ -11,6 +11,7 @@ from procguard.wire.rendezvous_messages import RunLimits
 
 _log = logging.getLogger(__name__)
 
+SECONDS_MAX = 1e9
 ENDPOINT = "--rdzv-endpoint"
 LIGHTHOUSE = "PROCGUARD_LIGHTHOUSE"
 
@@ -24,11 +25,12 @@ class Parameters(NamedTuple):
     node_rank: int | None
     join_timeout_s: float
     connect_timeout_s: float
+    keep_alive_s: float
 
 
 def _seconds(text: object) -> float:
     seconds = float(str(text))
-    if not 0 <= seconds <= 1e9:
+    if not 0 <= seconds <= SECONDS_MAX:
         raise ValueError
     return seconds
 
@@ -44,11 +46,13 @@ KEYS: dict[str, tuple[Callable[[object], float], str, float | None]] = {
     "join_timeout": (_seconds, "seconds", 600.0),
     "last_call_timeout": (_seconds, "seconds", 30.0),
     "connect_timeout": (_seconds, "seconds", 60.0),
+    "keep_alive_interval": (_seconds, "seconds", 5.0),
+    "keep_alive_max_attempt": (_count, "a whole number, 0 or more", 3),
     "node_rank": (_count, "a whole number, 0 or more", None),
 }
 """Of ``--rdzv-conf``: how to read each, what to write, and what holds without it."""
 OF_C10D = {
-    *("close_timeout", "heartbeat_timeout", "is_host", "keep_alive_interval", "keep_alive_max_attempt"),
+    *("close_timeout", "heartbeat_timeout", "is_host"),
     *("read_timeout", "store_type", "timeout", "use_libuv"),
 }
 """Keys of torch's own backends that have no meaning here: whoever changes one flag need not change these."""
@@ -90,4 +94,5 @@ def read(
         None if node_rank is None else int(node_rank),
         values["join_timeout"] or 0.0,
         values["connect_timeout"] or 0.0,
+        min((values["keep_alive_interval"] or 0.0) * (values["keep_alive_max_attempt"] or 0), SECONDS_MAX),
     )

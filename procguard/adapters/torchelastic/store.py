@@ -5,7 +5,7 @@ the node. So when a node dies at that very moment, the survivors read stand-ins 
 would have said. They start their workers, learn with their next look that the round is over, and go on to the
 next one.
 
-Its barrier at the end of the run is the lighthouse's: that waits for those who live.
+Its barrier at the end of the run is the lighthouse's: it passes only when every node has succeeded.
 """
 
 from __future__ import annotations
@@ -13,11 +13,13 @@ from __future__ import annotations
 import json
 import logging
 from datetime import timedelta
+from math import inf
 from typing import Any
 
 from torch.distributed import DistStoreError, Store
 
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, RoundOver
+from procguard.errors import LighthouseUnreachable
 from procguard.wire.rendezvous_messages import StoreOperation
 
 _log = logging.getLogger(__name__)
@@ -81,13 +83,23 @@ class RoundStore(Store):
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
         timeout_s = (timeout or self._timeout).total_seconds()
         if keys[0].startswith(EXIT_BARRIER):
-            if not self._rendezvous.all_finished(timeout_s):
-                _log.warning("Leaving before all other nodes have finished")
+            self._await_success()
             return
         try:
             self._ask(StoreOperation.GET, keys, timeout_s=timeout_s)
         except RoundOver as over:
             raise DistStoreError(str(over)) from None
+
+    def _await_success(self) -> None:
+        """Raise ``SystemExit`` unless the job succeeds: torch's agent exits with 0 after any ``Exception``.
+
+        torchrun's barrier timeout is ignored, because a slow node can still fail.
+        """
+        try:
+            if not self._rendezvous.all_finished(inf):
+                raise SystemExit(f"The job did not succeed on all nodes: {self._rendezvous.called_off()}")
+        except LighthouseUnreachable as error:
+            raise SystemExit(str(error)) from None
 
     def _ask(
         self,

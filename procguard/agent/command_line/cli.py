@@ -6,6 +6,7 @@ import os
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from math import inf
 
 from procguard import ctrl_c
 from procguard.agent.command_line import devices, slurm
@@ -85,7 +86,7 @@ def config_of(line: CommandLine, environment: Mapping[str, str]) -> LaunchConfig
         virtual_local_rank=options["virtual_local_rank"],
         shutdown_timeout=options["shutdown_timeout"],
         restart_timeout=options["workers_stop_timeout"],
-        exit_barrier_timeout=options["exit_barrier_timeout"],
+        exit_barrier_timeout=options["exit_barrier_timeout"] if "exit_barrier_timeout" in line.given else inf,
         forward_signals=options["forward_signals"],
         on_agent_death=options["on_agent_death"],
         progress_timeout=options["progress_timeout"] or None,

@@ -140,9 +140,10 @@ OPTIONS = (
     Option(
         "exit-barrier-timeout",
         FAILURES,
-        "Seconds to wait for the workers of other nodes to end.  [default: 300]",
+        "Stop waiting for the other nodes S seconds after this node's workers succeed, and exit with 0 "
+        "without knowing their result.  [default: wait until they finish]",
         values.seconds,
-        "300",
+        None,
         "S",
     ),
     Option(

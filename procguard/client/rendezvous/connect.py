@@ -34,6 +34,7 @@ def connect(
     master_port: int = 0,
     join_timeout_s: float = 600.0,
     connect_timeout_s: float = 60.0,
+    keep_alive_s: float = 0.0,
     is_shared: bool = True,
     environ: Mapping[str, str] = os.environ,
 ) -> LighthouseRendezvous:
@@ -79,6 +80,7 @@ def connect(
         join_timeout_s,
         connect_timeout_s,
         needs_node_0=not is_shared,
+        keep_alive_s=keep_alive_s,
     )
     worker_environment = {"PROCGUARD_LIGHTHOUSE": str(at), "PROCGUARD_JOB_ID": run_id}
     return LighthouseRendezvous(options, endpoint.where, join, endpoint.connect, worker_environment)

@@ -60,6 +60,8 @@ class NodeOptions(NamedTuple):
     """So long the lighthouse may be silent while a round is waited for."""
     needs_node_0: bool = False
     """Workers meet on the node that asks for rank 0, whoever else there is: a round without it is none."""
+    keep_alive_s: float = 0.0
+    """See ``NodeOffer``."""
 
 
 class LighthouseRendezvous:
@@ -155,18 +157,24 @@ class LighthouseRendezvous:
         """Our workers have ended well. ``for_good``: they run no more, whatever becomes of the others."""
         with self._news:
             self._session.finished(Finish.FOR_GOOD if for_good else Finish.FOR_NOW, time.monotonic())
+            self._session.heard_at = time.monotonic()
             self._talk.wake()
 
     def all_finished(self, timeout_s: float) -> bool:
-        """Wait until the workers of all living nodes have ended well."""
+        """Wait until every node's workers have succeeded. See ``Rendezvous.all_finished``."""
         give_up_at = time.monotonic() + timeout_s
         with self._news:
             while not self._session.has_succeeded:
                 now = time.monotonic()
                 silent_s = now - self._session.heard_at
                 is_over = self._has_left or self._session.waits_in_vain
-                if is_over or now >= give_up_at or silent_s > self._options.connect_timeout_s:
+                if is_over or now >= give_up_at:
                     return False
+                if silent_s > self._options.connect_timeout_s:
+                    raise LighthouseUnreachable(
+                        "the workers on this node succeeded, but the result of the other nodes is unknown: "
+                        + explain_unreachable(self._where, silent_s)
+                    )
                 self._news.wait(min(give_up_at - now, LOOK_INTERVAL_S))
             return True
 
@@ -217,7 +225,7 @@ class LighthouseRendezvous:
         """The run is over for all nodes; a node that is done then leaves, too."""
         with self._news:
             if not self._has_left:
-                end = RunEnd.SUCCEEDED if self._session.has_finished else RunEnd.FAILED
+                end = RunEnd.SUCCEEDED if self._session.has_succeeded else RunEnd.FAILED
                 self._session.end_run(end, reason, time.monotonic())
                 self._await_answer(CLOSE_TIMEOUT_S)
         self.leave()
@@ -250,7 +258,14 @@ class LighthouseRendezvous:
             self._port.close()
         self._port = None if options.master_port else HeldPort()
         port = self._port.port if self._port else options.master_port
-        return NodeOffer(options.address, port, options.local_world_size, options.node_rank, options.limits)
+        return NodeOffer(
+            options.address,
+            port,
+            options.local_world_size,
+            options.node_rank,
+            options.limits,
+            options.keep_alive_s,
+        )
 
     def _renew_membership(self) -> None:
         """Join the run's job anew, if the lighthouse has given this node up."""
@@ -272,7 +287,10 @@ class LighthouseRendezvous:
         if session.is_answered and session.end is not RunEnd.OPEN:
             text = f"run {self.run_id!r} has {session.end.name.lower()}: {session.end_reason}"
             raise RendezvousClosed(text, succeeded=session.end is RunEnd.SUCCEEDED)
-        if session.refusal is not None and now - session.refused_at > REFUSAL_PATIENCE_S:
+        if (
+            session.refusal is not None
+            and now - session.refused_at > REFUSAL_PATIENCE_S + options.keep_alive_s
+        ):
             raise LighthouseRejected(f"the lighthouse at {self._where} refused: {session.refusal.text}")
         silent_s = now - session.heard_at
         if silent_s > options.connect_timeout_s:

@@ -101,7 +101,11 @@ class Rendezvous(Protocol):
         ...
 
     def all_finished(self, timeout_s: float) -> bool:
-        """Wait until those of all living nodes have; False: not in time, or the round was called off."""
+        """Wait until every node's workers have succeeded. Returns False on timeout or a canceled round.
+
+        Raises:
+            LighthouseUnreachable: the result of the other nodes is unknown.
+        """
         ...
 
     def close(self, reason: str) -> None:

@@ -144,13 +144,8 @@ class NodeSession:
         return self.status.end_reason if self.status else ""
 
     @property
-    def has_finished(self) -> bool:
-        """Our workers have ended well."""
-        return self._report.finish is not Finish.NOT_YET
-
-    @property
     def has_succeeded(self) -> bool:
-        """Those of all living nodes have."""
+        """The workers of every node have succeeded."""
         return self.end is RunEnd.SUCCEEDED
 
     @property

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 from procguard.lighthouse.events import Outbox, SendMessage
 from procguard.lighthouse.ids import IdSequence
+from procguard.lighthouse.leases import Leases
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job
 from procguard.lighthouse.rendezvous.formation import patience_s
@@ -39,12 +40,19 @@ class RendezvousRequests:
     """Takes the reports of all runs' nodes."""
 
     def __init__(
-        self, settings: Settings, members: MemberList, ids: IdSequence, timers: Timers, outbox: Outbox
+        self,
+        settings: Settings,
+        members: MemberList,
+        leases: Leases,
+        ids: IdSequence,
+        timers: Timers,
+        outbox: Outbox,
     ) -> None:
         self.runs: dict[str, Run] = {}
         """By job id."""
         self._settings = settings
         self._members = members
+        self._leases = leases
         self._ids = ids
         self._timers = timers
         self._outbox = outbox
@@ -64,8 +72,14 @@ class RendezvousRequests:
             self._outbox.counters["reports of nodes outside a run"] += 1
             return
         run = self.runs.setdefault(job_id, Run(job_id))
+        if run.end is RunEnd.SUCCEEDED and name not in run.nodes and not report.round:
+            # This may be the next job with the same ID. It repeats its report until this run is deleted.
+            self._outbox.send(peer, NOTHING_TOLD._replace(epoch=self._ids.epoch))
+            return
         if report.claim is not None:
             self._timers.start(Timer.NODES_RETURN, run, now, return_timeout_s(self._settings))
+            keep_alive_s = max((node.offer.keep_alive_s for node in report.claim.nodes), default=0.0)
+            self._timers.start(Timer.NODES_RETURN, self._members.jobs[job_id], now, keep_alive_s)
         is_new = run.serial_of(name, report.incarnation) != report.serial or report.claim is not None
         refusal = run.report(peer, name, report)
         if refusal is not None:
@@ -117,7 +131,11 @@ class RendezvousRequests:
             return
         live = {m.replica_id: LiveNode(m.incarnation, m.state is MemberState.SUSPECT) for m in job.live()}
         settling = self._timers.runs(Timer.SETTLE) or self._timers.runs(Timer.NODES_RETURN, run)
-        run.look(live, _ended(job, run.round), settling=settling)
+        ended = _ended(job, run.round)
+        if run.called_off or not run.unaccounted(live, ended):
+            self._timers.stop(Timer.NODES_RETURN, job)
+        settling |= self._timers.runs(Timer.NODES_RETURN, job)
+        run.look(live, ended, settling=settling)
         if run.is_deserted(live) and not settling:
             self._timers.stop(Timer.NODES_AWAITED, run)
             self._timers.stop(Timer.TRIAL, run)
@@ -127,6 +145,7 @@ class RendezvousRequests:
             self._answer(run, run.store.end())
         outcome = run.form(live, self._ids.epoch, settling=settling)
         self._set_timer(run, now)
+        self._tolerate_stalls(job, run, now)
         is_open = run.is_on_trial and not run.is_judged
         self._timers.run_while(is_open, Timer.TRIAL, run, now, self._settings.disconnect_grace_s)
         if isinstance(outcome, Round):
@@ -134,6 +153,17 @@ class RendezvousRequests:
             self._outbox.effects.append(SendMessage(tuple(peers), RoundFormed(self._ids.epoch, outcome)))
         self._tell(run)
         self._answer_reports(run)
+
+    def _tolerate_stalls(self, job: Job, run: Run, now: float) -> None:
+        """Apply the run's keep-alive timeout, because evicting a node restarts every worker.
+
+        Between rounds there is no restart to avoid, so a closed connection gets only the usual grace period.
+        """
+        is_running = run.round is not None and not run.called_off and run.end is RunEnd.OPEN
+        grace_s = run.keep_alive_s if is_running else 0.0
+        for member in job.live():
+            for slot in member.slots.values():
+                self._leases.set_minimums(slot, run.keep_alive_s, grace_s, now)
 
     def _set_timer(self, run: Run, now: float) -> None:
         """Let the timer run for as long as a run waits for one and the same thing."""

@@ -4,7 +4,7 @@ A round goes on until a node of it is gone, its workers have failed somewhere, o
 the next one. It is then called off, and all its nodes are told why. They stop their workers and ask for a
 place in the next round; ``formation`` says when that forms.
 
-A node whose workers have ended well waits until those of all living nodes have. The run has then succeeded.
+The run succeeds only when the workers of every node of one round have succeeded.
 It may also be ended by a node that gives up, or because workers have failed too often.
 """
 
@@ -45,12 +45,14 @@ class LiveNode(NamedTuple):
 class Node:
     """What a node has reported."""
 
-    __slots__ = ("incarnation", "offer", "peer", "serial")
+    __slots__ = ("can_restart", "incarnation", "offer", "peer", "serial")
 
     def __init__(self, incarnation: Incarnation) -> None:
         self.incarnation = incarnation
         self.peer = b""
         self.serial = 0
+        self.can_restart = True
+        """False once torchrun's agent has entered its exit barrier."""
         self.offer: NodeOffer | None = None
         """Its request for a place in the next round."""
 
@@ -63,6 +65,8 @@ class Run:
         self.nodes: dict[str, Node] = {}
         """Living nodes that have reported, by name; those that ask for a place in the order of coming."""
         self.limits: RunLimits | None = None
+        self.keep_alive_s = 0.0
+        """The longest that any node has requested."""
         self.round: Round | None = None
         self.called_off = ""
         """Why ``round`` is over; empty: it goes on."""
@@ -109,6 +113,9 @@ class Run:
         self.nodes[name] = node
         if is_new:
             self._change(name, node, report)
+        # After a lighthouse restart, the claim arrives in a repetition of the report.
+        if report.finish and self._is_about_round(name, node, report):
+            self.finished[name] = report.finish
         return None
 
     def _offers_beside(self, name: str) -> dict[str, NodeOffer]:
@@ -123,19 +130,22 @@ class Run:
         """Note what is new in a report."""
         self._last_number = max(self._last_number, report.round)
         is_in_it = self._rank_of(name, node) is not None
-        speaks_of_present = is_in_it and self.round is not None and report.round == self.round.id.number
-        if report.failure and speaks_of_present and not self.called_off:
+        if report.failure and self._is_about_round(name, node, report) and not self.called_off:
             self.failure = f"workers failed on {name}: {report.failure}"
             self.call_off(self.failure)
-        if report.finish and speaks_of_present:
-            self.finished[name] = report.finish
         if report.end is not RunEnd.OPEN:
             self.finish(report.end, report.end_reason)
-        node.offer = report.offer
+        node.offer, node.can_restart = report.offer, report.finish is not Finish.FOR_GOOD
         if report.offer is not None:
-            self.finished.pop(name, None)
+            if is_in_it:
+                self.finished.pop(name, None)
+            self.keep_alive_s = max(self.keep_alive_s, report.offer.keep_alive_s)
             self.limits = report.offer.limits
             self.nodes[name] = self.nodes.pop(name)  # the last one that came
+
+    def _is_about_round(self, name: str, node: Node, report: NodeReport) -> bool:
+        is_in_it = self._rank_of(name, node) is not None
+        return is_in_it and self.round is not None and report.round == self.round.id.number
 
     def _learn(self, claim: Round) -> None:
         """Learn the present round from a node that was in it: the lighthouse has restarted."""
@@ -148,6 +158,7 @@ class Run:
     def _begin(self, round: Round) -> None:
         self.round, self.called_off, self.failure, self.is_judged = round, "", "", False
         self.finished.clear()
+        self.keep_alive_s = max([self.keep_alive_s, *(node.offer.keep_alive_s for node in round.nodes)])
         self.store = Store(round.id.number)
         self._last_number = max(self._last_number, round.id.number)
         self._ranks = {(node.name, node.incarnation): rank for rank, node in enumerate(round.nodes)}
@@ -185,10 +196,9 @@ class Run:
             if known.offer is not None and self._rank_of(name, known) is not None:
                 self.call_off(f"{name} starts its workers anew")
         left = {node.name for node in self.round.nodes if _is(node, live.get(node.name))}
-        unknown = [node.name for node in self.round.nodes if node.name not in left and node.name not in ended]
-        if settling and unknown:
+        if settling and self.unaccounted(live, ended):
             return
-        if left and all(name in self.finished for name in left):
+        if all(node.name in self.finished for node in self.round.nodes):
             self.finish(RunEnd.SUCCEEDED, "the workers of all nodes have finished")
         for node in self.round.nodes:
             if node.name not in left and node.name not in self.finished:
@@ -198,6 +208,8 @@ class Run:
         if self.is_on_trial and self.is_judged and not any(live[name].suspect for name in left):
             assert self.limits is not None
             self.finish(RunEnd.FAILED, f"no restart is left, of {self.limits.max_restarts}: {self.failure}")
+        if self.called_off and not settling:
+            self._check_restart_is_possible(len(live))
         newcomers = [
             name
             for name, node in self.nodes.items()
@@ -205,6 +217,16 @@ class Run:
         ]
         if self.limits and not self.finished and is_wanted(len(newcomers), len(left), self.limits):
             self.call_off(f"{newcomers[0]} waits to join")
+
+    def _check_restart_is_possible(self, live_count: int) -> None:
+        finished = sum(not node.can_restart for node in self.nodes.values())
+        if finished and self.limits and live_count - finished < self.limits.min_nodes:
+            self.finish(RunEnd.FAILED, f"{self.called_off}; torchrun cannot restart nodes that have finished")
+
+    def unaccounted(self, live: Mapping[str, LiveNode], ended: Collection[str]) -> bool:
+        """Whether a node of the current round has not reconnected since the lighthouse restarted."""
+        nodes = self.round.nodes if self.round else ()
+        return any(not _is(node, live.get(node.name)) and node.name not in ended for node in nodes)
 
     def form(self, live: Mapping[str, LiveNode], epoch: int, *, settling: bool) -> Round | RoundWaiting:
         """Form the next round if it can be formed, or say what it waits for."""

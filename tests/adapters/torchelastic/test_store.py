@@ -50,6 +50,9 @@ class FakeRendezvous:
     def finished(self, *, for_good: bool) -> None:
         self.finishes.append(for_good)
 
+    def called_off(self) -> str:
+        return "node-b is gone"
+
     def all_finished(self, timeout_s: float) -> bool:
         self.waited_s.append(timeout_s)
         return False
@@ -76,8 +79,9 @@ def test_a_key_without_a_value_is_torchs_own_error(store: RoundStore) -> None:
 
 
 def test_the_exit_barrier_is_the_lighthouses(store: RoundStore, rendezvous: FakeRendezvous) -> None:
-    torch_store.barrier(store, world_size=3, key_prefix=EXIT_BARRIER, barrier_timeout=7)
-    assert (rendezvous.finishes, rendezvous.waited_s) == ([True], [7.0])
+    with pytest.raises(SystemExit, match="node-b"):
+        torch_store.barrier(store, world_size=3, key_prefix=EXIT_BARRIER, barrier_timeout=7)
+    assert (rendezvous.finishes, rendezvous.waited_s) == ([True], [float("inf")])
 
 
 def test_when_a_node_dies_while_ranks_are_given_the_agent_goes_on(

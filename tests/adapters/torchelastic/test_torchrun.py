@@ -134,6 +134,22 @@ def test_a_failure_counts_alike_on_all_nodes(address: str, environ: dict[str, st
         assert [node.exit_code() for node in nodes] == [0, 0]
 
 
+@pytest.mark.chaos
+def test_finished_node_fails_if_the_other_node_is_lost(address: str, environ: dict[str, str]) -> None:
+    Path(environ["MEETING"]).with_name("train_save.py").write_text(
+        "import os, time; rank = os.environ['RANK']; print('up 2', rank, 2, rank, 0)\n"
+        "time.sleep(600 * (rank == '0'))"
+    )
+    verbose = {**environ, "LOGLEVEL": "INFO", "TORCH_LOGS": "torch.distributed.elastic"}
+    nodes = [Agent(address, verbose, "saver", "2", "train_save.py") for _ in range(2)]
+    with nodes[0], nodes[1]:
+        saver, other = sorted(nodes, key=lambda node: node.worker_of(2))
+        while "Local worker group finished" not in other.errors.get(timeout=WORKER_S):
+            pass
+        saver.kill_all()
+        assert other.exit_code() == 1
+
+
 def test_a_run_without_a_name_is_refused(address: str) -> None:
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 

@@ -151,6 +151,34 @@ class TestCallingOff:
         assert nodes.expect("b", Rejoin).cause.kind is CauseKind.HEARTBEAT_TIMEOUT
 
 
+class TestKeepAlive:
+    @pytest.fixture
+    def nodes(self) -> Nodes:
+        nodes = Nodes("1:2")
+        nodes.start("a", "b", keep_alive_s=15.0)
+        nodes.expect_round("a", "b")
+        return nodes
+
+    @pytest.mark.parametrize("fault", [Nodes.silence, Nodes.cut])
+    def test_silent_node_is_evicted_after_the_timeout(self, nodes, fault) -> None:
+        fault(nodes, "b")
+        nodes.advance(14.8)
+        assert not nodes.status("a").called_off
+        nodes.advance(0.4)
+        assert nodes.status("a").called_off
+
+    def test_proven_exit_is_immediate(self, nodes) -> None:
+        nodes.kill("b")
+        assert "SIGKILL" in nodes.status("a").called_off
+
+    def test_disconnected_node_does_not_delay_a_restart(self, nodes) -> None:
+        nodes.cut("b")
+        nodes.report("a", failure="connection reset")
+        nodes.ask_place("a")
+        nodes.advance(SETTINGS.disconnect_grace_s + 0.1)
+        assert nodes.expect_round("a").restart_count == 0
+
+
 class TestFailures:
     def test_one_failure_counts_once_for_all_nodes(self) -> None:
         nodes = two_of_two()
@@ -202,14 +230,34 @@ class TestFailures:
 
 
 class TestEnding:
-    def test_a_run_has_succeeded_when_all_living_nodes_have_finished(self) -> None:
+    def test_losing_the_last_running_node_restarts_the_round(self) -> None:
+        nodes = two_of_two()
+        nodes.start("spare")
+        nodes.report("a", finish=Finish.FOR_NOW)
+        nodes.kill("b")
+        assert nodes.status("a").end is RunEnd.OPEN
+        nodes.ask_place("a")
+        nodes.expect_round("a", "spare")
+
+    def test_run_fails_if_too_few_nodes_can_restart(self) -> None:
         nodes = two_of_two()
         nodes.start("spare")
         nodes.report("a", finish=Finish.FOR_GOOD)
         assert nodes.status("a").end is RunEnd.OPEN
         nodes.kill("b")
         for name in ("a", "spare"):
-            assert nodes.status(name).end is RunEnd.SUCCEEDED
+            assert nodes.status(name).end is RunEnd.FAILED
+
+    def test_finish_survives_a_lighthouse_restart(self) -> None:
+        nodes = two_of_two()
+        formed = nodes.core.rendezvous.runs[RUN].round
+        nodes.restart()
+        for name in "ab":
+            nodes.come_back(name)
+            nodes.report(name, finish=Finish.FOR_NOW)
+            node = nodes.trainer(name)
+            nodes.send(node.trainer_peer, nodes.reported(node, finish=Finish.FOR_NOW, claim=formed))
+        assert nodes.status("a").end is RunEnd.SUCCEEDED
 
     def test_one_that_has_finished_may_leave_and_the_others_go_on(self) -> None:
         nodes = two_of_two()
@@ -242,13 +290,16 @@ class TestEnding:
         nodes.report("b", finish=Finish.FOR_GOOD)
         assert nodes.status("a").end is RunEnd.SUCCEEDED
 
-    def test_no_newcomer_is_let_in_once_one_has_finished(self) -> None:
+    def test_next_job_with_the_same_id_does_not_inherit_success(self) -> None:
         nodes = Nodes("1:2", last_call_s=0.0)
         nodes.start("a")
         nodes.expect_round("a")
         nodes.report("a", finish=Finish.FOR_GOOD)
         nodes.start("b")
-        assert nodes.status("b").end is RunEnd.SUCCEEDED
+        assert nodes.status("b").end is RunEnd.OPEN
+        nodes.leave("a")
+        nodes.ask_place("b")
+        nodes.expect_round("b")
 
     def test_a_node_ends_the_run_for_all(self) -> None:
         nodes = two_of_two()
