@@ -6,7 +6,9 @@ import json
 import logging
 import os
 import re
+import select
 import stat
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,6 +17,7 @@ import pytest
 from procguard.system import logs as log_lines
 from procguard.system.logs import LineWriter, TextLines, log_file, printable, written_log
 
+DEADLINE_S = 30.0
 LOGGER = logging.getLogger("procguard.lighthouse.test")
 
 
@@ -28,6 +31,12 @@ class Pipe:
         if self.reading >= 0:
             os.close(self.reading)
             self.reading = -1
+
+    def read(self, deadline: float) -> bytes:
+        remaining = deadline - time.monotonic()
+        assert remaining > 0, "the expected output did not arrive"
+        assert select.select([self.reading], [], [], remaining)[0], "nothing was written"
+        return os.read(self.reading, 1 << 20)
 
     def text(self) -> str:
         """All that was written, which nobody can add to any more."""
@@ -87,17 +96,18 @@ def test_a_name_neither_ends_a_line_nor_steers_a_terminal(pipe: Pipe) -> None:
     assert printable("é plain") == "é plain"
 
 
-def test_nobody_waits_for_a_log_that_is_not_read(pipe: Pipe, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_blocked_log_drops_lines_and_reports_how_many(pipe: Pipe, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_lines, "LINES_WAITING_MAX", 10)
     writer = LineWriter(pipe.writing)
     writer.setFormatter(TextLines())
     line = logging.makeLogRecord({"levelname": "INFO", "msg": "x" * 32_768})
     for _ in range(100):  # a pipe holds two of them, the queue ten
         writer.handle(line)
-    seen = b""
-    while b"lines of this log are lost: nobody was reading it" not in seen:
-        seen = seen[-100:] + os.read(pipe.reading, 1 << 20)
+    seen, deadline = b"", time.monotonic() + DEADLINE_S
+    while not (warning := re.search(rb"WARNING \D*(\d+) ", seen)):
+        seen = seen[-100:] + pipe.read(deadline)
         writer.handle(line)
+    assert int(warning[1]) > 0
 
     for _ in range(100):
         writer.handle(line)
@@ -118,12 +128,12 @@ def test_a_reader_that_is_gone_does_not_matter(pipe: Pipe) -> None:
 
 def test_a_descriptor_that_somebody_made_non_blocking(pipe: Pipe) -> None:
     os.set_blocking(pipe.writing, False)
-    seen = b""
+    seen, deadline = b"", time.monotonic() + DEADLINE_S
     with written_log("text", "info", pipe.writing):
         for _ in range(10):
             LOGGER.info("%s", "x" * 32_768)
         while seen.count(b"\n") < 10:
-            seen += os.read(pipe.reading, 1 << 20)
+            seen += pipe.read(deadline)
     assert len(pipe.text()) == 0
 
 

@@ -6,6 +6,7 @@ import os
 import socket
 import stat
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -171,7 +172,12 @@ def test_it_is_for_this_user_only_and_goes_with_its_guard(tmp_path: Path) -> Non
 def test_what_a_killed_guard_left_behind_is_replaced(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as left:
         left.bind(str(tmp_path / "notify.sock"))
-    NotifySocket(tmp_path / "notify.sock").close()
+    with (
+        closing(NotifySocket(tmp_path / "notify.sock")) as notify,
+        socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender,
+    ):
+        sender.sendto(b"READY=1", str(notify.path))
+        assert [(each.pid, each.events) for each in notify.receive()] == [(os.getpid(), (Ready(),))]
 
 
 def test_a_place_that_cannot_be_used_is_named(tmp_path: Path) -> None:
