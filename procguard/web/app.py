@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import hashlib
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -22,8 +24,11 @@ SWAGGER = ("fastapi_offline", "static")
 """The package that ships Swagger UI, and the folder in it."""
 TAGS = ("guard", "logs", "failures", "workers of other machines", "lighthouse", "health")
 """The groups of routes in the order of the description."""
+_INLINE_SCRIPT = (PAGE / "index.html").read_text("utf-8").partition("<script>")[2].partition("</script>")[0]
+_INLINE_SCRIPT_HASH = base64.b64encode(hashlib.sha256(_INLINE_SCRIPT.encode()).digest()).decode()
 HEADERS = {
     "Content-Security-Policy": "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; "
+    f"script-src 'self' 'sha256-{_INLINE_SCRIPT_HASH}'; "
     "object-src 'none'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Referrer-Policy": "no-referrer",

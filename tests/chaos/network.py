@@ -9,6 +9,7 @@ on many machines that have both.
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import heapq
 import os
@@ -20,13 +21,15 @@ import struct
 import subprocess
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 
 TUN = Path("/dev/net/tun")
 TUNSETIFF = 0x400454CA
+CLONE_NEWNET = 0x40000000
 IFF_TUN_WITHOUT_HEADER = 0x0001 | 0x1000
 PACKET_BYTES_MAX = 1 << 16
 MTU_BYTES = 1_400
@@ -70,8 +73,27 @@ def _ip(*words: str, check: bool = True) -> subprocess.CompletedProcess[str]:
     return subprocess.run(["ip", *words], capture_output=True, text=True, check=check, timeout=30)
 
 
+@contextmanager
+def _private_namespace() -> Iterator[None]:
+    """Move the calling thread, and the threads and processes that it starts, into a new network namespace.
+
+    An address change in the machine's own namespace makes Chromium abort its pending requests with
+    ERR_NETWORK_CHANGED, which breaks browser tests that run in parallel.
+    """
+    libc = ctypes.CDLL(None, use_errno=True)
+    with open("/proc/thread-self/ns/net", "rb") as original:
+        if libc.unshare(CLONE_NEWNET):
+            raise OSError(ctypes.get_errno(), "unshare")
+        try:
+            _ip("link", "set", "lo", "up")
+            yield
+        finally:
+            if libc.setns(original.fileno(), CLONE_NEWNET):
+                raise OSError(ctypes.get_errno(), "setns")
+
+
 class Network:
-    """Hosts by name. The first is this machine itself, the others are namespaces.
+    """Hosts by name, each in its own namespace. The thread that enters the context runs on the first.
 
     Use as a context manager: at its end no namespace is left, and no device.
     """
@@ -107,12 +129,12 @@ class Network:
         return f"pg-{os.getpid()}-{name}"
 
     def __enter__(self) -> Network:
-        try:
+        with ExitStack() as cleanup:
+            cleanup.enter_context(_private_namespace())
+            cleanup.callback(self._remove)
             for name in self._names:
                 self._add(name)
-        except BaseException:
-            self._remove()
-            raise
+            self._cleanup = cleanup.pop_all()
         self._thread.start()
         return self
 
@@ -120,7 +142,7 @@ class Network:
         self._end.close()
         self._thread.join()
         self._over.close()
-        self._remove()
+        self._cleanup.close()
 
     def _add(self, name: str) -> None:
         """A device whose packets are read and written here, and which then moves to its host."""

@@ -198,6 +198,14 @@ def test_nothing_keeps_anybody_out(browser: Any, site: tuple[Guard, str], width:
         assert page.complaints == []
 
 
+def test_dashboard_recovers_from_an_aborted_module_download(browser: Any, site: tuple[Guard, str]) -> None:
+    with browsers.page(browser) as page:
+        page.route("**/static/store.js", lambda route: route.abort(), times=1)
+        page.goto(site[1])
+        row(page, "a").wait_for()
+        assert ["ERR_FAILED" in text for text in page.complaints] == [True]
+
+
 def test_the_state_has_room_on_a_laptop(browser: Any) -> None:
     """Beside all columns, those of a lighthouse too."""
     rank = RankView(0, False, 0.1, 7, Phase.COMPUTE, Process("node1", "boot", 5, 99))
