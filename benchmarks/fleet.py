@@ -232,6 +232,7 @@ def lighthouse_process(*flags: str) -> Iterator[Lighthouse]:
         finally:
             process.send_signal(signal.SIGTERM)
             process.wait()
+            process.stdout.close()
 
 
 class Hand:

@@ -167,6 +167,10 @@ class CollectiveAborted(CollectiveError):
     """The operation was ended by ``abort(quorum_id)``."""
 
 
+class CollectiveMismatch(CollectiveError):
+    """Replicas called different collectives, or collectives of different steps."""
+
+
 class CollectiveTimeout(CollectiveError, TimeoutError):
     """A peer did not take part within the timeout."""
 

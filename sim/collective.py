@@ -13,7 +13,13 @@ from datetime import timedelta
 from random import Random
 from typing import Any
 
-from procguard.errors import CheckpointError, CollectiveAborted, CollectiveError, CollectiveTimeout
+from procguard.errors import (
+    CheckpointError,
+    CollectiveAborted,
+    CollectiveError,
+    CollectiveMismatch,
+    CollectiveTimeout,
+)
 from sim.clock import VirtualClock
 from sim.tasks import Computer, Task
 
@@ -28,6 +34,8 @@ class Gradient:
 
     def __init__(self, value: int) -> None:
         self.value = value
+        self.steps: set[int] = set()
+        """The steps in which its summands were computed. Only the invariants read this."""
 
     def __setitem__(self, key: object, value: int) -> None:
         self.value = value
@@ -38,6 +46,7 @@ class _Operation:
 
     def __init__(self) -> None:
         self.parts: dict[int, tuple[Gradient, SimWork]] = {}
+        self.steps: set[int | None] = set()
 
 
 class _Room:
@@ -61,6 +70,7 @@ class Fabric:
         self.random = random
         self.rooms: dict[int, _Room] = {}
         self.served: dict[str, tuple[int, Any, SimCheckpoints]] = {}
+        self.refused: set[str] = set()
 
     def room(self, quorum_id: int, handles: Sequence[str]) -> _Room:
         room = self.rooms.setdefault(quorum_id, _Room(tuple(handles)))
@@ -101,6 +111,8 @@ class SimGroup:
         aborting: told of each abort that the fence orders, before it is carried out.
         configuring: told of each quorum that is about to be used.
     """
+
+    checks_steps = True
 
     def __init__(self, fabric: Fabric, computer: Computer, handle: str, timeout_s: float) -> None:
         self.fabric = fabric
@@ -148,7 +160,9 @@ class SimGroup:
         if self._waiting is not None:
             self._waiting.wake()
 
-    def allreduce(self, buffers: Sequence[Any], op: str = "sum", *, in_place: bool = False) -> SimWork:
+    def allreduce(
+        self, buffers: Sequence[Any], op: str = "sum", *, in_place: bool = False, step: int | None = None
+    ) -> SimWork:
         work = SimWork(self, self.present)
         if self.present in self.aborted:
             work.fail(CollectiveAborted(f"quorum {self.present} was aborted", self.present))
@@ -159,6 +173,7 @@ class SimGroup:
         self._operations += 1
         (buffer,) = buffers
         operation.parts[self.rank] = buffer, work
+        operation.steps.add(step)
         if len(operation.parts) == len(room.handles):
             self._complete(room, operation)
         return work
@@ -166,7 +181,14 @@ class SimGroup:
     def _complete(self, room: _Room, operation: _Operation) -> None:
         total = sum(buffer.value for buffer, _ in operation.parts.values())
         room.operations = {nth: each for nth, each in room.operations.items() if each is not operation}
+        if len(operation.steps) > 1:
+            for _, work in tuple(operation.parts.values()):
+                error = CollectiveMismatch("collectives of different steps", work.quorum_id)
+                self.fabric.clock.after(COMPLETION_S, work.fail, error)
+            return
+        steps = {step for buffer, _ in operation.parts.values() for step in buffer.steps}
         for rank, (buffer, work) in operation.parts.items():
+            buffer.steps = steps
             delay_s = COMPLETION_S * self.fabric.random.random()
             self.fabric.clock.after(delay_s, room.there[rank].receive, room, buffer, work, total)
 
@@ -237,6 +259,8 @@ class SimCheckpoints:
         assert task is not None
         until = clock.now + timeout.total_seconds()
         while metadata not in self._fabric.served and not self._is_aborted and clock.now < until:
+            if metadata in self._fabric.refused:
+                break
             task.sleep(COMPLETION_S * (1 + 4 * self._fabric.random.random()))
         if self._is_aborted or metadata not in self._fabric.served:
             raise CheckpointError(f"no state at {metadata}")
@@ -266,6 +290,7 @@ class SimCheckpoints:
 
     def abort(self) -> None:
         self._is_aborted = True
+        self._fabric.refused.add(self._where())
         self._withdraw()
 
     def shutdown(self, wait: bool = True) -> None:

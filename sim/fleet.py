@@ -269,6 +269,8 @@ class Fleet:
             self.clock.after(length_s, self._go_on, process, False)
         elif kind is Kind.HANG:
             process.hang(self.clock.now + length_s)
+        elif kind is Kind.EXTRA_COLLECTIVE:
+            process.extra_collectives = 1
         elif kind is Kind.SHRINK:
             process.shrink(self.clock.now + length_s)
         elif kind is Kind.LISTENER:

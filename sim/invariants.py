@@ -820,6 +820,14 @@ class Watch:
         self.same_state.contributes(process, process.replica.current_step(), quorum_id)
         self.aborts_fenced.contributes(process)
 
+    def applies(self, process: TrainerProcess, steps: set[int]) -> None:
+        """A committed step contains only gradients that were computed in that step."""
+        assert process.replica is not None
+        step = process.replica.current_step() - 1
+        if steps != {step}:
+            text = f"{process.label} commits step {step} with gradients of steps {sorted(steps)}"
+            self.findings.report("same-step", text)
+
     def commits(self, process: TrainerProcess, quorum_id: int) -> None:
         assert process.replica is not None
         step = process.replica.current_step()

@@ -109,6 +109,8 @@ class Sees(Protocol):
 
     def contributes(self, process: TrainerProcess, quorum_id: int) -> None: ...
 
+    def applies(self, process: TrainerProcess, steps: set[int]) -> None: ...
+
     def commits(self, process: TrainerProcess, quorum_id: int) -> None: ...
 
     def diverged(self, process: TrainerProcess, divergence: Divergence) -> None: ...
@@ -402,6 +404,7 @@ class TrainerProcess:
         """After which its train loop ends by itself, and tells nobody before."""
         self.hangs_until = 0.0
         self.shrinks_until = 0.0
+        self.extra_collectives = 0
         self.weights = self.number
         self.commits = 0
         self.last_commit_at = -1.0
@@ -567,20 +570,28 @@ class TrainerProcess:
         self.task.sleep(self.plan.step_s * self.random.uniform(0.8, 1.2))
         if self.hangs_until > clock.now:
             self.task.sleep(self.hangs_until - clock.now)
+        extra, self.extra_collectives = self.extra_collectives, 0
+        gradients = [self._reduce(replica) for _ in range(1 + extra)]
+        commits = replica.should_commit()
+        self.sees.took(self, clock.now - began_at, commits)
+        if commits:
+            self.sees.applies(self, {step for gradient in gradients for step in gradient.steps})
+            self.weights = _mixed(self.weights, sum(gradient.value for gradient in gradients))
+            self.commits += 1
+            self.last_commit_at = clock.now
+            assert replica._round is not None and replica._round.quorum is not None
+            self.sees.commits(self, replica._round.quorum.quorum_id.packed)
+
+    def _reduce(self, replica: Replica) -> Gradient:
         gradient = Gradient(_mixed(self.weights, replica.current_step()))
+        if replica.errored() is None and replica.is_participating():
+            gradient.steps = {replica.state_dict()["step"]}
         work = replica.allreduce(gradient, "sum")
         quorum = self.fence_current
         if gradient.value and quorum is not None and replica.errored() is None:
             self.sees.contributes(self, quorum.quorum_id.packed)
         work.wait()
-        commits = replica.should_commit()
-        self.sees.took(self, clock.now - began_at, commits)
-        if commits:
-            self.weights = _mixed(self.weights, gradient.value)
-            self.commits += 1
-            self.last_commit_at = clock.now
-            assert replica._round is not None and replica._round.quorum is not None
-            self.sees.commits(self, replica._round.quorum.quorum_id.packed)
+        return gradient
 
     def _join(self, observer: FailureObserver) -> Membership:
         return cast("Membership", SimMembership(self, observer))

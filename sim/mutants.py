@@ -71,6 +71,12 @@ def _one_hangs() -> list[Violation]:
     return run(one_hangs()).violations
 
 
+def _extra_collective() -> list[Violation]:
+    calm = undisturbed(2)
+    fault = Fault(6.0, Kind.EXTRA_COLLECTIVE, calm.names[:1], 0.0, 0.0, "")
+    return run(replace(calm, faults=(fault,), check_state_every=0)).violations
+
+
 def _split_commit() -> list[Violation]:
     """One commits a step which another loses and does again; they meet at one step, with different states.
 
@@ -495,6 +501,13 @@ MUTANTS = (
         _split_commit,
     ),
     Mutant(
+        "collectives do not identify their step",
+        "client.step.replica:Replica.allreduce",
+        "if self._formation.checks_steps:",
+        "if False:",
+        _extra_collective,
+    ),
+    Mutant(
         "a healing replica's gradient counts",
         "client.step.replica:Replica.allreduce",
         "if not self.is_participating():",
@@ -661,6 +674,7 @@ def hunt(name: str) -> Caught:
         scenarios = [
             _mass_death,
             _one_hangs,
+            _extra_collective,
             _split_commit,
             _late_answer,
             _leaves_between_steps,

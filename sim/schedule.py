@@ -33,6 +33,7 @@ QUICK_STEPS_S = (0.02, 0.1)
 QUICK = 0.2
 EVALUATES, EVALUATE_EVERY = 0.5, 5
 GROUPS = 0.2
+EXTRA_COLLECTIVES = 0.2
 RANKS_MAX = 3
 FEW = 8
 """So many members at most have quick steps or several ranks: each step of each costs time here."""
@@ -67,6 +68,7 @@ class Kind(Enum):
     STOP_BOTH = "stop trainer and listener"
     PAUSE = "pause 300 ms"
     HANG = "hang"
+    EXTRA_COLLECTIVE = "call one collective too many"
     LISTENER = "kill the listener"
     SHRINK = "take nobody in"
     PARTITION = "partition"
@@ -209,6 +211,11 @@ def schedule_of(seed: int, low: int = 2, high: int = 64) -> Schedule:
         free_ways = ALONE if schedule.ranks > 1 else (*ALONE, UNANNOUNCED)
         return with_stops(gentle(schedule, standing), free_ways)
     schedule = with_stops(schedule, (*ALONE, UNANNOUNCED, *WITH_ITS_JOB))
+    if (extra := Random(f"extra {seed}")).random() < EXTRA_COLLECTIVES:
+        fault = _fault(extra, Kind.EXTRA_COLLECTIVE, extra.uniform(FIRST_FAULT_S, LAST_FAULT_S), names)
+        schedule = replace(
+            schedule, faults=tuple(sorted([*schedule.faults, fault], key=lambda each: each.at))
+        )
     if standing.random() < OTHER_LEASE:
         return replace(schedule, next_lease_s=standing.choice(LEASES_S))
     return schedule

@@ -65,7 +65,7 @@ class World:
                 self.names[rank],
                 step=self.replicas[rank].current_step(),
                 committed_in=self.replicas[rank].state_dict()["committed_in"],
-                data="\n".join(self.replicas[rank]._formation.alike).encode(),
+                data=self.replicas[rank]._formation.description(),
                 ranks=(Rank(self.groups[rank].handle(), self.transports[rank].metadata()),),
             )
             for rank in present

@@ -171,6 +171,7 @@ class Manager(Replica):
             options.quorum_retries,
             options.max_retries,
             learns_progress=options.progress_timeout == "auto",
+            may_differ=names_of_keys(may_differ),
         )
         host = hostname or local_address_toward(options.lighthouse.host, options.lighthouse.port)
         transport = checkpoint_transport or HTTPTransport(options.timeout)

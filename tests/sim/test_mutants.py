@@ -11,7 +11,11 @@ import pytest
 
 from sim.mutants import MUTANTS, PACKAGE, Mutant, hunt
 
-QUICK = ("an old answer is given to a new round", "a healing replica's gradient counts")
+QUICK = (
+    "an old answer is given to a new round",
+    "a healing replica's gradient counts",
+    "collectives do not identify their step",
+)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=[mutant.name for mutant in MUTANTS])
@@ -31,4 +35,4 @@ def test_there_are_twenty_and_more_of_them_with_different_names() -> None:
 def test_a_mutant_is_caught() -> None:
     with multiprocessing.get_context("spawn").Pool(2, maxtasksperchild=1) as pool:
         caught = [each.invariant for each in pool.imap(hunt, QUICK)]
-    assert caught == ["stuck", "same-state"]
+    assert caught == ["stuck", "same-state", "same-step"]

@@ -9,6 +9,7 @@ first; an operation that was given up never touches the caller's buffers. ``coll
 from __future__ import annotations
 
 import concurrent.futures
+import inspect
 import os
 import threading
 from abc import ABC, abstractmethod
@@ -16,6 +17,7 @@ from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import cached_property
 from typing import Any, Generic, Protocol, TypeVar
 
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
@@ -119,6 +121,11 @@ class FencedGroup(ABC, Generic[Q]):
         self._aborted: set[int] = set()  # only ids above the present quorum's
         self._aborted_up_to = _INT64_MIN - 1
         self._is_shut_down = False
+
+    @cached_property
+    def checks_steps(self) -> bool:
+        """Whether ``allreduce`` takes ``step``. A subclass may override that method without the argument."""
+        return "step" in inspect.signature(self.allreduce).parameters  # type: ignore[attr-defined]
 
     # --- what each kind does in its way -------------------------------------------------------------
 

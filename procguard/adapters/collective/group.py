@@ -11,7 +11,8 @@ reduces, ``links`` holds the sockets. It must not touch a socket: those belong t
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from datetime import timedelta
 from typing import Any
 
@@ -36,7 +37,7 @@ from procguard.adapters.collective.fenced_group import (
 )
 from procguard.adapters.collective.io_thread import IoThread, RingQuorum
 from procguard.adapters.collective.links import RingPlace, open_listener, split_handle
-from procguard.adapters.collective.ring import Payload, new_pool
+from procguard.adapters.collective.ring import Announcement, Payload, new_pool
 from procguard.errors import CollectiveAborted, UsageError
 
 SHUTDOWN_TIMEOUT_S = 5.0  # the I/O thread ends within a millisecond, unless the resolver holds it
@@ -85,6 +86,7 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         *,
         in_place: bool = False,
         quorum_id: int | None = None,
+        step: int | None = None,
     ) -> RingWork:
         """Reduce ``buffers`` elementwise over all ranks (sum, avg, max, min), in place on success.
 
@@ -96,12 +98,25 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         ``CollectiveAborted`` if that is not the present quorum any more.
         """
         self._check_not_inherited()
+        return self._submit(Task(Payload(buffers, op, self._pool, step)), quorum_id)
+
+    def announce(
+        self, announcement: Announcement, quorum_id: int, checked: Callable[[Future[Any]], None]
+    ) -> None:
+        """Check, in one hop, that the predecessor's next call makes the same announcement.
+
+        After successful checks, the I/O thread calls ``checked`` in the order of the announcements.
+        """
+        task = Task(announcement)
+        task.future.add_done_callback(checked)
+        self._submit(task, quorum_id)
+
+    def _submit(self, task: Task, quorum_id: int | None) -> RingWork:
         quorum = self._quorum
         if quorum is None:
             raise UsageError("allreduce before configure(): there is nobody to reduce with yet")
         if quorum_id not in (None, quorum.place.quorum_id):
             raise CollectiveAborted(f"{quorum.place} took the place of the quorum before", quorum_id)
-        task = Task(Payload(buffers, op, self._pool))
         quorum.submit(task)
         return RingWork(self, quorum, task.future)
 

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from procguard.adapters.collective.fenced_group import Task, check_room, fresh
 from procguard.adapters.collective.links import RingPlace
 from procguard.adapters.collective.rendezvous import Rendezvous
-from procguard.adapters.collective.ring import Payload, Ring
+from procguard.adapters.collective.ring import Announcement, Payload, Ring
 from procguard.errors import CollectiveError, without_frames
 from procguard.system.wakeup import Wakeup
 
@@ -154,7 +154,7 @@ class IoThread:
             quorum.forming.future.set_result(None)
         return True
 
-    def _reduce(self, quorum: RingQuorum, task: Task, payload: Payload) -> None:
+    def _reduce(self, quorum: RingQuorum, task: Task, payload: Payload | Announcement) -> None:
         self._sequence += 1
         if self._ring is not None:
             self._ring.allreduce(payload, self._sequence, quorum.timeout_s)

@@ -21,14 +21,14 @@ import struct
 import time
 import zlib
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from procguard.adapters.collective.fenced_group import BufferPool, fresh
 from procguard.adapters.collective.links import Links, RingPlace, close_link
-from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
+from procguard.errors import CollectiveError, CollectiveMismatch, CollectiveTimeout, UsageError
 from procguard.system.wakeup import Wakeup
 
 DTYPES = tuple(np.dtype(name) for name in ("float16", "float32", "float64", "int32", "int64"))
@@ -36,6 +36,7 @@ OPS = ("sum", "avg", "max", "min")
 _UFUNCS = {"sum": np.add, "avg": np.add, "max": np.maximum, "min": np.minimum}
 _MAGIC = b"PGOP"
 _FRAME = struct.Struct("!4sIQHHBB2xQ")  # magic, digest, sequence, part, step, op, dtype, elements of the part
+_STEP_UNIT = 1 << 32  # the upper half of a frame's sequence is the training step plus one, or 0 if unknown
 
 
 def new_pool() -> BufferPool[NDArray[Any]]:
@@ -51,8 +52,15 @@ def _flat_array(kind: Hashable, size: int) -> NDArray[Any]:
 class Payload:
     """One call's buffers, copied and flattened by dtype."""
 
-    def __init__(self, buffers: Sequence[NDArray[Any]], op: str, pool: BufferPool[NDArray[Any]]) -> None:
+    def __init__(
+        self,
+        buffers: Sequence[NDArray[Any]],
+        op: str,
+        pool: BufferPool[NDArray[Any]],
+        step: int | None = None,
+    ) -> None:
         _validate(buffers, op)
+        self.step = step
         self._pool = pool
         self.op = op
         self.buffers = list(buffers)
@@ -79,6 +87,18 @@ class Payload:
             if flat.size:
                 self._pool.give_back(flat.dtype, flat.size, flat)
         return self.buffers
+
+
+class Announcement(NamedTuple):
+    """Identifies a collective that another backend performs. It is compared with the predecessor's only."""
+
+    step: int
+    op: str
+    digest: int
+    size: int
+
+    def deliver(self) -> None:
+        """An announcement has no result."""
 
 
 def _validate(buffers: Sequence[NDArray[Any]], op: str) -> None:
@@ -113,15 +133,23 @@ class Ring:
         self._deadline = math.inf
         self._is_last_step = False
 
-    def allreduce(self, payload: Payload, sequence: int, timeout_s: float) -> None:
+    def allreduce(self, payload: Payload | Announcement, sequence: int, timeout_s: float) -> None:
         """Reduce ``payload`` in place. Raises ``CollectiveError``, after which the ring is of no more use."""
         self._sequence = sequence
         self._deadline = time.monotonic() + timeout_s
+        if payload.step is not None:
+            sequence = (payload.step + 1) % _STEP_UNIT * _STEP_UNIT + sequence % _STEP_UNIT
+        if isinstance(payload, Announcement):
+            self._step, self._is_last_step = 0, True
+            code = OPS.index(payload.op)
+            self._frame = _FRAME.pack(_MAGIC, payload.digest, sequence, 0, 0, code, len(DTYPES), payload.size)
+            self._exchange(self._scratch[:0], self._scratch[:0])
+            return
         with np.errstate(all="ignore"):  # infinities in a gradient are its owner's business
             for index, flat in enumerate(payload.parts):
-                self._reduce(payload, index, flat)
+                self._reduce(payload, sequence, index, flat)
 
-    def _reduce(self, payload: Payload, part: int, flat: NDArray[Any]) -> None:
+    def _reduce(self, payload: Payload, sequence: int, part: int, flat: NDArray[Any]) -> None:
         rank, ranks = self._place.rank, self._place.world_size
         bounds = [flat.size * index // ranks for index in range(ranks + 1)]
         segments = [flat[bounds[i] : bounds[i + 1]] for i in range(ranks)]
@@ -133,9 +161,7 @@ class Ring:
         for step in range(2 * (ranks - 1)):
             self._step = step
             self._is_last_step = step == 2 * (ranks - 1) - 1 and part == len(payload.parts) - 1
-            self._frame = _FRAME.pack(
-                _MAGIC, payload.digest, self._sequence, part, step, code, dtype, flat.size
-            )
+            self._frame = _FRAME.pack(_MAGIC, payload.digest, sequence, part, step, code, dtype, flat.size)
             outgoing = segments[(rank - step) % ranks]
             segment = segments[(rank - step - 1) % ranks]
             if step >= ranks - 1:  # all-gather: finished segments, kept as they come
@@ -242,9 +268,10 @@ class Ring:
         message = (
             f"{self._operation()} differs between ranks: {name} sent {_describe(bytes(self._heard))}, "
             f"this rank has {_describe(self._frame)}; all ranks must call the same collectives in the "
-            "same order, with buffers of the same shapes and dtypes"
+            "same order, with buffers of the same shapes and dtypes, and run the same number of backward "
+            "passes outside no_sync() per step"
         )
-        return CollectiveError(message, self._place.quorum_id)
+        return CollectiveMismatch(message, self._place.quorum_id)
 
 
 def _consume(views: list[memoryview], count: int) -> None:
@@ -263,9 +290,10 @@ def _divide(segment: NDArray[Any], ranks: int) -> None:
 
 def _describe(frame: bytes) -> str:
     magic, digest, sequence, part, step, op, dtype, size = _FRAME.unpack(frame)
-    if magic != _MAGIC or op >= len(OPS) or dtype >= len(DTYPES):
+    if magic != _MAGIC or op >= len(OPS) or dtype > len(DTYPES):
         return "bytes that are no operation"
-    return (
-        f"{OPS[op]} of {size} {DTYPES[dtype].name} (operation {sequence}, part {part}, step {step}, "
-        f"shapes {digest:08x})"
-    )
+    tag, sequence = divmod(sequence, _STEP_UNIT)
+    unit = DTYPES[dtype].name if dtype < len(DTYPES) else "elements"
+    when = f" in training step {tag - 1}" if tag else ""
+    where = f"operation {sequence}, part {part}, hop {step}, shapes {digest:08x}"
+    return f"{OPS[op]} of {size} {unit}{when} ({where})"

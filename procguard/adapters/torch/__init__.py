@@ -35,6 +35,8 @@ from procguard.adapters.torch.elastic_loader import ElasticLoader
 from procguard.adapters.torch.elastic_sampler import ElasticSampler
 from procguard.adapters.torch.group import ProcessGroupGloo, ProcessGroupNCCL
 from procguard.adapters.torch.optimizer import Optimizer
+from procguard.adapters.torch.preparation import prepare
+from procguard.adapters.torch.prepared import PreparedModel
 from procguard.adapters.torch.sampler import DistributedSampler
 from procguard.client.manager import Manager, WorldSizeMode
 
@@ -46,9 +48,11 @@ __all__ = [
     "Manager",
     "Optimizer",
     "OptimizerWrapper",
+    "PreparedModel",
     "ProcessGroupGloo",
     "ProcessGroupNCCL",
     "WorldSizeMode",
+    "prepare",
 ]
 
 OptimizerWrapper = Optimizer

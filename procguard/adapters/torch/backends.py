@@ -50,6 +50,10 @@ class GlooBackend:
         self._watcher = CompletionWatcher("procguard-gloo")
 
     def allreduce(self, payload: Payload, ended: Ended) -> Begun:
+        with self._watcher.launching():
+            return self._launch(payload, ended)
+
+    def _launch(self, payload: Payload, ended: Ended) -> Begun:
         works = [self._gloo.allreduce([flat], _options(payload.op)) for flat in payload.flats]
         futures = [work.get_future() for work in works]
         problem = partial(_gloo_problem, futures, self._place, self._timeout_s)
@@ -82,6 +86,10 @@ class NcclBackend:
         self._watcher = CompletionWatcher("procguard-nccl")
 
     def allreduce(self, payload: Payload, ended: Ended) -> Begun:
+        with self._watcher.launching():
+            return self._launch(payload, ended)
+
+    def _launch(self, payload: Payload, ended: Ended) -> Begun:
         with torch.cuda.device(self._device):
             works = [self._nccl.allreduce([flat], _options(payload.op)) for flat in payload.flats]
             with torch.cuda.stream(self._stream):

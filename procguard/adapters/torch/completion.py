@@ -58,8 +58,17 @@ class CompletionWatcher:
     def __init__(self, name: str) -> None:
         self._begun: queue.SimpleQueue[Operation | None] = queue.SimpleQueue()
         self._is_closed = False
+        self._launching = threading.Lock()
         self._abort: Callable[[], None] = _nothing
         threading.Thread(target=self._run, name=name, daemon=True).start()
+
+    @contextmanager
+    def launching(self) -> Iterator[None]:
+        """Keep the backend while an operation is started and added. ``close`` still aborts meanwhile."""
+        with self._launching:
+            if self._is_closed:
+                raise RuntimeError("the backend was closed")
+            yield
 
     def add(self, operation: Operation) -> None:
         """Have its end told, on the watcher's thread."""
@@ -83,6 +92,8 @@ class CompletionWatcher:
                 self._abort()
             except Exception:  # noqa: BLE001  # torch's own; nobody uses it any more
                 _log.debug("aborting a torch backend failed", exc_info=True)
+        with self._launching:
+            left += filter(None, [self._begun.get() for _ in range(self._begun.qsize())])
         while not all(operation.is_free() for operation in left):
             time.sleep(ABANDONED_POLL_S)
         with interpreter_exit.hold_off():

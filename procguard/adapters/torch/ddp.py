@@ -12,56 +12,33 @@ Nothing is raised into autograd that a peer can cause: what fails is reported to
 from __future__ import annotations
 
 import weakref
-import zlib
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import torch
 from torch import nn
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from procguard.adapters.torch.backward_end import NO_BACKWARD, after_backward, current_backward
 from procguard.adapters.torch.bucket import Bucket, buckets_of, layout_of
+from procguard.adapters.torch.loop import begin_step_after_backward, lacks_step, loop_of
+from procguard.adapters.torch.parallelism import ddp_modules, describe, ranks_share_gradients
+from procguard.adapters.torch.reduction import Reduces, Reduction
 from procguard.adapters.torch.running_statistics import RunningStatistics
-from procguard.errors import ProcGuardError, UsageError, without_frames
+from procguard.errors import ProcGuardError, UsageError
 
 FIRST_BUCKET_MB = 1.0
 BUCKET_CAP_MB = 25.0
 """Both as in torch: large enough that a reduction's start does not count, small enough that the first one
 starts while most of the backward pass is still to come."""
 MEBIBYTE = 1 << 20
-_NO_BACKWARD = -1
 _owners: Any = WeakTensorKeyDictionary()
 """The wrapper that each parameter is in."""
 _wrappers: WeakKeyDictionary[Any, WeakValueDictionary[int, DistributedDataParallel]] = WeakKeyDictionary()
 """Those of each Manager, in the order in which they were made."""
-
-
-class Reduces(Protocol):
-    """Of the Manager, what is needed here."""
-
-    def require_alike(self, description: str) -> Callable[[], None]: ...
-
-    def num_participants(self) -> int: ...
-
-    def allreduce(self, buffers: Any, op: Any = "avg", *, on_lost: Any = None) -> Any: ...
-
-    def report_error(self, error: Exception) -> None: ...
-
-    def steps_begun(self) -> int: ...
-
-    def batch_number(self) -> int | None: ...
-
-    def is_participating(self) -> bool: ...
-
-    @property
-    def use_async_quorum(self) -> bool: ...
-
-    def register_state_dict_fn(
-        self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
-    ) -> None: ...
 
 
 class DistributedDataParallel(nn.Module):
@@ -90,6 +67,8 @@ class DistributedDataParallel(nn.Module):
         UsageError: there is nothing to train in it, or a parameter is wrapped already.
     """
 
+    _tracks_use = False
+
     def __init__(self, manager: Reduces, module: nn.Module, bucket_cap_mb: float = BUCKET_CAP_MB) -> None:
         super().__init__()
         if not bucket_cap_mb > 0:
@@ -109,14 +88,22 @@ class DistributedDataParallel(nn.Module):
         self._buckets: list[Bucket] = []
         self._places: dict[int, tuple[int, int]] = {}
         """The bucket of each parameter, and its index there, by ``id``."""
-        self._reduction: _Reduction | None = None
+        self._reduction: Reduction | None = None
+        self._backward = NO_BACKWARD
+        """The last backward pass that produced a gradient, until the gradients are reduced."""
+        self._arrived: set[int] = set()
+        self._torch_wrappers = ddp_modules(module)
+        self._overlaps = not self._torch_wrappers
+        """Whether a gradient is final when its hook runs. torch's DDP writes gradients after backward."""
+        self._local_group: Any = None
+        self._ranks_verified = False
         self._reduced_in = 0
         """The last step, as ``steps_begun`` counts them, whose gradients were reduced."""
         self._gave_frozen = False
         """Frozen layers have got the averages, too, in case that this replica heals and is to train them."""
         self._is_synchronizing = True
         self._statistics = RunningStatistics(module)
-        take_back = manager.require_alike(_described(self._reduced))
+        take_back = manager.require_alike(describe(module))
         weakref.finalize(self, take_back).atexit = False
         ready = weakref.WeakMethod(self._ready)  # or the model would hold this object for ever
         for parameter in parameters:
@@ -126,8 +113,8 @@ class DistributedDataParallel(nn.Module):
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """The model's own."""
         # Within a backward pass this is a checkpoint that computes its activations again.
-        if torch._C._current_graph_task_id() == _NO_BACKWARD:
-            self._give_up_unfinished()
+        if not torch.compiler.is_compiling() and current_backward() == NO_BACKWARD:
+            self._before_forward()
         return self.module(*args, **kwargs)
 
     @contextmanager
@@ -135,7 +122,10 @@ class DistributedDataParallel(nn.Module):
         """Within it gradients are only accumulated; the first ``backward`` after it reduces their sum."""
         before, self._is_synchronizing = self._is_synchronizing, False
         try:
-            yield
+            with ExitStack() as stack:
+                for wrapper in self._torch_wrappers:
+                    stack.enter_context(wrapper.no_sync())
+                yield
         finally:
             self._is_synchronizing = before
 
@@ -145,8 +135,12 @@ class DistributedDataParallel(nn.Module):
         The others wait for this replica's gradients in each step. What earlier passes within ``no_sync`` have
         accumulated counts; where there is nothing, zeros do.
         """
+        if any(wrapper.process_group.size() > 1 for wrapper in self._torch_wrappers):
+            raise UsageError(
+                "reduce_gradients() cannot replace the backward pass of torch's DDP; call "
+                "(0 * loss).backward() instead, or pass the plain module to prepare()"
+            )
         self._give_up_unfinished()
-        self._begin_reduction()
         self._finish()
 
     def step_counted(self) -> None:
@@ -176,21 +170,76 @@ class DistributedDataParallel(nn.Module):
                 if not is_trained:
                     parameter.grad = None
 
+    def averages(self, parameter: torch.Tensor) -> bool:
+        """Return whether the last reduction included this parameter."""
+        return id(parameter) in self._places
+
+    def _before_forward(self) -> None:
+        self._give_up_unfinished()
+
+    def _is_accumulating(self) -> bool:
+        return not self._is_synchronizing
+
     def _ready(self, parameter: torch.Tensor) -> None:
         """A gradient is complete."""
-        if not self._is_synchronizing:
+        if self._is_accumulating():
             return
         if id(parameter) not in self._places and wrapper_of(parameter) not in (None, self):
             return  # frozen here, and trained in another wrapper
-        if self._reduction is None:
-            self._begin_reduction()
-            torch.autograd.Variable._execution_engine.queue_callback(self._finish)
-        assert self._reduction is not None
-        self._reduction.ready(*self._places[id(parameter)])
+        self._arrived.add(id(parameter))
+        if self._backward != current_backward():
+            if self._reduction is not None and self._reduction.step != self._manager.steps_begun():
+                self._give_up_unfinished()  # a compiled forward pass cannot do this
+            self._backward = current_backward()
+            after_backward(self._backward_ended)
+        if not self._overlaps or (self._reduction is None and lacks_step(self._manager)):
+            return
+        reduction = self._reduction = self._reduction or self._new_reduction()
+        if reduction.awaits(*self._places[id(parameter)]):
+            reduction.ready(*self._places[id(parameter)])
+        else:
+            self._overlaps = False
+            reduction.fail(
+                ProcGuardError(
+                    "a parameter received two gradients in one backward pass, as a shared layer does with "
+                    "use_reentrant=True; later steps will average gradients after backward instead"
+                )
+            )
 
-    def _begin_reduction(self) -> None:
+    def _new_reduction(self) -> Reduction:
         self._arrange()
-        self._reduction = _Reduction(self._manager, self._buckets, self._statistics, bool(self._frozen))
+        return Reduction(self._manager, self._buckets, self._statistics, self._local_group)
+
+    def _check_parameters(self) -> None:
+        """Reject a step whose gradients went to parameters that replaced the wrapped ones."""
+        arrived, self._arrived = self._arrived, set()
+        if len(arrived) >= len(self._reduced):
+            return
+        present = dict(self.module.named_parameters())
+        if {id(each) for each in self._reduced} <= {id(each) for each in present.values()}:
+            return
+        for name, parameter in present.items():
+            if parameter.grad is not None and wrapper_of(parameter) is None:
+                raise UsageError(
+                    f"parameter {name!r} was replaced after the model was wrapped, so its gradient is not "
+                    "averaged; apply fully_shard and similar changes first, then call "
+                    "procguard.adapters.torch.prepare()"
+                )
+
+    def _check_ranks(self) -> None:
+        """Reject a step in which ranks trained the same model on different batches without averaging."""
+        ranks = loop_of(self._manager).data_ranks
+        if ranks == 1 or self._ranks_verified:
+            return
+        shared = ranks_share_gradients(self.module, ranks, self._manager.errored() is not None)
+        self._ranks_verified = bool(shared)
+        if shared is False:
+            raise UsageError(
+                f"the loader splits the data across {ranks} ranks per replica, but DistributedDataParallel "
+                "only averages each rank with the same rank of other replicas; use "
+                "procguard.adapters.torch.prepare(). If the ranks hold different parts of one model, pass "
+                "group_rank=0 and group_world_size=1 to the loader"
+            )
 
     def _own_reduced(self) -> None:
         if not self._reduced:
@@ -231,7 +280,9 @@ class DistributedDataParallel(nn.Module):
         layout = layout_of(self._reduced)
         if layout != self._layout:
             self._layout = layout
-            self._buckets = buckets_of(self._reduced, FIRST_BUCKET_MB * MEBIBYTE, self._bucket_cap_bytes)
+            self._buckets = buckets_of(
+                self._reduced, FIRST_BUCKET_MB * MEBIBYTE, self._bucket_cap_bytes, self._tracks_use
+            )
             self._places = {
                 id(parameter): (number, index)
                 for number, bucket in enumerate(self._buckets)
@@ -241,17 +292,24 @@ class DistributedDataParallel(nn.Module):
             bucket.begin()
 
     def _give_up_unfinished(self) -> None:
+        self._backward = NO_BACKWARD
         reduction, self._reduction = self._reduction, None
         if reduction is not None:
             reduction.give_up()
 
+    def _backward_ended(self) -> None:
+        if self._backward != NO_BACKWARD:  # each nested pass has queued this call
+            self._backward = NO_BACKWARD
+            self._finish()
+
     def _finish(self) -> None:
         """The backward pass is over: the gradients have to be the averages when it returns."""
-        reduction, self._reduction = self._reduction, None
-        if reduction is not None:
-            reduction.finish()
-            self._gave_frozen = reduction.gives_frozen
-            self._reduced_in = self._manager.steps_begun()
+        if lacks_step(self._manager):
+            begin_step_after_backward(self._manager)
+        reduction, self._reduction = self._reduction or self._new_reduction(), None
+        reduction.finish()
+        self._gave_frozen = reduction.gives_frozen
+        self._reduced_in = self._manager.steps_begun()
 
 
 def wrapper_of(parameter: torch.Tensor) -> DistributedDataParallel | None:
@@ -274,7 +332,15 @@ def _wrappers_of(manager: Reduces) -> WeakValueDictionary[int, DistributedDataPa
         wrappers = _wrappers[manager] = WeakValueDictionary()
         load, save = partial(_train_those, wrappers), partial(_trained, wrappers)
         manager.register_state_dict_fn("trained parameters", load, save)
+        if hasattr(manager, "check_before_commit"):
+            manager.check_before_commit(partial(_check, wrappers))
     return wrappers
+
+
+def _check(wrappers: WeakValueDictionary[int, DistributedDataParallel]) -> None:
+    for wrapper in wrappers.values():
+        wrapper._check_parameters()
+        wrapper._check_ranks()
 
 
 def _trained(wrappers: WeakValueDictionary[int, DistributedDataParallel]) -> list[bytes]:
@@ -284,13 +350,6 @@ def _trained(wrappers: WeakValueDictionary[int, DistributedDataParallel]) -> lis
 def _train_those(wrappers: WeakValueDictionary[int, DistributedDataParallel], trained: list[bytes]) -> None:
     for wrapper, theirs in zip(wrappers.values(), trained, strict=False):
         wrapper.train_those(theirs)
-
-
-def _described(parameters: list[torch.Tensor]) -> str:
-    """In a line, with a checksum of all shapes and dtypes."""
-    shapes = [(tuple(parameter.shape), str(parameter.dtype)) for parameter in parameters]
-    size = sum(parameter.numel() for parameter in parameters)
-    return f"{len(shapes)} parameters of {size:,} elements (shapes {zlib.crc32(repr(shapes).encode()):08x})"
 
 
 def _hook(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:
@@ -306,92 +365,3 @@ def _hook(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None
 def _call(ready: weakref.WeakMethod[Any], parameter: torch.Tensor) -> None:
     if (present := ready()) is not None:
         present(parameter)
-
-
-class _Reduction:
-    """The buckets of one backward pass.
-
-    Args:
-        has_frozen: the others may have unfrozen layers, and then have other buckets than who cannot heal.
-    """
-
-    def __init__(
-        self, manager: Reduces, buckets: list[Bucket], statistics: RunningStatistics, has_frozen: bool
-    ) -> None:
-        self._manager = manager
-        self._buckets = buckets
-        self._missing = [set(range(len(bucket.parameters))) for bucket in buckets]
-        self._begun = 0
-        self._works: list[Any] = []
-        self._has_failed = False
-        self.gives_frozen = False
-        self._scale = self._share(has_frozen)
-        self._reduce(lambda: self._works.extend(statistics.reduce(manager, self._scale)))
-
-    def ready(self, bucket: int, index: int) -> None:
-        """One more gradient of this bucket is there."""
-        if index not in self._missing[bucket]:
-            raise UsageError(
-                "a parameter got its gradient twice in one backward pass, as under activation checkpointing "
-                "with use_reentrant=True; call torch.utils.checkpoint with use_reentrant=False"
-            )
-        self._missing[bucket].remove(index)
-        self._buckets[bucket].take(index, self._scale, gives_frozen=self.gives_frozen)
-        while self._begun < len(self._buckets) and not self._missing[self._begun]:
-            self._begin()
-
-    def finish(self) -> None:
-        """Reduce what has not been, and let what follows come after all of it."""
-        while self._begun < len(self._buckets):
-            for index in self._missing[self._begun]:
-                self._buckets[self._begun].take(index, self._scale, gives_frozen=self.gives_frozen)
-            self._begin()
-        for work in self._works:
-            work.synchronize()
-
-    def give_up(self) -> None:
-        """It raised half way. A second try in the same step would send the first buckets again, while peers
-        wait for the next: so this step does not commit. What is in flight is left to itself."""
-        for work in self._works:
-            work.give_up(RuntimeError("a backward pass was not finished"))
-        for bucket in self._buckets[: self._begun]:
-            if bucket.flat is not None:
-                bucket.lose(bucket.flat)
-
-    def _share(self, has_frozen: bool) -> float:
-        """What a gradient here counts for in the average. Asked first, for a multiplication while gradients
-        are copied costs nothing."""
-        try:
-            if has_frozen and self._could_not_heal():
-                raise ProcGuardError("this replica could not heal, and may not train the others' layers")
-            self.gives_frozen = not self._manager.is_participating()
-            return 1 / max(1, self._manager.num_participants())
-        except UsageError:
-            raise
-        except Exception as error:  # noqa: BLE001  # no quorum, a lost rank: should_commit raises it again
-            self._fail(error)
-            return 1.0
-
-    def _could_not_heal(self) -> bool:
-        """See ``Manager.batch_number``."""
-        return self._manager.batch_number() is not None and not self._manager.is_participating()
-
-    def _begin(self) -> None:
-        bucket = self._buckets[self._begun]
-        self._begun += 1
-        on_lost = partial(bucket.lose, bucket.flat)
-        self._reduce(lambda: self._works.append(self._manager.allreduce(bucket.flat, "sum", on_lost=on_lost)))
-
-    def _reduce(self, begin: Callable[[], None]) -> None:
-        if self._has_failed:
-            return
-        try:
-            begin()
-        except UsageError:
-            raise
-        except Exception as error:  # noqa: BLE001  # as above
-            self._fail(error)
-
-    def _fail(self, error: Exception) -> None:
-        self._has_failed = True
-        self._manager.report_error(without_frames(error))

@@ -9,12 +9,12 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Callable, Iterator, Sized
-from typing import Any, Protocol
-from weakref import WeakKeyDictionary
+from typing import Protocol
 
 from torch.utils.data import Sampler
 
 from procguard.adapters.torch.batch_order import BatchOrder, Place
+from procguard.adapters.torch.loop import begin_step_for_batch, loop_of
 from procguard.errors import ProcGuardError, UsageError
 
 SEED_MAX = 2**32 - 1
@@ -88,6 +88,7 @@ class ElasticSampler(Sampler[list[int]]):
         self.order = BatchOrder(len(dataset), batch_size, batches_per_step, rank, ranks, shuffle, seed)
         _check(self.order)
         self.manager = manager
+        loop_of(manager).data_ranks = ranks
         same = self.order._replace(group_rank=0)
         weakref.finalize(self, manager.require_alike(f"data: {same}")).atexit = False
         self._step = 0
@@ -114,7 +115,7 @@ class ElasticSampler(Sampler[list[int]]):
         """The batches of this process until the epoch is over. A replica that heals goes on in the epoch of
         the others; where it heals at the end of a step it may begin that one twice."""
         epoch = self.epoch
-        while self.manager.is_in_step() or self.epoch == epoch:
+        while self._is_serving_step() or self.epoch == epoch:
             place = self.take()
             epoch = self.epoch  # that of the others, if it has healed
             yield place
@@ -140,6 +141,10 @@ class ElasticSampler(Sampler[list[int]]):
             )
         self._taken += 1
         return self._place._replace(part=self._taken - 1)
+
+    def _is_serving_step(self) -> bool:
+        """A step that a trailing ``zero_grad`` started has no batch yet, and may belong to the next epoch."""
+        return self.manager.is_in_step() and self.manager.steps_begun() == self._step
 
     def _enter_step(self) -> None:
         manager = self.manager
@@ -176,20 +181,3 @@ def _check(order: BatchOrder) -> None:
         raise UsageError(f"group_rank {order.group_rank} of group_world_size {order.group_world_size}")
     if not 0 <= order.seed <= SEED_MAX:
         raise UsageError(f"seed is {order.seed}; give one from 0 to {SEED_MAX}")
-
-
-_begun: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
-"""The step of each Manager that was begun for its batch, until ``zero_grad`` has heard of it."""
-
-
-def begin_step_for_batch(manager: Steps) -> None:
-    """Begin a step, so that the quorum says whose batch is whose."""
-    manager.start_quorum()
-    _begun[manager] = manager.steps_begun()
-
-
-def begin_step(manager: Any) -> None:
-    """Begin a step, unless the one under way was only begun for its batch."""
-    step = _begun.pop(manager, None)
-    if step is None or not manager.is_in_step() or step != manager.steps_begun():
-        manager.start_quorum()

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import threading
 import weakref
+import zlib
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
@@ -33,6 +34,7 @@ from procguard.adapters.collective.fenced_group import (
 )
 from procguard.adapters.collective.group import RingProcessGroup
 from procguard.adapters.collective.links import split_handle
+from procguard.adapters.collective.ring import Announcement
 from procguard.adapters.torch.backends import DTYPES, GlooBackend, NcclBackend
 from procguard.adapters.torch.completion import interpreter_exit
 from procguard.adapters.torch.futures import torch_future
@@ -91,7 +93,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     def __init__(self, timeout: timedelta | None = None, host: str | None = None) -> None:
         super().__init__(timeout, host)
         self._pool = new_pool()
-        self._ring = RingProcessGroup()
+        self._ring = RingProcessGroup(timeout)
         self._at_exit = partial(_shut_down, weakref.ref(self))
         interpreter_exit.register(self._at_exit)
 
@@ -129,7 +131,6 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         check_place(handles, rank, quorum_id, split_handle)
         place, timeout_s = Place(quorum_id, rank, tuple(handles)), seconds(timeout)
         quorum = self._install(place, timeout_s)
-        quorum.forming.future.add_done_callback(partial(self._formed, quorum_id))
         if place.world_size == 1:
             quorum.finish(quorum.forming)
         else:
@@ -140,7 +141,9 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             absent = missing(place) or "torch to connect the ranks"
             raise CollectiveTimeout(f"{error}: waiting for {absent}", quorum_id) from None
 
-    def allreduce(self, buffers: Sequence[Any], op: str = "sum", *, in_place: bool = False) -> TorchWork:
+    def allreduce(
+        self, buffers: Sequence[Any], op: str = "sum", *, in_place: bool = False, step: int | None = None
+    ) -> TorchWork:
         """Reduce ``buffers`` elementwise over all ranks (sum, avg, max, min), in place on success.
 
         Returns at once. All ranks make these calls in the same order, with the same shapes and dtypes. The
@@ -155,7 +158,10 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             raise UsageError("allreduce before configure(): there is nobody to reduce with yet")
         payload = self._payload(buffers, op, quorum.place.world_size, in_place)
         task, is_in_place = Task(payload), payload.is_in_place
-        begun = quorum.submit(task)
+        if step is None or quorum.place.world_size == 1:
+            begun = quorum.submit(task)
+        else:
+            begun = self._submit_checked(quorum, task, _announcement(payload, op, step))
         return TorchWork(self, quorum, task.future, begun if is_in_place else begun._replace(order=None))
 
     def foreign_future(self, future: Future[Any], value: Any) -> torch.futures.Future[Any]:
@@ -164,24 +170,50 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
     # --- inside -------------------------------------------------------------------------------------
 
+    def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> Begun:
+        """Launch once the predecessor has announced the same collective.
+
+        An all-reduce needs every rank, so it then completes only if all announcements are equal. Checking
+        first also keeps operands of different sizes away from Gloo, which would terminate the process.
+        """
+        quorum.register(task)
+        self._announce(quorum, announcement, partial(quorum.launch, task))
+        return Begun()
+
+    def _announce(self, quorum: TorchQuorum, announcement: Announcement, then: Callable[[], object]) -> None:
+        def checked(future: Future[Any]) -> None:
+            error = future.exception()
+            if isinstance(error, CollectiveError):
+                quorum.end(error)
+            else:
+                with interpreter_exit.hold_off():
+                    then()
+
+        if quorum.error is None:
+            self._ring.announce(announcement, quorum.place.quorum_id, checked)
+
     def _new_quorum(self, place: Place, timeout_s: float) -> TorchQuorum:
-        return TorchQuorum(place, timeout_s)
+        # Closing the ring notifies the peers, which an aborted Gloo or NCCL backend does not.
+        return TorchQuorum(place, timeout_s, partial(self._ring.abort, place.quorum_id))
 
     def _close(self) -> None:
         self._ring.shutdown()
         interpreter_exit.unregister(self._at_exit)
-
-    def _formed(self, quorum_id: int, forming: Future[Any]) -> None:
-        if forming.exception() is not None:
-            self._ring.abort(quorum_id)  # so that the others hear of it, too
 
     def _form(self, quorum: TorchQuorum, timeout: timedelta) -> None:
         """Bring the ranks together, and their stores while torch connects them."""
         place, store = quorum.place, dist.HashStore()
         await_ranks(self._ring, place, 2 * timeout)  # who waits for it gives up first
         store.set_timeout(timeout)
-        self._start(quorum, lambda: quorum.adopt(self._backend(store, place, quorum.timeout_s)))
-        sync_stores(self._ring, place, store, quorum.forming.future.done)
+        connected = threading.Event()
+
+        def connect() -> None:
+            quorum.attach(self._backend(store, place, quorum.timeout_s))
+            connected.set()
+
+        self._start(quorum, connect)
+        sync_stores(self._ring, place, store, connected.is_set)
+        quorum.finish(quorum.forming)  # not earlier: announcements use the same ring
 
     def _start(self, quorum: TorchQuorum, connect: Callable[[], None]) -> None:
         """Do a part of connecting on a thread that nobody has to wait for."""
@@ -231,6 +263,26 @@ class ProcessGroupNCCL(TorchProcessGroup):
 
     def _backend(self, store: dist.Store, place: Place, timeout_s: float) -> Backend:
         return NcclBackend(store, place, timeout_s, self._device)
+
+    def confirm(self, step: int) -> GroupWork[Any]:
+        """Start a barrier that each rank enters only after all of its collectives in ``step`` succeeded.
+
+        An aborted NCCL kernel can skip data and still signal its peers, so completion alone proves nothing.
+        """
+        return self._ring.allreduce([], step=step)
+
+    def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> Begun:
+        """Launch from the caller's thread, which keeps the kernel order across communicators deterministic.
+
+        A failed check aborts the kernel, and ``confirm`` cannot succeed after one.
+        """
+        self._announce(quorum, announcement, lambda: None)
+        return quorum.submit(task)
+
+
+def _announcement(payload: Payload, op: str, step: int) -> Announcement:
+    operands = [(str(flat.dtype), flat.numel()) for flat in payload.flats]
+    return Announcement(step, op, zlib.crc32(repr(operands).encode()), sum(size for _, size in operands))
 
 
 def _shut_down(group: weakref.ref[TorchProcessGroup]) -> None:

@@ -17,7 +17,8 @@ from weakref import WeakKeyDictionary
 import torch
 
 from procguard.adapters.torch.ddp import DistributedDataParallel, step_counted, wrapper_of
-from procguard.adapters.torch.elastic_sampler import begin_step
+from procguard.adapters.torch.loop import begin_step, loop_of
+from procguard.client.checkpoint.shards import local
 from procguard.errors import UsageError
 
 
@@ -27,6 +28,8 @@ class Commits(Protocol):
     def start_quorum(self) -> None: ...
 
     def is_in_step(self) -> bool: ...
+
+    def should_stop(self) -> bool: ...
 
     def should_commit(self) -> bool: ...
 
@@ -81,13 +84,17 @@ class Optimizer(torch.optim.Optimizer):
         self.manager = manager
         self.optim = optim
         self.scheduler = scheduler
+        self._is_initializing = False
+        loop_of(manager).has_optimizer = True
         if scheduler is not None:
             _check_schedule(scheduler)
             _let_heal(manager, scheduler)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Begin a step, unless ``ElasticLoader`` has just done so for its batch."""
-        begin_step(self.manager)
+        was_initializing, self._is_initializing = self._is_initializing, False
+        if not was_initializing:
+            self._begin_step()
         self.optim.zero_grad(set_to_none)
 
     def step(self, closure: Any = None) -> bool:
@@ -102,13 +109,19 @@ class Optimizer(torch.optim.Optimizer):
                 "with a GradScaler a replica that heals needs the others' scale before its backward pass; "
                 "make the Manager with use_async_quorum=False"
             )
+        if self._is_state_initialization():
+            self._is_initializing = True
+            self.optim.step()
+            return False
         if not self.manager.is_in_step():
             raise UsageError(
                 "there is no step to end. zero_grad() begins one, and a step has one Optimizer: where two "
                 "torch optimizers belong together, give it one of them, and step the other one yourself when "
                 "optimizer.step() returns True"
             )
-        self._check_reduced()
+        if (problem := self._problem()) and self.manager.errored() is None:
+            self.manager.report_error(UsageError(problem))
+            raise UsageError(problem)
         commits = self.manager.should_commit()
         if commits:
             step_counted(self.manager)
@@ -123,17 +136,30 @@ class Optimizer(torch.optim.Optimizer):
         found = {wrapper_of(parameter) for parameter in trained if parameter is not None}
         return {wrapper for wrapper in found if wrapper is not None}
 
-    def _check_reduced(self) -> None:
-        """Else the step would count here, while the others wait for gradients that do not come."""
-        if all(wrapper.has_reduced() for wrapper in self._wrappers()) or self.manager.errored():
-            return
-        error = UsageError(
-            "the gradients of this step were not averaged, and the other replicas wait for them: its last "
-            "backward() was left out, or ran within no_sync(). To leave a batch out, call reduce_gradients() "
-            "of the DistributedDataParallel in the place of backward()"
+    def _begin_step(self) -> None:
+        # A trailing zero_grad must not rejoin a job that has stopped. If training continues, backward does.
+        if not (self._wrappers() and self.manager.should_stop()):
+            begin_step(self.manager)
+
+    def _is_state_initialization(self) -> bool:
+        """Recognize how ``torch.distributed.checkpoint`` creates optimizer state: it calls ``step`` with zero
+        gradients and a zero learning rate, and then ``zero_grad``. Neither is part of a training step."""
+        if self.optim.state or any(group.get("lr", 1) != 0 for group in self.param_groups):
+            return False
+        if self.manager.is_in_step() and all(wrapper.has_reduced() for wrapper in self._wrappers()):
+            return False
+        gradients = [p.grad for group in self.param_groups for p in group["params"] if p.requires_grad]
+        return all(gradient is not None and not local(gradient).any() for gradient in gradients)
+
+    def _problem(self) -> str | None:
+        """Return why the training loop's use of this step is invalid, if it is."""
+        if all(wrapper.has_reduced() for wrapper in self._wrappers()):
+            return None
+        return (
+            "the gradients of this step were not averaged: its last backward() was skipped or ran inside "
+            "no_sync(), or the parameters were replaced after wrapping (see prepare()). To skip a batch, "
+            "call reduce_gradients() on the wrapped model instead of backward()"
         )
-        self.manager.report_error(error)
-        raise error
 
     def _apply(self) -> None:
         found_inf, grad_scale = (self.__dict__.get(name) for name in ("found_inf", "grad_scale"))
@@ -155,7 +181,7 @@ class Optimizer(torch.optim.Optimizer):
             for group in self.optim.param_groups:
                 for parameter in group["params"]:
                     if parameter.grad is not None:
-                        parameter.grad.div_(by.to(parameter.grad.device))
+                        local(parameter.grad).div_(by.to(parameter.grad.device))
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
         self.optim.add_param_group(param_group)

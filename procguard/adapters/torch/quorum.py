@@ -46,7 +46,10 @@ class Backend(Protocol):
 class TorchQuorum:
     """One configured quorum: its unfinished tasks, and the error that ended it."""
 
-    def __init__(self, place: Place, timeout_s: float) -> None:
+    def __init__(self, place: Place, timeout_s: float, on_end: Callable[[], None] = lambda: None) -> None:
+        self._on_end = on_end
+        self._launching = threading.Lock()
+        """Orders calls into the backend. These can block, so ``end`` never takes this lock."""
         self.place = place
         self.timeout_s = timeout_s
         """Bounds each collective."""
@@ -57,37 +60,49 @@ class TorchQuorum:
         self._lock = threading.Lock()
 
     def adopt(self, backend: Backend) -> None:
+        """Attach a connected backend and complete the configuration."""
+        self.attach(backend)
+        self.finish(self.forming)
+
+    def attach(self, backend: Backend) -> None:
         """Use these connections from now on, unless the quorum is over."""
         with self._lock:
             is_wanted = self.error is None
             if is_wanted:
                 self._backend = backend
-        if is_wanted:
-            self.finish(self.forming)
-        else:
+        if not is_wanted:
             backend.close()
 
     def submit(self, task: Task) -> Begun:
-        """Begin a collective; its future fails at once if the quorum is over. One replica alone has no peers
-        and no backend."""
-        assert task.payload is not None
-        problem: Exception | None = None
-        begun = Begun()
+        """Start a collective. Its future fails immediately if the quorum has ended."""
+        self.register(task)
+        return self.launch(task)
+
+    def register(self, task: Task) -> None:
+        """Own a collective that has not started, so that it fails when the quorum ends."""
         with self._lock:
-            error, backend = self.error, self._backend
+            error = self.error
             if error is None:
                 check_room(len(self._tasks))
                 self._tasks[task] = None
-                if backend is not None:  # under the lock: the order of the calls is the order on all ranks
-                    try:
-                        begun = backend.allreduce(task.payload, partial(self._ended, task))
-                    except Exception as refused:  # noqa: BLE001  # torch's; whoever waits for the task is told
-                        problem = without_frames(refused)
         if error is not None:
             task.future.set_exception(fresh(error))
-        elif backend is None or problem is not None:
-            self._ended(task, problem)
-        return begun
+
+    def launch(self, task: Task) -> Begun:
+        """Pass a registered collective to the backend. A quorum of one replica has none."""
+        problem: Exception | None = None
+        with self._launching:
+            with self._lock:
+                if task not in self._tasks:
+                    return Begun()
+                backend, payload = self._backend, task.payload
+            if backend is not None:
+                try:
+                    return backend.allreduce(payload, partial(self._ended, task))
+                except Exception as refused:  # noqa: BLE001  # torch's error fails the task
+                    problem = without_frames(refused)
+        self._ended(task, problem)
+        return Begun()
 
     def _ended(self, task: Task, problem: Exception | None) -> None:
         """The backend has finished with a task. If it failed so did the quorum: this rank is out of step."""
@@ -126,6 +141,7 @@ class TorchQuorum:
             task.future.set_exception(fresh(error))
         if backend is not None:
             backend.close()
+        self._on_end()
 
 
 def first_line(error: BaseException) -> str:

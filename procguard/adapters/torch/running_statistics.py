@@ -6,17 +6,9 @@ the others, and a trainer that decides by that, to stop or to keep a checkpoint,
 
 from __future__ import annotations
 
-from typing import Any, Protocol
-
 import torch
 from torch import nn
 from torch.nn.modules.batchnorm import _NormBase
-
-
-class Reduces(Protocol):
-    """Of the Manager, what is needed here."""
-
-    def allreduce(self, buffers: Any, op: Any = "avg") -> Any: ...
 
 
 class RunningStatistics:
@@ -26,16 +18,16 @@ class RunningStatistics:
         self._norms = [each for each in module.modules() if isinstance(each, _NormBase)]
         self._averages: torch.Tensor | None = None
 
-    def reduce(self, manager: Reduces, scale: float) -> list[Any]:
-        """Begin to average them, each multiplied by ``scale`` and summed. Returns the work, if there is any.
+    def gather(self, scale: float) -> torch.Tensor | None:
+        """Return the statistics multiplied by ``scale``, to be summed in place; None if there are none.
 
         Also those of a norm that does not learn at present: all replicas have to reduce as much.
         """
         parts = [part for norm in self._norms for part in _statistics(norm)]
         if not parts:
-            return []
+            return None
         self._averages = torch.cat(parts).mul_(scale)
-        return [manager.allreduce(self._averages, "sum")]
+        return self._averages
 
     def apply(self) -> None:
         """Take over the averages, once their step has counted."""

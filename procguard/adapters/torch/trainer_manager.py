@@ -53,9 +53,7 @@ def join_for_trainer(
         what ``Manager`` raises.
     """
     own: dict[str, Any] = {"timeout": PATIENCE, "use_async_quorum": False}
-    if not isinstance(may_differ, str):  # which the Manager refuses
-        may_differ = (*each_its_own, *may_differ)
-    return Manager(
+    manager = Manager(
         pg=pg or (ProcessGroupNCCL() if device.type == "cuda" else ProcessGroupGloo()),
         load_state_dict=load_state_dict,
         state_dict=state_dict,
@@ -63,6 +61,8 @@ def join_for_trainer(
         may_differ=may_differ,
         **(own | arguments),
     )
+    manager.exclude_from_state_check(each_its_own)
+    return manager
 
 
 def resume(manager: Manager, saved: dict[str, int]) -> None:

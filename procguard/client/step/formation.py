@@ -23,7 +23,7 @@ from procguard.client.step.abort import FencedAbort
 from procguard.client.step.heal_plan import RecoveryPlan, recovery_plan
 from procguard.client.step.process_group import ProcessGroup, Work
 from procguard.client.step.stop import StopAgreement
-from procguard.client.step.train_state import Phases, TrainState
+from procguard.client.step.train_state import Phases, Snapshot, TrainState
 from procguard.errors import (
     CheckpointError,
     CollectiveAborted,
@@ -52,6 +52,9 @@ STALL_SHARE = 0.5
 """Of the timeout: so long one side of a transfer may be silent. Peers wait for who heals in a collective that
 lasts one timeout, so the rest of it is theirs, to finish the step without the newcomer."""
 
+CHECKS_STEPS = b"\n"
+"""Ends the description of a replica whose process group can check step numbers. Releases without the check
+ignore an empty line, and every lighthouse forwards it."""
 
 _FORMED: Future[None] = Future()
 """Of rounds that need not ask."""
@@ -74,6 +77,11 @@ class Round:
     plan: RecoveryPlan | None = None
     state: Any = None
     """Fetched and verified, not yet loaded."""
+    snapshot: Snapshot | None = None
+    """This replica's state as read at the start of the step."""
+    may_read_state: bool = True
+    """The training loop is blocked, or guards its state itself, so the quorum thread may read the state."""
+    has_healed: bool = False
     behind: bool = False
     """This replica's state is not the others' yet."""
     pending: list[Work] = field(default_factory=list)
@@ -112,7 +120,7 @@ class Round:
         """Whether it took all members to complete it: it had a collective, or there is one member."""
         return self.has_reduced or (self.quorum is not None and len(self.quorum.participants) == 1)
 
-    def next(self, timeout: timedelta) -> Round:
+    def next(self, timeout: timedelta, *, may_read_state: bool = True) -> Round:
         """The round after this one, in the same quorum."""
         return Round(
             self.allow_heal,
@@ -123,6 +131,7 @@ class Round:
             quorum=self.quorum,
             plan=self.plan,
             standing=True,
+            may_read_state=may_read_state,
         )
 
     def use(self) -> Future[None]:
@@ -145,6 +154,7 @@ class Round:
         """Close it: nothing can fail it from now on. Returns what did."""
         with self._lock:
             self.concluded = True
+            self.snapshot = None
             self.pending.clear()  # the gradients are the train loop's again
             return self.error
 
@@ -189,6 +199,8 @@ class Formation:
         self._diverged = diverged
         self.alike: list[str] = []
         """What all replicas of a quorum have to say the same of."""
+        self.checks_steps = False
+        """All members of the configured quorum can check step numbers in collectives."""
         self._rounds = 0
         self._configured = 0
         self._said_alike: tuple[str, ...] = ()
@@ -207,6 +219,11 @@ class Formation:
         if quorum is None or not quorum.formation or not last.has_committed:
             return False
         return last.shows_all and self._said_alike == tuple(self.alike) and self._membership.may_go_on()
+
+    def description(self) -> bytes:
+        """Return what this replica tells its peers about its model, data and process group."""
+        suffix = CHECKS_STEPS if getattr(self._pg, "checks_steps", False) else b""
+        return "\n".join(self.alike).encode() + suffix
 
     def run(self, this: Round) -> None:
         """Form the quorum of this round. Raises what only the caller can mend, such as QuorumTimeout."""
@@ -233,6 +250,8 @@ class Formation:
             self._abort.end(quorum.quorum_id, str(this.error))
         elif this.allow_heal:
             self._exchange_state(this)
+        if not this.behind:
+            this.snapshot = None  # it may hold copies
 
     def _stop_without(self, this: Round, error: QuorumForgone) -> None:
         """Have this step not count, and be the last one."""
@@ -298,7 +317,7 @@ class Formation:
             address=self._host,
             shrink_only=this.shrink_only,
             commit_failures=progress.commit_failures + broken,
-            data=with_sum("\n".join(self._said_alike).encode(), this.state_sum),
+            data=with_sum(self.description(), this.state_sum),
             ranks=(Rank(self._pg.handle(), self._transport.metadata()),),
             can_stand=self._membership.can_stand and this.may_stand,
             stops=stops,
@@ -320,6 +339,7 @@ class Formation:
                 this.fail(error)
             else:
                 self._configured = quorum_id
+                self.checks_steps = all(parted(p.data)[0].endswith(CHECKS_STEPS) for p in quorum.participants)
         this.plan, this.behind = plan, plan.is_behind
         self._last = this.quorum = quorum  # before ``error`` is read: who reports one reads this after that
         return True
@@ -373,10 +393,14 @@ class Formation:
         assert plan is not None
         if not plan.healers:
             return
+        if this.snapshot is None and not this.may_read_state:
+            _log.info("The quorum changed during the step; peers will heal in the next step")
+            self._transport.abort()
+            return
         stall = self._timeout * STALL_SHARE
         try:
             with this.queued.done():
-                state = self._state.save(stall.total_seconds())
+                state = self._state.save(stall.total_seconds(), this.snapshot)
                 self._transport.send_checkpoint(list(plan.healers), plan.step, state, stall)
         except UnsupportedState:
             raise

@@ -11,6 +11,10 @@ so a late abort cannot break the quorum that came after.
 A group whose users have futures of their own kind may have one method more, ``foreign_future(future,
 value)``: the same as a future of that kind, which will hold ``value`` or something like it. The Manager's
 works then give out these.
+
+A group whose ``checks_steps`` attribute is true takes ``allreduce(..., step=N)`` and fails with
+``CollectiveMismatch`` instead of combining operands of different steps. If a completed collective does not
+prove a correct result, the group also has ``confirm(step)``, whose work must succeed before the step commits.
 """
 
 from __future__ import annotations

@@ -47,6 +47,7 @@ from procguard.errors import (
     CheckpointError,
     CollectiveAborted,
     CollectiveError,
+    CollectiveMismatch,
     ProcGuardError,
     UsageError,
     without_frames,
@@ -61,6 +62,8 @@ _WITHOUT_STEPS = (Phase.QUORUM, Phase.HEAL, Phase.PAUSED)
 CLOSE_TIMEOUT_S = 5.0
 VOTE_TIMEOUTS = 2
 """A rank may come late to a collective, wait for it until it times out, and only then vote."""
+MISMATCHES_MAX = 3
+"""Mismatched collectives without a commit in between, after which the training loop is considered wrong."""
 LOADS_MAX = 3
 """So often in a row the user's ``load_state_dict`` may fail before it is called a mistake, not bad luck."""
 
@@ -87,6 +90,7 @@ class StepOptions(NamedTuple):
     max_retries: int | None
     learns_progress: bool = False
     """``progress_timeout`` is "auto"."""
+    may_differ: tuple[str, ...] = ()
 
 
 class Replica:
@@ -118,10 +122,14 @@ class Replica:
         self._pg = pg
         self._convert_future: ConvertFuture = getattr(pg, "foreign_future", unconverted)
         self._transport = transport
-        self._state = TrainState()
+        self._state = TrainState(options.may_differ)
         self.set_state_dict_fns(load_state_dict, state_dict)
         self._state_check = state_check or StateCheck()
         self._failed_loads = 0
+        self._mismatches = 0
+        self._heals_first = False
+        """The training loop assigns state during steps, which a late load would overwrite."""
+        self._commit_checks: list[Callable[[], None]] = []
         self._round: Round | None = None
         self._steps_begun = 0
         self._closed = False
@@ -131,7 +139,7 @@ class Replica:
             replica_id,
             pg,
             transport,
-            self.current_step,
+            self._committed_step,
             self._call_later,
             self._ask_again,
         )
@@ -181,15 +189,21 @@ class Replica:
             self._check_state()
         state_sum = None
         if not self._is_on_its_own():  # else nobody compares it, and the others train on, too
-            state_sum = self._state_check.sum_at(self.current_step(), self._state.parts)
+            state_sum = self._state_check.sum_at(self._committed_step(), self._state.parts)
         same_wish = last is not None and (last.allow_heal, last.shrink_only) == (allow_heal, shrink_only)
         goes_on = last is not None and same_wish and state_sum is None and self._stands(last)
+        blocks = not self._options.use_async_quorum or (self._heals_first and not goes_on)
+        may_read = blocks or self._state.is_guarded
         if last is not None and goes_on and not self._formation.is_grouped:
-            this = self._round = last.next(limit)
-            if not self._abort.goes_on(self.current_step()):  # what ended it came before this round was there
+            this = self._round = last.next(limit, may_read_state=may_read)
+            if not self._abort.goes_on(
+                self._committed_step()
+            ):  # what ended it came before this round was there
                 self._ask_again()
         else:
+            snapshot = self._state.snapshot() if allow_heal and not (may_read or goes_on) else None
             this = Round(allow_heal, shrink_only, limit, state_sum=state_sum, goes_on=goes_on)
+            this.snapshot, this.may_read_state = snapshot, may_read
             this.behind = last is None or last.behind  # until its quorum says so, if one forms
             this.may_stand = last is None or last.shows_all or not last.has_committed
             this.formed = self._ask(this)
@@ -197,9 +211,17 @@ class Replica:
         self._steps_begun += 1
         self._phases.expect_steps(True)
         self._phases.progressed()
-        if not self._options.use_async_quorum:
-            self.wait_quorum()
-            self._load(this)
+        if blocks:
+            self.finish_healing()
+
+    def finish_healing(self) -> None:
+        """Wait for the quorum and, if this replica is behind, load a peer's state now.
+
+        With ``use_async_quorum`` the state is otherwise loaded in ``should_commit``. Do not call this between
+        a forward pass and its backward pass.
+        """
+        self.wait_quorum()
+        self._load(self._this_round("finish_healing"))
 
     def wait_quorum(self) -> None:
         """Return when this step's quorum stands.
@@ -246,9 +268,13 @@ class Replica:
         many, op = [changeable(buffer) for buffer in many], op_name(op)
         try:
             if not self.is_participating():
+                if op == "avg" and self.batch_number() is not None:
+                    raise ProcGuardError("this replica could not heal, so the average would lack its share")
                 zeroed(many)
-            lent = {} if on_lost is None else {"in_place": True}
-            work = self._pg.allreduce(many, "sum" if op == "avg" else op, **lent)
+            extra: dict[str, Any] = {} if on_lost is None else {"in_place": True}
+            if self._formation.checks_steps:
+                extra["step"] = self.current_step()
+            work = self._pg.allreduce(many, "sum" if op == "avg" else op, **extra)
         except UsageError as error:
             # Or the step would count without what it could not reduce.
             self._fail(this, UsageError(str(error)))
@@ -291,6 +317,7 @@ class Replica:
         for work in tuple(this.pending):
             work.wait(timeout)
         self.wait_quorum()
+        self._verify(this)
         self._load(this)
         if not this.standing:  # where nobody heals
             with self._phases.during(Phase.HEAL):
@@ -305,11 +332,12 @@ class Replica:
         this.has_committed = commits
         if commits:
             self._state.commit(this.quorum.quorum_id.packed, len(contributors))
-            self._step_reports.step(self.current_step())
+            self._step_reports.step(self._committed_step())
         else:
             self._state.fail()
         is_last = self._end_step(this.quorum)
         self._phases.progressed()
+        self._mismatches = 0 if commits else self._mismatches + isinstance(error, CollectiveMismatch)
         if not is_last:
             self._check_retries(error)
         return commits
@@ -337,8 +365,19 @@ class Replica:
     # --- what one may ask ---------------------------------------------------------------------------
 
     def current_step(self) -> int:
-        """Steps committed so far, healed ones included."""
-        return self._state.progress.step
+        """Return the number of committed steps.
+
+        During a step, once a call has waited for the quorum, this is the job's step, even on a replica that
+        is still healing.
+        """
+        this = self._round
+        if this is not None and this.behind and this.is_known and not this.concluded:
+            return self._plan().step
+        return self._committed_step()
+
+    def has_healed(self) -> bool:
+        """Return whether this replica loaded a peer's state in the current or most recent step."""
+        return self._round is not None and self._round.has_healed
 
     def batches_committed(self) -> int:
         """Batches that went into the committed steps, over all replicas."""
@@ -495,6 +534,14 @@ class Replica:
         if load_state_dict is not None and state_dict is not None:
             self._state.register(DEFAULT_PART, load_state_dict, state_dict)
 
+    def exclude_from_state_check(self, keys: Sequence[str]) -> None:
+        """Exclude keys from ``check_state_every``. Unlike ``may_differ``, healing still copies them."""
+        self._state_check.exclude(keys)
+
+    def check_before_commit(self, check: Callable[[], None]) -> None:
+        """Call ``check`` in every ``should_commit``. A ``UsageError`` fails the step and propagates."""
+        self._commit_checks.append(check)
+
     def disallow_state_dict_read(self) -> None:
         """Keep the quorum thread from reading the state while the train loop changes it."""
         self._state.disallow_read()
@@ -551,12 +598,32 @@ class Replica:
             return
         self._closed = True
         self._step_reports.pause(True)
-        self._membership.leave(self.current_step())
+        self._membership.leave(self._committed_step())
         self._pg.shutdown()  # frees the quorum thread, should it be configuring
         self._transport.shutdown(wait=wait)
         self._quorum_thread.close(CLOSE_TIMEOUT_S)
 
     # --- inside -------------------------------------------------------------------------------------
+
+    def _committed_step(self) -> int:
+        return self._state.progress.step
+
+    def _verify(self, this: Round) -> None:
+        """Run the checks that follow the step's collectives."""
+        try:
+            for check in self._commit_checks:
+                check()
+        except UsageError as error:
+            self._fail(this, UsageError(str(error)))
+            raise
+        confirm = getattr(self._pg, "confirm", None)
+        has_peers = self._formation.checks_steps and self._plan().replica_world_size > 1
+        if confirm is not None and has_peers and this.has_reduced and this.error is None:
+            try:
+                with self._phases.during(Phase.COLLECTIVE):
+                    confirm(self.current_step()).wait(self._options.timeout)
+            except CollectiveError as error:
+                self._fail(this, without_frames(error))
 
     def _check_state(self) -> None:
         """A state that cannot be sent ends this replica now, not the whole job once somebody is to heal."""
@@ -603,7 +670,7 @@ class Replica:
 
     def _stands(self, last: Round) -> bool:
         """Whether this step can be taken in the quorum of the last one, without asking."""
-        return self._formation.can_go_on(last) and self._abort.goes_on(self.current_step())
+        return self._formation.can_go_on(last) and self._abort.goes_on(self._committed_step())
 
     def _ask_again(self) -> bool:
         """Ask for another quorum for the step in progress, if it has not used the standing one."""
@@ -614,9 +681,9 @@ class Replica:
         """This step does not commit here; whoever waits for us in it need not wait any longer."""
         if self._is_inherited() or not this.fail(error):
             return
-        _log.warning("Step %d will not commit: %s", self.current_step(), str(error) or repr(error))
+        _log.warning("Step %d will not commit: %s", self._committed_step(), str(error) or repr(error))
         if this.quorum is not None and not isinstance(error, CollectiveAborted):
-            self._abort.end(this.quorum.quorum_id, f"error in step {self.current_step()}")
+            self._abort.end(this.quorum.quorum_id, f"error in step {self._committed_step()}")
 
     def _settle(self, last: Round) -> None:
         """The train loop went on without asking whether the step counts: it does not."""
@@ -641,7 +708,7 @@ class Replica:
         is_last = self._stop.step_over(quorum)
         if is_last:
             why = self._stop.reason or "a stop was asked for"
-            _log.info("Step %d was the last one: %s", self.current_step(), why)
+            _log.info("Step %d was the last one: %s", self._committed_step(), why)
             self._phases.expect_steps(False)
         return is_last
 
@@ -668,6 +735,9 @@ class Replica:
         return present >= self._options.min_replica_size
 
     def _check_retries(self, error: Exception | None) -> None:
+        if self._mismatches >= MISMATCHES_MAX:
+            self._mismatches = 0
+            raise UsageError(f"the replicas repeatedly called different collectives: {error}")
         failures, allowed = self._state.progress.commit_failures, self._options.max_retries
         if allowed is not None and failures > allowed:
             raise ProcGuardError(
@@ -680,6 +750,10 @@ class Replica:
         state, this.state = this.state, None
         if state is None:
             return
+        if name := self._state.assigned_since(this.snapshot):
+            _log.info("The training loop assigned %r during the step; healing before the next step", name)
+            self._heals_first = True
+            return
         try:
             with self._phases.during(Phase.HEAL):
                 self._state.load(state)
@@ -690,17 +764,17 @@ class Replica:
             _log.warning("%s; trying again, from another source if there is one", error, exc_info=True)
             return  # still behind: contributes zeros, and its peers' step goes on
         self._failed_loads = 0
-        this.behind = False
-        _log.info("Healed: this replica is at step %d", self.current_step())
+        this.behind, this.has_healed = False, True
+        _log.info("Healed: this replica is at step %d", self._committed_step())
 
     def _call_later(self, delay_s: float, call: Callable[[], None]) -> None:
         self._membership.call_later(delay_s, call)
 
     def _update_status(self, phase: Phase, progress: int) -> None:
-        self._membership.update_status(phase=phase, progress=progress, step=self.current_step())
+        self._membership.update_status(phase=phase, progress=progress, step=self._committed_step())
         self._step_reports.pause(phase in _WITHOUT_STEPS)
         if self._progress_bound is not None:
-            self._progress_bound.see(phase, self.current_step())
+            self._progress_bound.see(phase, self._committed_step())
 
     def _bound_progress(self, timeout_s: float) -> None:
         """Not at once: the train loop holds a lock."""

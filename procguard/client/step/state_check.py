@@ -56,6 +56,10 @@ class StateCheck:
         self._callbacks: list[Callable[[Divergence], None]] = []
         self._told: deque[Divergence] = deque(maxlen=KEPT_MAX)
 
+    def exclude(self, names: Collection[str]) -> None:
+        """Leave more keys out of the comparison."""
+        self._left_out = (*self._left_out, *names)
+
     def sum_at(self, step: int, state: Callable[[], Any]) -> StateSum | None:
         """What to say as the step after this one begins; None when no check is due."""
         if not self._every or not step or step % self._every:

@@ -1,22 +1,26 @@
 """The state of a train loop: the parts that healing carries over, how far the replica is, what it is doing.
 
-The quorum thread reads it to let others heal, the train loop changes it; ``disallow_read`` keeps them apart
-where the loop asks for it.
+``state_dict`` functions may change the model (FSDP reshards it), so they never run during a forward or
+backward pass: the training loop either waits for the quorum thread or takes a snapshot before the step.
 """
 
 from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from procguard.errors import CheckpointError, UsageError
+from procguard.client.checkpoint.shards import Unpacker, is_packed, pack
+from procguard.client.checkpoint.state_tree import assigned_scalar, by_path, is_under, transform
+from procguard.errors import CheckpointError, UsageError, without_frames
 from procguard.wire.messages import Phase
 
 DEFAULT_PART = "default"
+Snapshot = dict[str, Any] | Exception
+"""The parts of a state with references to its arrays, or the error that reading them raised."""
 
 
 class StateFns(NamedTuple):
@@ -43,7 +47,8 @@ class Progress:
 class TrainState:
     """All parts of one replica's state. ``progress`` may be read from any thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, may_differ: Collection[str] = ()) -> None:
+        self._may_differ = may_differ
         self.progress = Progress()
         self._lock = threading.Lock()
         self._reading = threading.Lock()
@@ -91,21 +96,46 @@ class TrainState:
 
     def parts(self) -> dict[str, Any]:
         """What the train loop gives out now, on its own thread."""
+        parts: dict[str, Any] = transform(self._read(), pack)
+        return parts
+
+    def _read(self) -> dict[str, Any]:
         return {key: fns.save() for key, fns in self._parts.items()}
 
-    def save(self, timeout_s: float = -1) -> dict[str, Any]:
+    @property
+    def is_guarded(self) -> bool:
+        """Whether the training loop has disallowed reads, and so decides when the next one is safe."""
+        return self._is_disallowed
+
+    def snapshot(self) -> Snapshot:
+        """Read the state in case a peer needs it in this step."""
+        try:
+            return self.parts()
+        except Exception as error:  # noqa: BLE001  # the user's code; save() raises it if the state is needed
+            return without_frames(error)
+
+    def assigned_since(self, snapshot: Snapshot | None) -> str | None:
+        """Return the name of a shared scalar that the training loop has assigned since the snapshot."""
+        if not isinstance(snapshot, dict):
+            return None
+        parts = {key: part for key, part in self.parts().items() if key in snapshot}
+        return assigned_scalar(snapshot, parts, self._may_differ)
+
+    def save(self, timeout_s: float = -1, snapshot: Snapshot | None = None) -> dict[str, Any]:
         """Everything that a replica needs to heal from this one.
 
         Raises:
             CheckpointError: it may not be read, for ``timeout_s`` by now (negative: waits for ever).
         """
+        if isinstance(snapshot, Exception):
+            raise snapshot
         if not self._reading.acquire(timeout=timeout_s):
             raise CheckpointError(
                 f"the train loop did not allow the state to be read for {timeout_s:g} s; each "
                 "disallow_state_dict_read needs its allow_state_dict_read before the next collective"
             )
         try:
-            parts = self.parts()
+            parts = self.parts() if snapshot is None else snapshot
         finally:
             self._reading.release()
         return {"procguard": self.save_progress(), "user": parts}
@@ -116,7 +146,9 @@ class TrainState:
         Raises:
             CheckpointError: a part is missing here, or would not take it over. Some parts may be the other's
                 by then, so this replica counts as never having trained, and heals whole the next time.
+            UsageError: the peer shards a tensor differently. Nothing was loaded.
         """
+        state = self._localized(state)
         try:
             for key, part in state["user"].items():
                 self._parts[key].load(part)
@@ -125,6 +157,20 @@ class TrainState:
             with self._lock:
                 self.progress = Progress(commit_failures=self.progress.commit_failures)
             raise CheckpointError(f"the fetched state could not be loaded: {error!r}") from error
+
+    def _localized(self, state: Any) -> Any:
+        """Rebuild a peer's DTensors on this rank's meshes, and keep this replica's ``may_differ`` values."""
+        if not self._may_differ and not any(map(is_packed, by_path(state).values())):
+            return state
+        own = by_path(self._read())
+        unpacker = Unpacker(own)
+
+        def localize(path: str, value: Any) -> Any:
+            if path in own and is_under(path, self._may_differ):
+                return own[path]
+            return unpacker.unpack(path, value)
+
+        return {**state, "user": transform(state["user"], localize)}
 
     def disallow_read(self) -> None:
         """Return once nobody is reading, and keep the next ``save`` waiting. Saying it twice is as once."""

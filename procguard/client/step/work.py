@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from typing import Any
 
+from procguard.client.checkpoint.shards import local
 from procguard.client.step.process_group import Work
 from procguard.errors import UsageError, without_frames
 
@@ -256,7 +257,7 @@ def scaled(buffers: Sequence[Any], divisor: int) -> None:
 
 def changeable(buffer: Any) -> Any:
     """The same memory; of a tensor that autograd watches, as one that may be changed in place."""
-    return buffer.detach() if hasattr(buffer, "detach") else buffer
+    return local(buffer).detach() if hasattr(buffer, "detach") else buffer
 
 
 def op_name(op: Any) -> Any:

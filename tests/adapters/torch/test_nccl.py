@@ -163,6 +163,7 @@ class OnDevice(TorchProcessGroup):
     """A group of two ranks, of which the other one is in the stand-in."""
 
     device_type = "cpu"
+    checks_steps = False
 
     def _form(self, quorum: TorchQuorum, timeout_s: float) -> None:
         quorum.adopt(self._backend(None, quorum.place, quorum.timeout_s))

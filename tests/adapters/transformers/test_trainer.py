@@ -311,7 +311,17 @@ def test_who_heals_has_the_others_counters_and_those_of_their_callbacks(tmp_path
 def test_what_a_replica_has_logged_is_no_divergence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each logs the losses of its own batches."""
     given: dict[str, Any] = {}
-    monkeypatch.setattr(trainer_manager, "Manager", lambda **options: given.update(options) or 1 / 0)
+
+    class Manager:
+        def __init__(self, **options):
+            given.update(options)
+
+        def exclude_from_state_check(self, keys):
+            assert given["may_differ"] == ["mine"], "the trainer's own progress must still heal"
+            given["may_differ"] = [*given["may_differ"], *keys]
+            raise ZeroDivisionError
+
+    monkeypatch.setattr(trainer_manager, "Manager", Manager)
     trainer = Trainer(tmp_path)
     trainer._arguments = {"may_differ": ["mine"]}
     with pytest.raises(ZeroDivisionError):

@@ -607,7 +607,7 @@ def test_those_that_heal_in_a_step_come_last_among_who_has_its_state(stage: Stag
 def test_async_a_healing_replica_contributes_zeros_and_loads_when_the_step_ends(stage: Stage) -> None:
     stage.serve("b", 8)
     replica = stage.start(of(1, *alike("b", "c", step=8)))
-    assert replica.current_step() == 5
+    assert (replica.current_step(), replica.state_dict()["step"]) == (8, 5)
     assert replica.participating_rank() is None
     assert replica.batch_number() is None
     assert not replica.is_participating()
@@ -640,13 +640,19 @@ def test_sync_it_loads_before_the_step_and_contributes() -> None:
     assert replica.should_commit()
 
 
-@pytest.mark.parametrize("use_async_quorum", [True, False])
-def test_one_that_could_not_fetch_does_not_commit_and_spoils_nobodys_step(use_async_quorum: bool) -> None:
-    stage = Stage(5, use_async_quorum=use_async_quorum)
+def test_a_contributor_that_could_not_heal_aborts_the_average() -> None:
+    stage = Stage(5, use_async_quorum=False)
+    replica = stage.start(of(1, *alike("b", step=8)))
+    replica.allreduce(np.array([5.0]))
+    assert not stage.pg.works and len(stage.pg.aborted) == 1, "peers would divide one gradient by two"
+    assert not replica.should_commit()
+
+
+def test_one_that_could_not_fetch_does_not_commit_and_spoils_nobodys_step(stage: Stage) -> None:
     replica = stage.start(of(1, *alike("b", step=8)))
     gradient = np.array([5.0])
     replica.allreduce(gradient)
-    assert (replica.batch_number() is None) == use_async_quorum, "the others count on it, or not"
+    assert replica.batch_number() is None
     assert stage.pg.works[0].buffers[0].tolist() == [0.0], "it takes part, so that nobody waits in vain"
     stage.pg.complete()
     assert not replica.should_commit()

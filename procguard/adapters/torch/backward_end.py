@@ -1,0 +1,42 @@
+"""Runs a callback at the end of the outermost backward pass.
+
+Reentrant activation checkpointing runs a nested backward pass for each segment, and autograd calls queued
+callbacks at the end of whichever pass queued them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+
+NO_BACKWARD = -1
+
+
+def current_backward() -> int:
+    """Return the id of the innermost running backward pass, or ``NO_BACKWARD``."""
+    return int(torch._C._current_graph_task_id())
+
+
+def after_backward(callback: Callable[[], None]) -> None:
+    """From inside a backward pass, run ``callback`` just before the user's ``backward()`` call returns."""
+    # Queued in two stages so that it follows the callbacks in which torch's DDP and FSDP write gradients.
+    queue = torch.autograd.Variable._execution_engine.queue_callback
+    queue(partial(queue, partial(_pass_ended, callback)))
+
+
+def _pass_ended(callback: Callable[[], None]) -> None:
+    enclosing = torch._C._current_autograd_node()
+    following = [node for node, _ in enclosing.next_functions if node is not None] if enclosing else []
+    if not following:
+        callback()
+        return
+
+    # Autograd ignores hooks added to a running node, so wait for the next node of the enclosing pass.
+    def resume(gradients: Any) -> None:
+        handle.remove()
+        after_backward(callback)
+
+    handle = following[0].register_prehook(resume)

@@ -1,0 +1,56 @@
+"""Decides which call in a training loop starts a step: taking a batch, ``zero_grad``, or ``backward``."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from procguard.errors import ProcGuardError
+
+
+@dataclass
+class Loop:
+    """What the loader, the model wrapper and the optimizer of one Manager know about each other."""
+
+    has_optimizer: bool = False
+    data_ranks: int = 1
+    """Number of ranks in the replica that receive different batches."""
+    batch_step: int | None = None
+    """The step that a batch started, until ``zero_grad`` is called in it."""
+
+
+_loops: WeakKeyDictionary[Any, Loop] = WeakKeyDictionary()
+
+
+def loop_of(manager: Any) -> Loop:
+    """Return the shared record of a Manager."""
+    return _loops.get(manager) or _loops.setdefault(manager, Loop())
+
+
+def begin_step_for_batch(manager: Any) -> None:
+    """Start a step, whose quorum assigns the batches."""
+    manager.start_quorum()
+    loop_of(manager).batch_step = manager.steps_begun()
+    if getattr(manager, "use_async_quorum", False):
+        manager.finish_healing()  # the batch waits for the quorum anyway
+
+
+def begin_step(manager: Any) -> None:
+    """Start a step, unless taking a batch has just started one."""
+    loop = loop_of(manager)
+    step, loop.batch_step = loop.batch_step, None
+    if step is None or not manager.is_in_step() or step != manager.steps_begun():
+        manager.start_quorum()
+
+
+def lacks_step(manager: Any) -> bool:
+    """Return whether a backward pass must start the step, as when ``zero_grad`` comes last in the loop."""
+    return loop_of(manager).has_optimizer and not manager.is_in_step()
+
+
+def begin_step_after_backward(manager: Any) -> None:
+    """Start the step for gradients that are already computed."""
+    manager.start_quorum()
+    if manager.has_healed() and manager.is_participating():
+        manager.report_error(ProcGuardError("this replica computed its gradients before it healed"))

@@ -1,0 +1,146 @@
+"""Inspects how a model is distributed over the ranks of one replica."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel as TorchDDP
+
+from procguard.client.checkpoint.shards import describe_sharding, is_dtensor, local
+from procguard.errors import UsageError
+
+
+class Parallelism(NamedTuple):
+    """This rank's place among the ranks that train on different batches."""
+
+    data_rank: int
+    data_ranks: int
+    local_group: Any = None
+    """The ranks over which ProcGuard averages gradients, if no torch wrapper does."""
+
+
+def fsdp_modules(model: nn.Module) -> list[Any]:
+    """Return the modules to which ``fully_shard`` was applied."""
+    return [module for module in model.modules() if hasattr(module, "_get_fsdp_state")]
+
+
+def ddp_modules(model: nn.Module) -> list[Any]:
+    """Return the instances of torch's DDP in a model."""
+    return [module for module in model.modules() if isinstance(module, TorchDDP)]
+
+
+def describe(model: nn.Module) -> str:
+    """Summarize the trainable parameters in one line that replicas compare."""
+    trained = {name: each for name, each in model.named_parameters() if each.requires_grad}
+    shapes = [(tuple(each.shape), str(each.dtype)) for each in trained.values()]
+    size = sum(each.numel() for each in trained.values())
+    # Replicas of different releases compare this text, so it must not change for unsharded models.
+    summary = f"{len(shapes)} parameters of {size:,} elements (shapes {_checksum(shapes)})"
+    if not any(is_dtensor(each) for each in trained.values()):
+        return summary
+    shardings = [describe_sharding(each) for each in trained.values()]
+    names = list(trained)
+    kinds = [
+        f"{names[shardings.index(kind)]} and {shardings.count(kind) - 1} more: {kind}"
+        for kind in dict.fromkeys(shardings)
+    ]
+    return f"{summary} ({'; '.join(kinds)}; layouts {_checksum(shardings)})"
+
+
+def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
+    """Determine which ranks need different batches. All ranks of the replica must call this.
+
+    Raises:
+        UsageError: some gradient would not be averaged over all of those ranks.
+    """
+    if ranks == 1:
+        return Parallelism(0, 1)
+    descriptions = _gather(describe(model))
+    if other := next((i for i, each in enumerate(descriptions) if each != descriptions[0]), 0):
+        raise UsageError(
+            f"rank 0 has {descriptions[0]}, but rank {other} has {descriptions[other]}; prepare() requires "
+            "the same model on all ranks. Wrap pipeline stages in ProcGuard's DistributedDataParallel"
+        )
+    if wrappers := ddp_modules(model):
+        _require_span("torch's DDP", min(each.process_group.size() for each in wrappers), ranks)
+        averaged = [
+            parameter
+            for each in wrappers
+            for name, parameter in each.module.named_parameters()
+            if name not in each.parameters_to_ignore
+        ]
+        _require_managed("torch's DDP", model, averaged)
+        return Parallelism(rank, ranks)
+    meshes = [each.device_mesh for each in model.parameters() if is_dtensor(each)]
+    if not meshes:
+        return Parallelism(rank, ranks, dist.group.WORLD)
+    _require_span("the model's device mesh", max(mesh.size() for mesh in meshes), ranks)
+    groups = [group for module in fsdp_modules(model) for group in _parameter_groups(module)]
+    if not groups:
+        return Parallelism(0, 1)  # tensor parallelism only: all ranks need the same batch
+    members = max((group.mesh_info.mesh.mesh.flatten().tolist() for group in groups), key=len)
+    if len(members) > 1:
+        _require_managed("fully_shard", model, [p.sharded_param for each in groups for p in each.fsdp_params])
+    return Parallelism(members.index(rank), len(members))
+
+
+def ranks_share_gradients(model: nn.Module, ranks: int, step_failed: bool) -> bool | None:
+    """Return whether ranks that hold the same model average gradients, or None if this step cannot show it.
+
+    A training loop may average by hand, so this compares gradients. All ranks of the replica must call it.
+    """
+    if ddp_modules(model) or any(is_dtensor(each) for each in model.parameters()) or fsdp_modules(model):
+        return True
+    if not dist.is_initialized():
+        return False
+    if dist.get_world_size() != ranks:
+        return True  # the replica's process group is unknown, so there is no evidence against the loop
+    norms = [
+        0.0 if each.grad is None else float(local(each.grad).float().norm()) for each in model.parameters()
+    ]
+    descriptions, failures, all_norms = zip(*_gather((describe(model), step_failed, norms)), strict=True)
+    if len(set(descriptions)) > 1:
+        return True
+    comparable = [each for each in zip(*all_norms, strict=False) if all(0 < n < torch.inf for n in each)]
+    if any(failures) or not comparable:
+        return None
+    return any(len(set(each)) < ranks for each in comparable)
+
+
+def _parameter_groups(module: Any) -> list[Any]:
+    state = module._get_fsdp_state()
+    groups = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
+    return [group for group in groups if group is not None]
+
+
+def _require_span(what: str, size: int, ranks: int) -> None:
+    if size != ranks:
+        raise UsageError(
+            f"{what} spans {size} of the {ranks} ranks of this replica, so the ranks would train different "
+            "models; include all ranks, for example with fully_shard over the remaining mesh dimension"
+        )
+
+
+def _require_managed(wrapper: str, model: nn.Module, managed: Sequence[torch.Tensor]) -> None:
+    known = {id(parameter) for parameter in managed}
+    for name, parameter in model.named_parameters():
+        if parameter.requires_grad and id(parameter) not in known:
+            raise UsageError(
+                f"parameter {name!r} is not managed by {wrapper}, so the ranks of a replica would not "
+                f"average its gradient; apply {wrapper} to the root module"
+            )
+
+
+def _gather(value: Any) -> list[Any]:
+    values = [None] * dist.get_world_size()
+    dist.all_gather_object(values, value)
+    return values
+
+
+def _checksum(value: object) -> str:
+    return f"{zlib.crc32(repr(value).encode()):08x}"

@@ -1,0 +1,191 @@
+"""``prepare``: makes a model, optimizer and data loader fault tolerant in one call."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from itertools import chain
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, DistributedSampler
+
+from procguard.adapters.torch.ddp import wrapper_of
+from procguard.adapters.torch.elastic_loader import COPIED, ElasticLoader
+from procguard.adapters.torch.optimizer import Optimizer, Schedule
+from procguard.adapters.torch.parallelism import Parallelism, fsdp_modules, parallelism_of
+from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, foreign_parameter
+from procguard.adapters.torch.trainer_manager import join_for_trainer
+from procguard.client.checkpoint.shards import is_dtensor, local
+from procguard.client.manager import Manager
+from procguard.errors import UsageError
+
+DEFAULTS: dict[str, Any] = {
+    "min_replica_size": 1,
+    "check_state_every": 1000,
+    "state_dict": None,
+    "load_state_dict": None,
+}
+
+
+def prepare(
+    model: nn.Module,
+    optimizer: torch.optim.Optimizer,
+    loader: DataLoader[Any] | None,
+    scheduler: Schedule | None = None,
+    *,
+    batches_per_step: int = 1,
+    seed: int | None = None,
+    **manager_arguments: Any,
+) -> tuple[Manager, PreparedModel, Optimizer, Any]:
+    """Join a fault-tolerant job. Call on every rank, from the main thread.
+
+    ::
+
+        manager, model, optimizer, loader = prepare(model, optimizer, loader)
+        while loader.epoch < 10:
+            for inputs, labels in loader:
+                optimizer.zero_grad()
+                cross_entropy(model(inputs), labels).backward()
+                optimizer.step()
+        manager.shutdown()
+
+    Each replica is a separate ``torch.distributed`` world. Gradients are averaged over all ranks of all
+    replicas, and a replica that joins loads the model, optimizer and scheduler from a peer.
+
+    Args:
+        model: a plain module, a module in torch's DDP, or a module under ``fully_shard``, tensor parallelism,
+            or both. It must be on its device already, which selects Gloo or NCCL.
+        optimizer: an optimizer over parameters of ``model``.
+        loader: a ``DataLoader`` over the whole dataset, or None to load data yourself. Tensor-parallel ranks
+            receive the same batch.
+        scheduler: advanced by ``optimizer.step()`` once per committed step. Do not step it yourself.
+        batches_per_step: number of batches accumulated per step. Gradients are averaged across replicas after
+            the last one.
+        seed: seed of the sample order. Default: that of the loader's ``DistributedSampler``, or 0.
+        manager_arguments: passed to ``Manager``. The defaults are ``min_replica_size=1``,
+            ``use_async_quorum=False``, ``check_state_every=1000`` and a ``timeout`` of 10 minutes. Use
+            ``state_dict`` and ``load_state_dict`` for additional state, such as a ``GradScaler``.
+
+    Returns:
+        The ``Manager``, the wrapped model, the wrapped optimizer, and an ``ElasticLoader`` or None.
+
+    Raises:
+        UsageError: the arguments would not train the same model as a single process.
+    """
+    if loader is None and (batches_per_step != 1 or seed is not None):
+        raise UsageError(
+            "batches_per_step and seed require a loader; accumulate with model.no_sync() instead"
+        )
+    device = _validate(model, optimizer)
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+    rank, ranks = _join_replica(device, manager_arguments)
+    parallelism = parallelism_of(model, rank, ranks)
+    if ranks > 1:
+        _broadcast_unsharded(model)
+    arguments = DEFAULTS | manager_arguments | {"rank": rank, "world_size": ranks}
+    manager = join_for_trainer(device=device, each_its_own=["model.buffers"], **arguments)
+    try:
+        manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
+        manager.register_state_dict_fn("optimizer", optimizer.load_state_dict, optimizer.state_dict)
+        elastic = None if loader is None else _elastic(manager, loader, parallelism, batches_per_step, seed)
+        wrapped = PreparedModel(manager, model, parallelism.local_group, elastic.sampler if elastic else None)
+        return manager, wrapped, PreparedOptimizer(manager, optimizer, scheduler, wrapped), elastic
+    except BaseException:
+        manager.shutdown(wait=False)
+        raise
+
+
+def _validate(model: nn.Module, optimizer: torch.optim.Optimizer) -> torch.device:
+    """Check the model and optimizer, and return the model's device."""
+    if not isinstance(model, nn.Module) or not isinstance(optimizer, torch.optim.Optimizer):
+        raise UsageError(
+            f"prepare() expects a module and an optimizer, got {type(model).__name__} and "
+            f"{type(optimizer).__name__}; call prepare(model, optimizer, loader)"
+        )
+    if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
+        raise UsageError("FullyShardedDataParallel (FSDP1) is not supported; use fully_shard")
+    for module in fsdp_modules(model):
+        module.reshard()  # after a forward pass, parameters() would return the unsharded copies
+    if isinstance(optimizer, Optimizer) or any(wrapper_of(each) is not None for each in model.parameters()):
+        raise UsageError("the model or optimizer is already wrapped by ProcGuard; call prepare() only once")
+    known = {id(parameter) for parameter in model.parameters()}
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            if id(parameter) not in known:
+                raise foreign_parameter(parameter)
+    devices = {local(parameter).device for parameter in model.parameters()}
+    if len(devices) != 1 or any(device.type not in ("cpu", "cuda") for device in devices):
+        raise UsageError(
+            f"the model's parameters are on {sorted(map(str, devices))}; move them to the CPU or to one CUDA "
+            "device before prepare()"
+        )
+    return devices.pop()
+
+
+def _join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, int]:
+    """Return this rank and the replica's size, initializing ``torch.distributed`` if that is needed."""
+    rank, ranks = arguments.get("rank"), arguments.get("world_size")
+    if not dist.is_initialized():
+        if str(ranks or os.environ.get("WORLD_SIZE") or 1) == "1":
+            return 0, 1
+        backend = "nccl" if device.type == "cuda" else "gloo"
+        dist.init_process_group(backend, rank=-1 if rank is None else rank, world_size=ranks or -1)
+    actual = dist.get_rank(), dist.get_world_size()
+    if rank not in (None, actual[0]) or ranks not in (None, actual[1]):
+        raise UsageError(
+            f"rank={rank} and world_size={ranks} differ from torch.distributed's {actual}; omit them, and "
+            "launch each replica as a separate torch.distributed world"
+        )
+    return actual
+
+
+def _broadcast_unsharded(model: nn.Module) -> None:
+    """Start all ranks from rank 0's values, as torch's DDP does. A sharded model keeps its own buffers."""
+    is_sharded = any(is_dtensor(each) for each in model.parameters())
+    for tensor in chain(model.parameters(), () if is_sharded else model.buffers()):
+        if not is_dtensor(tensor):
+            dense = tensor.detach().contiguous()
+            dist.broadcast(dense, 0)
+            if not tensor.is_contiguous() and not torch.equal(dense, tensor):
+                tensor.detach().copy_(dense)
+
+
+def _elastic(
+    manager: Manager, loader: DataLoader[Any], ranks: Parallelism, batches_per_step: int, seed: int | None
+) -> ElasticLoader:
+    sampler: Any = getattr(loader, "sampler", None)
+    if type(sampler) is DistributedSampler:  # ElasticLoader divides the data instead
+        seed = sampler.seed if seed is None else seed
+        options = {name: getattr(loader, name) for name in COPIED}
+        loader = DataLoader(loader.dataset, loader.batch_size, sampler.shuffle, **options)
+    return ElasticLoader(
+        manager,
+        loader,
+        seed=seed or 0,
+        batches_per_step=batches_per_step,
+        group_rank=ranks.data_rank,
+        group_world_size=ranks.data_ranks,
+    )
+
+
+def _model_state(model: nn.Module) -> dict[str, Any]:
+    """Buffers are copied, because the forward pass may update them while a peer is still reading."""
+    buffers = {id(buffer) for buffer in model.buffers()}
+    state: dict[str, Any] = {"parameters": {}, "buffers": {}}
+    for name, value in model.state_dict(keep_vars=True).items():
+        if id(value) in buffers:
+            state["buffers"][name] = value.detach().clone()
+        else:
+            state["parameters"][name] = value
+    return state
+
+
+def _load_model(model: nn.Module, state: dict[str, Any]) -> None:
+    values = model.state_dict()  # carries the module versions that load_state_dict consults
+    values.clear()
+    values.update(state["parameters"] | state["buffers"])
+    model.load_state_dict(values)

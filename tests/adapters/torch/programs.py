@@ -1,0 +1,267 @@
+"""Training programs that ``jobs`` forks, one process per rank."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from pathlib import Path
+
+import torch
+import torch._dynamo
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.tensor import DTensor, Shard, distribute_tensor
+from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+from torch.nn.parallel import DistributedDataParallel as TorchDDP
+from torch.utils.data import DataLoader, DistributedSampler
+
+from procguard.adapters.torch import (
+    DistributedDataParallel,
+    ElasticLoader,
+    Manager,
+    Optimizer,
+    ProcessGroupGloo,
+    prepare,
+)
+from procguard.errors import UsageError
+from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of
+from tests.nursery import serve
+
+
+def replica():
+    return int(os.environ["REPLICA_GROUP_ID"])
+
+
+def whole_mesh():
+    return init_device_mesh("cpu", (dist.get_world_size(),))
+
+
+def distribute(model, mode):
+    if mode == "ddp":
+        return TorchDDP(model)
+    data_mesh = tensor_mesh = whole_mesh()
+    if mode == "fsdp+tp":
+        mesh = init_device_mesh("cpu", (2, 2), mesh_dim_names=("dp", "tp"))
+        data_mesh, tensor_mesh = mesh["dp"], mesh["tp"]
+    if "tp" in mode:
+        for block in model.blocks:
+            parallelize_module(block, tensor_mesh, {"up": ColwiseParallel(), "down": RowwiseParallel()})
+    if "fsdp" in mode:
+        options = {}
+        if mode == "fsdp-bf16":
+            options["mp_policy"] = MixedPrecisionPolicy(param_dtype=torch.bfloat16)
+        if mode == "fsdp-groups":
+            options["shard_placement_fn"] = biases_on_another_mesh()
+        for module in (*model.blocks, model):
+            fully_shard(module, mesh=data_mesh, **options)
+    return model
+
+
+def biases_on_another_mesh():
+    """Give each module two FSDP parameter groups."""
+    from torch.distributed.fsdp._fully_shard._fsdp_common import FSDPMeshInfo, ShardPlacementResult
+
+    mesh = dist.DeviceMesh.from_group(dist.new_group(), "cpu", mesh_dim_names=("other",))
+    other = ShardPlacementResult(Shard(0), FSDPMeshInfo(mesh, shard_mesh_dim=0))
+    return lambda parameter: other if parameter.ndim == 1 else None
+
+
+def whole(tensor):
+    return tensor.full_tensor() if isinstance(tensor, DTensor) else tensor
+
+
+def weights(model):
+    return torch.cat([whole(each.detach()).flatten() for each in model.parameters()]).tolist()
+
+
+def await_file(name):
+    while not Path(name).exists():
+        time.sleep(0.01)
+
+
+def kill_and_rejoin(mode, asynchronous, order, accumulation, checkpointing, dies=False):
+    """Train until six steps had two replicas. The victim is killed during backward after the third."""
+    rank = dist.get_rank()
+    net = Net(replica() + (10 * rank if mode == "plain" else 0), checkpointing)
+    model = distribute(net, mode)
+    sgd, scheduler = optimizer_of(model)
+    state = {"shared": 0, "alone": 0}
+    if replica():
+        await_file("first joined")
+    manager, model, optimizer, loader = prepare(
+        model,
+        sgd,
+        DataLoader(range(SAMPLES), 3, shuffle=True),
+        scheduler,
+        batches_per_step=accumulation,
+        use_async_quorum=asynchronous,
+        check_state_every=4,
+        state_dict=state.copy,
+        load_state_dict=state.update,
+    )
+    Path("first joined" if not replica() else "victim joined" if dies else "victim rejoined").touch()
+    await_file("victim joined")
+
+    def arm(module, inputs, output):
+        if dies and state["shared"] == 3 and rank == dist.get_world_size() - 1 and output.requires_grad:
+            output.register_hook(lambda _: os.kill(os.getpid(), signal.SIGKILL))
+
+    net.blocks[0].register_forward_hook(arm)
+    commits, samples = [], []
+    while state["shared"] < 6:
+        for batch in loader:
+            if order == "zero_grad first" and not samples:
+                optimizer.zero_grad()
+            samples += batch.tolist()
+            Path(f"samples-{manager.current_step()}-{replica()}-{rank}").write_text(json.dumps(samples))
+            (loss_of(model, batch) / accumulation).backward()
+            if len(samples) < 3 * accumulation:
+                continue
+            if mode in ("plain", "ddp", "fsdp"):
+                norm = whole(torch.nn.utils.clip_grad_norm_(model.parameters(), MAX_NORM))
+            else:
+                norm = model.clip_grad_norm_(MAX_NORM)
+            if optimizer.step():
+                commits.append((manager.num_participants(), float(norm)))
+                state["shared"] += manager.num_participants() == 2
+                state["alone"] += manager.num_participants() == 1 and state["shared"] == 3
+            samples = []
+            if order == "zero_grad last":
+                optimizer.zero_grad()
+            if state["alone"]:
+                Path("trained alone").touch()
+                await_file("victim rejoined")
+            if manager.num_participants() == 1:
+                time.sleep(0.1)  # paces the job, which bounds the rounding error that accumulates
+            if state["shared"] == 6:
+                break
+    result = {"weights": weights(model), "commits": commits, "diverged": len(manager.divergences())}
+    manager.shutdown()
+    return result
+
+
+def rejoin(**arguments):
+    await_file("trained alone")
+    return kill_and_rejoin(**arguments)
+
+
+def resumable(steps, with_loader):
+    """Resume from a sharded checkpoint if there is one, train, and save."""
+    model = distribute(Net(seed=int(Path("checkpoint").exists())), "fsdp")
+    sgd, scheduler = optimizer_of(model)
+    loader = DataLoader(range(SAMPLES), 3, sampler=DistributedSampler(range(SAMPLES), shuffle=False))
+    manager, model, optimizer, loader = prepare(model, sgd, loader if with_loader else None, scheduler)
+
+    def state():
+        parts = (*get_state_dict(model, optimizer), scheduler.state_dict(), manager.state_dict())
+        return dict(zip(("model", "optim", "scheduler", "manager"), parts, strict=True))
+
+    if Path("checkpoint").exists():
+        dcp.load(saved := state(), checkpoint_id="checkpoint")
+        set_state_dict(model, optimizer, model_state_dict=saved["model"], optim_state_dict=saved["optim"])
+        scheduler.load_state_dict(saved["scheduler"])
+        manager.load_state_dict(saved["manager"])
+    while manager.current_step() < steps:
+        own = torch.arange(3) + 6 * manager.current_step() + 3 * dist.get_rank()
+        loss_of(model, loader.take() if with_loader else own).backward()
+        model.clip_grad_norm_(MAX_NORM)
+        assert optimizer.step()
+        optimizer.zero_grad()
+    dcp.save(state(), checkpoint_id="checkpoint")
+    result = weights(model)
+    manager.shutdown()
+    return result
+
+
+def sometimes_unused():
+    """Of three parameters, all ranks use the first, one rank the second, and no rank the third."""
+    model = torch.nn.ParameterList([torch.ones(1) for _ in range(3)])
+    sgd = torch.optim.SGD(model.parameters(), lr=1.0, weight_decay=0.5)
+    manager, _, optimizer, _ = prepare(model, sgd, None, min_replica_size=2)
+    optimizer.zero_grad()
+    (model[0] + (model[1] if replica() and dist.get_rank() else 0)).backward()
+    assert optimizer.step()
+    manager.shutdown()
+    return weights(model)
+
+
+def raw_dtensors(dims):
+    """Heal a bf16 DTensor and reduce another, with only a Manager."""
+    mesh, values = whole_mesh(), torch.arange(15.0).view(5, 3) + 2 * replica()
+    state = {"table": distribute_tensor(values.bfloat16(), mesh, [Shard(dims[replica()])])}
+    manager = Manager(ProcessGroupGloo(), state.update, state.copy, 2, use_async_quorum=False)
+    manager.start_quorum()
+    reduced = distribute_tensor(values, mesh, [Shard(0)])
+    manager.allreduce([reduced]).wait()
+    assert manager.should_commit()
+    result = [whole(each).flatten().tolist() for each in (state["table"], reduced)]
+    manager.shutdown()
+    return result
+
+
+def misprepared(mistake):
+    model = Net()
+    sgd, _ = optimizer_of(model)
+    if mistake == "root not sharded":
+        fully_shard(model.blocks[0], mesh=whole_mesh())
+    elif mistake == "ranks differ":
+        model.head = torch.nn.Linear(7, 1 + dist.get_rank())
+    else:
+        distribute(model, "tp" if replica() else "fsdp")
+    if mistake != "optimizer first":
+        sgd, _ = optimizer_of(model)
+    least = 2 if mistake == "replicas differ" else 1
+    scheduler = torch.optim.lr_scheduler.ExponentialLR(sgd, 0.9)
+    _, model, optimizer, _ = prepare(model, sgd, None, scheduler, min_replica_size=least)
+    for _ in range(2):
+        optimizer.zero_grad()
+        loss_of(model, [0]).backward()
+        optimizer.step()
+        scheduler.step()
+
+
+def rank_by_rank(variant):
+    """Two steps with the ``DistributedDataParallel`` wrapper, in combination with others."""
+    net = Net()
+    manager = Manager(ProcessGroupGloo(), None, None, 1)
+    model = DistributedDataParallel(manager, distribute(net, variant) if variant in ("ddp", "fsdp") else net)
+    if variant == "sharded later":
+        distribute(net, "fsdp")
+    if variant.startswith("outer"):
+        model = TorchDDP(model, gradient_as_bucket_view=variant == "outer with views")
+    optimizer = Optimizer(manager, *optimizer_of(net))
+    loader = ElasticLoader(manager, DataLoader(range(SAMPLES), 3))
+    for _ in range(2):
+        loss_of(model, loader.take()).backward()
+        for parameter in net.parameters() if variant == "by hand" else ():
+            dist.all_reduce(parameter.grad.div_(2))
+        torch.nn.utils.clip_grad_norm_(net.parameters(), MAX_NORM)
+        assert optimizer.step()
+        optimizer.zero_grad()
+    result = weights(net)
+    manager.shutdown()
+    return result
+
+
+def main(args):
+    program, arguments, log = args[0], json.loads(args[1]), Path(args[2])
+    os.chdir(log.parent)
+    rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    store = dist.FileStore(os.environ["TORCHELASTIC_RUN_ID"], ranks)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=ranks)
+    try:
+        result = globals()[program](**arguments)
+    except UsageError as error:
+        result = {"rejected": str(error)}
+    log.with_suffix(".json").write_text(json.dumps(result))
+    dist.barrier()
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    serve(main)

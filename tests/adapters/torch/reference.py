@@ -1,0 +1,64 @@
+"""A small training task, and its result in one plain PyTorch process. Imports nothing from ProcGuard."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+WIDTH = 7  # odd, so that shards are uneven
+SAMPLES = 50
+MAX_NORM = 0.8
+
+
+class Block(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.up, self.down = nn.Linear(WIDTH, 6), nn.Linear(6, WIDTH)
+
+    def forward(self, x):
+        return x + self.down(self.up(x).tanh())
+
+
+class Net(nn.Module):
+    def __init__(self, seed=0, checkpointing="none"):
+        super().__init__()
+        torch.manual_seed(seed)
+        self.blocks = nn.ModuleList([Block(), Block()])
+        self.head = nn.Linear(WIDTH, 1)  # one row: the second rank's shard is empty
+        self.checkpointing = checkpointing
+
+    def forward(self, x):
+        x = x.to(self.head.weight.dtype)
+        if self.checkpointing == "reentrant":
+            x.requires_grad_()
+        for layer in (*self.blocks, self.head):
+            if self.checkpointing == "none":
+                x = layer(x)
+            else:
+                x = checkpoint(layer, x, use_reentrant=self.checkpointing == "reentrant")
+        return x
+
+
+def loss_of(model, indices):
+    inputs = torch.randn(SAMPLES, WIDTH, generator=torch.Generator().manual_seed(1))[indices]
+    return (model(inputs).float() - inputs[:, :1].sin()).square().mean()
+
+
+def optimizer_of(model):
+    """SGD, because Adam would hide a wrongly scaled gradient."""
+    sgd = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.8, weight_decay=0.01)
+    return sgd, torch.optim.lr_scheduler.ExponentialLR(sgd, 0.97)
+
+
+def train(steps):
+    """Return the weights and gradient norms after one step for each list of sample indices."""
+    model, norms = Net(), []
+    optimizer, scheduler = optimizer_of(model)
+    for indices in steps:
+        optimizer.zero_grad()
+        loss_of(model, indices).backward()
+        norms.append(float(nn.utils.clip_grad_norm_(model.parameters(), MAX_NORM)))
+        optimizer.step()
+        scheduler.step()
+    return torch.cat([each.detach().flatten() for each in model.parameters()]), norms

@@ -1,0 +1,202 @@
+"""Ordinary training loops whose replicas must not diverge, with two replicas in one process."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import closing
+from functools import partial
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed")
+
+from torch.utils.checkpoint import checkpoint  # noqa: E402
+
+from procguard.adapters.collective.group import RingProcessGroup  # noqa: E402
+from procguard.adapters.torch import DistributedDataParallel, ElasticLoader, Optimizer, ProcessGroupGloo  # noqa: E402
+from procguard.client.checkpoint.transport import HTTPTransport  # noqa: E402
+from procguard.errors import CollectiveMismatch, UsageError  # noqa: E402
+from tests.adapters.torch.reference import Net, loss_of  # noqa: E402
+from tests.replicas import LONG, RULES, World  # noqa: E402
+
+BACKENDS = pytest.mark.parametrize(
+    ("group", "ones"), [(ProcessGroupGloo, torch.ones), (RingProcessGroup, np.ones)]
+)
+
+
+def replicas(count=2, group=ProcessGroupGloo, **rules):
+    groups = [group(LONG) for _ in range(count)]
+    return closing(World(groups, partial(HTTPTransport, LONG), RULES._replace(**rules)))
+
+
+def wrap(replica, net):
+    sgd = torch.optim.SGD(net.parameters(), lr=0.03, momentum=0.9)
+    replica.register_state_dict_fn("net", net.load_state_dict, net.state_dict)
+    replica.register_state_dict_fn("sgd", sgd.load_state_dict, sgd.state_dict)
+    return DistributedDataParallel(replica, net), Optimizer(replica, sgd)
+
+
+def alone(steps, rate=lambda step: 0.03):
+    net = Net()
+    sgd = torch.optim.SGD(net.parameters(), momentum=0.9)
+    for step, samples in enumerate(steps):
+        sgd.zero_grad()
+        loss_of(net, samples).backward()
+        sgd.param_groups[0]["lr"] = rate(step)
+        sgd.step()
+    return net.state_dict()
+
+
+@BACKENDS
+@pytest.mark.parametrize(("count", "extra_size"), [(2, 4), (2, 100_000), (4, 4), (4, 100_000)])
+def test_collectives_of_different_steps_are_not_combined(group, ones, count, extra_size):
+    def loop(rank, replica):
+        replica.start_quorum()
+        replica.allreduce(ones(4)).wait()
+        world.together.wait()
+        if rank >= count // 2:
+            assert replica.should_commit()
+            replica.start_quorum()
+        values = ones(4 if rank >= count // 2 else extra_size)
+        replica.allreduce(values, "sum").wait()
+        assert not replica.should_commit() and values.max() == 1
+        return replica.errored()
+
+    with replicas(count, group) as world:
+        world.gather(steps=2)
+        errors = [str(error) for error in world.all_do(loop) if isinstance(error, CollectiveMismatch)]
+    assert "training step 0" in errors[0] and "training step 1" in errors[0]
+
+
+@BACKENDS
+def test_repeated_mismatches_raise(group, ones):
+    def step(rank, replica):
+        replica.start_quorum()
+        replica.allreduce(ones(1 + rank)).wait()
+        return replica.should_commit()
+
+    with replicas(group=group) as world:
+        for _ in range(2):
+            world.gather()
+            assert world.all_do(step) == [False, False]
+        world.gather()
+        with pytest.raises(UsageError, match="different collectives"):
+            world.all_do(step)
+
+
+@BACKENDS
+def test_a_peer_without_step_checks_can_join(group, ones):
+    def step(rank, replica):
+        replica.start_quorum()
+        replica.allreduce(values := ones(1), "sum").wait()
+        return replica.should_commit(), values.tolist()
+
+    with replicas(group=group) as world:
+        world.groups[1].checks_steps = False
+        world.gather()
+        assert world.all_do(step) == [(True, [2.0])] * 2
+
+
+@pytest.mark.parametrize("layers", [([0, 1], [1]), ([0, 0, 1], [0, 1])], ids=["dropped", "shared"])
+def test_reentrant_checkpoints_reduce_once_per_step(layers):
+    def loss(net, rank):
+        x = torch.full((1, 7), rank + 1.0, requires_grad=True)
+        for layer in layers[rank]:
+            x = checkpoint(partial(checkpoint, net.blocks[layer], use_reentrant=True), x, use_reentrant=True)
+        return x.sum()
+
+    def step(rank, replica):
+        wrapped[rank][1].zero_grad()
+        loss(nets[rank], rank).backward()
+        return len(replica._round.pending), replica.should_commit()
+
+    nets, expected = [Net(), Net()], Net()
+    ((loss(expected, 0) + loss(expected, 1)) / 2).backward()
+    with replicas() as world:
+        wrapped = [*map(wrap, world.replicas, nets)]
+        for _ in range(2):  # a shared layer costs the first step
+            world.gather()
+            outcome = world.all_do(step)
+    assert outcome == [(1, True)] * 2
+    for net in nets:
+        torch.testing.assert_close(*[[p.grad for p in each.blocks.parameters()] for each in (net, expected)])
+
+
+@pytest.mark.parametrize("when", ["before forward", "after backward"])
+def test_a_learning_rate_computed_from_the_step_survives_healing(when):
+    def rate(step):
+        return 0.01 * (step + 1)  # equals the initial rate in the step in which the second replica joins
+
+    def step(rank, replica):
+        model, optimizer = wrapped[rank]
+        optimizer.zero_grad()
+        if when == "before forward":
+            optimizer.param_groups[0]["lr"] = rate(replica.current_step())
+        loss_of(model, [rank]).backward()
+        if when == "after backward":
+            optimizer.param_groups[0]["lr"] = rate(replica.current_step())
+        if optimizer.step() and rank == 0:
+            steps.append(list(range(replica.num_participants())))
+
+    nets, steps = [Net(0), Net(1)], []
+    with replicas() as world:
+        wrapped = [*map(wrap, world.replicas, nets)]
+        for _ in range(2):
+            world.gather(0)
+            step(0, world.replicas[0])
+        for _ in range(3):
+            world.gather()
+            world.all_do(step)
+    assert len(steps) == 5 and steps[-1] == [0, 1]
+    for net in nets:
+        torch.testing.assert_close(net.state_dict(), alone(steps, rate))
+
+
+def test_state_is_read_before_the_step_and_may_differ_values_are_kept():
+    computing = [threading.Event(), threading.Event()]
+
+    def read(rank):
+        assert not computing[rank].is_set()
+        return world.states[rank]
+
+    with replicas(init_sync=True, may_differ=("data.rng",)) as world:
+        for rank, replica in enumerate(world.replicas):
+            world.states[rank].update(data={"rng": [rank], "size": rank})
+            replica.set_state_dict_fns(world.states[rank].update, partial(read, rank))
+            replica.start_quorum()
+            computing[rank].set()
+            world.memberships[rank].wait_until_asked(1)
+        world.gather()
+        world.all_do(lambda rank, replica: replica.allreduce(torch.ones(1)).wait())
+        for event in computing:
+            event.clear()
+        assert all(replica.should_commit() for replica in world.replicas)
+    assert world.states[1] == {"data": {"rng": [1], "size": 0}}
+
+
+@pytest.mark.parametrize("compiled", [False, True])
+@pytest.mark.parametrize("with_loader", [False, True])
+def test_zero_grad_last(compiled, with_loader):
+    net, batches = Net(), torch.utils.data.DataLoader(range(6), 2)
+    with replicas(1) as world:
+        model, optimizer = wrap(world.replicas[0], net)
+        run = torch.compile(model, backend="aot_eager", fullgraph=True) if compiled else model
+        world.gather(steps=4)
+        for batch in ElasticLoader(world.replicas[0], batches) if with_loader else batches:
+            loss_of(run, batch).backward()
+            assert optimizer.step()
+            optimizer.zero_grad()
+    torch.testing.assert_close(net.state_dict(), alone(batches))
+
+
+def test_gradients_computed_before_healing_do_not_commit():
+    def step(rank, replica):
+        model, optimizer = wrap(replica, nets[rank])
+        loss_of(model, [rank]).backward()
+        return optimizer.step()
+
+    nets = [Net(0), Net(1)]
+    with replicas(init_sync=True, use_async_quorum=False) as world:
+        world.gather()
+        assert world.all_do(step) == [False, False]

@@ -1,0 +1,138 @@
+"""Every committed step equals the step that one plain PyTorch process takes on the same samples."""
+
+from __future__ import annotations
+
+import json
+from itertools import combinations, product
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed")
+
+from tests.adapters.torch import reference  # noqa: E402
+
+TABLE = {
+    "mode": ["plain", "ddp", "fsdp", "tp"],
+    "ranks": [2, 1],
+    "asynchronous": [False, True],
+    "order": ["zero_grad first", "zero_grad last"],
+    "accumulation": [1, 2],
+    "checkpointing": ["none", "reentrant", "non-reentrant"],
+}
+FURTHER = [
+    ("fsdp-bf16", 2, False, "zero_grad first", 2, "none"),
+    ("fsdp-groups", 2, True, "zero_grad first", 1, "none"),
+    ("fsdp+tp", 4, False, "zero_grad last", 1, "none"),
+]
+
+
+def rows():
+    """All combinations. A subset that covers every pair of values runs by default, the rest in chaos."""
+    pairs = {row: set(combinations(enumerate(row), 2)) for row in product(*TABLE.values())}
+    uncovered, subset = set().union(*pairs.values()), list(FURTHER)
+    while uncovered:
+        subset.append(max(pairs, key=lambda row: len(pairs[row] & uncovered)))
+        uncovered -= pairs[subset[-1]]
+    return [
+        pytest.param(*row, marks=() if row in subset else pytest.mark.chaos) for row in [*pairs, *FURTHER]
+    ]
+
+
+def assert_weights(actual, expected, tolerance=1e-5):
+    assert isinstance(actual, list), actual
+    torch.testing.assert_close(torch.tensor(actual), expected, rtol=0, atol=tolerance)
+
+
+def in_order(steps):
+    return reference.train([list(range(6 * step, 6 * step + 6)) for step in range(steps)])[0]
+
+
+@pytest.mark.parametrize(tuple(TABLE), rows())
+def test_weights_after_a_kill_and_a_rejoin(
+    job, mode, ranks, asynchronous, order, accumulation, checkpointing
+):
+    options = dict(zip(TABLE, (mode, ranks, asynchronous, order, accumulation, checkpointing), strict=True))
+    survivor = job.start("kill_and_rejoin", 0, **options)
+    victim = job.start("kill_and_rejoin", 1, dies=True, **options)
+    job.wait(victim[-1:])
+    assert victim[-1].code == -9, job.logs()
+    job.kill(victim)
+    results = job.results(survivor + job.start("rejoin", 1, **options))
+
+    participants, norms = zip(*results[0]["commits"], strict=True)
+    steps = []
+    for step, count in enumerate(participants):
+        files = [job.directory / f"samples-{step}-{i}-{rank}" for i in range(count) for rank in range(ranks)]
+        batches = [json.loads(file.read_text()) for file in files]
+        if "tp" in mode and ranks > 1:
+            assert batches[::2] == batches[1::2]
+            batches = batches[::2]
+        steps.append([sample for batch in batches for sample in batch])
+    first_epoch = [sample for step in steps for sample in step][: reference.SAMPLES]
+    assert len(set(first_epoch)) == len(first_epoch)
+    expected, expected_norms = reference.train(steps)
+    tolerance = 1e-2 if "bf16" in mode else 1e-5
+    assert_weights(results[0]["weights"], expected, tolerance)
+    assert norms == pytest.approx(expected_norms, rel=10 * tolerance), "clipping could hide a wrong scale"
+    assert all(each["weights"] == results[0]["weights"] and not each["diverged"] for each in results)
+
+
+@pytest.mark.parametrize("with_loader", [True, False])
+def test_resume_from_a_sharded_checkpoint(job, with_loader):
+    for steps in (2, 4):
+        for weights in job.run("resumable", ranks=2, steps=steps, with_loader=with_loader):
+            assert_weights(weights, in_order(steps))
+
+
+def test_a_parameter_that_no_rank_used_is_not_decayed(job):
+    assert job.run("sometimes_unused", replicas=2, ranks=2) == [[-0.5, 0.25, 1.0]] * 4
+
+
+def test_manager_heals_and_reduces_uneven_dtensors(job):
+    assert job.run("raw_dtensors", 2, 2, dims=[0, 0]) == [[list(range(15)), list(range(1, 16))]] * 4
+
+
+def test_healing_rejects_another_layout_by_name(job):
+    job.start("raw_dtensors", 0, 2, dims=[0, 1])
+    for result in job.results(job.start("raw_dtensors", 1, 2, dims=[0, 1])):
+        assert all(part in result["rejected"] for part in ("table", "Shard(dim=0)", "Shard(dim=1)"))
+
+
+def test_prepare_rejects_another_layout_by_name(job):
+    job.start("misprepared", 0, 2, mistake="replicas differ")
+    for result in job.results(job.start("misprepared", 1, 2, mistake="replicas differ")):
+        assert "blocks.0.down.weight" in result["rejected"] and "Shard(dim=1)" in result["rejected"]
+
+
+@pytest.mark.parametrize(
+    ("mistake", "named"),
+    [
+        ("root not sharded", "blocks.1.up.weight"),
+        ("ranks differ", "rank 1"),
+        ("optimizer first", "[6, 7]"),
+        ("scheduler stepped twice", "scheduler.step()"),
+    ],
+)
+def test_prepare_rejects_what_would_train_differently(job, mistake, named):
+    for result in job.run("misprepared", ranks=2, mistake=mistake):
+        assert named in result["rejected"]
+
+
+@pytest.mark.parametrize("variant", ["ddp", "fsdp", "by hand"])
+def test_wrapper_trains_correctly_if_the_ranks_average(job, variant):
+    for weights in job.run("rank_by_rank", ranks=2, variant=variant):
+        assert_weights(weights, in_order(2))
+
+
+@pytest.mark.parametrize(
+    ("variant", "named"),
+    [
+        ("alone", "2 ranks"),
+        ("sharded later", "replaced"),
+        ("outer", "overwrote"),
+        ("outer with views", "overwrote"),
+    ],
+)
+def test_wrapper_points_to_prepare_where_it_would_be_wrong(job, variant, named):
+    for result in job.run("rank_by_rank", ranks=2, variant=variant):
+        assert named in result["rejected"] and "prepare()" in result["rejected"]
