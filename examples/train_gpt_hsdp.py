@@ -1,0 +1,166 @@
+"""Fine-tune GPT-2 with HSDP: sharded within each replica by FSDP2, averaged across replicas by ProcGuard.
+
+Requires the ``transformers`` extra. To run two replicas of two ranks::
+
+    procguard-lighthouse --port 29510 &
+    export PROCGUARD_LIGHTHOUSE=localhost:29510
+    for replica in 0 1; do
+        REPLICA_GROUP_ID=$replica torchrun --standalone --nproc-per-node 2 --max-restarts 3 \\
+            examples/train_gpt_hsdp.py &
+    done
+
+On one machine with GPUs, give each replica its own CUDA_VISIBLE_DEVICES. If you kill a rank, the other
+replica keeps training, and the restarted one heals from it. If you kill everything, the same commands resume
+from the latest checkpoint.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import shutil
+import zlib
+from pathlib import Path
+from pydoc_data.topics import topics
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.distributed.checkpoint as dcp
+from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+from torch.utils.data import DataLoader
+from transformers import AutoTokenizer, GPT2LMHeadModel
+
+from procguard.adapters.torch import Manager, prepare
+
+CHECKPOINTS_KEPT = 2
+
+
+class Checkpoints:
+    """Sharded checkpoints in a directory that all replicas share."""
+
+    def __init__(self, directory: Path, manager: Manager, model: Any, optimizer: Any, scheduler: Any) -> None:
+        self.directory, self.manager = directory, manager
+        self.model, self.optimizer, self.scheduler = model, optimizer, scheduler
+
+    def state(self) -> dict[str, Any]:
+        model, optimizer = get_state_dict(self.model, self.optimizer)
+        scheduler, manager = self.scheduler.state_dict(), self.manager.state_dict()
+        return {"model": model, "optimizer": optimizer, "scheduler": scheduler, "manager": manager}
+
+    def resume(self) -> None:
+        latest = [max(self.directory.glob("step-*"), default=None)]
+        dist.broadcast_object_list(latest)  # another replica may be adding one
+        if latest[0] is None:
+            return
+        state = self.state()
+        dcp.load(state, checkpoint_id=latest[0])
+        set_state_dict(
+            self.model, self.optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
+        )
+        self.scheduler.load_state_dict(state["scheduler"])
+        self.manager.load_state_dict(state["manager"])  # includes the position in the data
+        log(self.manager, f"resumed from {latest[0]}")
+
+    def save(self) -> None:
+        """Write under a temporary name, so that an interrupted save is never resumed from."""
+        partial = self.directory / f"partial-{self.manager.replica_id()}"
+        final = self.directory / f"step-{self.manager.current_step():09d}"
+        with self.manager.pause_progress("checkpoint"):
+            dcp.save(self.state(), checkpoint_id=partial)
+        if dist.get_rank() == 0:
+            try:
+                partial.rename(final)
+            except OSError:
+                if not final.exists():  # otherwise another replica saved this step first
+                    raise
+            for old in [partial, *sorted(self.directory.glob("step-*"))[:-CHECKPOINTS_KEPT]]:
+                shutil.rmtree(old, ignore_errors=True)
+        log(self.manager, f"saved {final}")
+
+
+def log(manager: Manager, text: str) -> None:
+    if dist.get_rank() == 0:
+        print(f"replica {manager.replica_id()} step {manager.current_step()}: {text}", flush=True)
+
+
+def parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--model", default="distilbert/distilgpt2", help="GPT-2 model name or directory")
+    parser.add_argument("--text", type=Path, help="UTF-8 text file (default: Python's language reference)")
+    parser.add_argument("--steps", type=int, default=100)
+    parser.add_argument("--batch-size", type=int, default=2, help="sequences per rank")
+    parser.add_argument("--length", type=int, default=64, help="tokens per sequence")
+    parser.add_argument("--checkpoints", type=Path, default=Path("checkpoints"))
+    parser.add_argument("--save-every", type=int, default=25, help="steps between checkpoints")
+    parser.add_argument("--min-replicas", type=int, default=1)
+    return parser.parse_args()
+
+
+def connect_ranks() -> torch.device:
+    """Create the process group of this replica and return this rank's device."""
+    device = torch.device("cpu")
+    if torch.cuda.is_available():
+        device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+        torch.cuda.set_device(device)
+    # torchrun keeps its store across restarts. The prefix hides the addresses of the previous attempt.
+    store, rank, ranks = next(dist.rendezvous("env://"))
+    store = dist.PrefixStore(f"attempt-{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}", store)
+    dist.init_process_group(
+        "nccl" if device.type == "cuda" else "gloo", store=store, rank=rank, world_size=ranks
+    )
+    return device
+
+
+def main() -> None:
+    args = parse_arguments()
+    text = args.text.read_text(encoding="utf-8") if args.text else "\n".join(topics.values())
+    tokens = AutoTokenizer.from_pretrained(args.model)(text, return_tensors="pt", verbose=False).input_ids[0]
+    if len(tokens) < args.length:
+        raise SystemExit(f"{args.text} has {len(tokens)} tokens; use a longer text or a smaller --length")
+    batches = DataLoader(tokens.unfold(0, args.length, args.length), args.batch_size, shuffle=True)
+
+    device = connect_ranks()
+    mesh = init_device_mesh(device.type, (dist.get_world_size(),))
+    gpt = GPT2LMHeadModel.from_pretrained(args.model).train()
+    for module in (*gpt.transformer.h, gpt):
+        fully_shard(module, mesh=mesh)
+    adamw = torch.optim.AdamW(gpt.parameters(), lr=1e-4)
+    scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(adamw, args.steps)
+
+    manager, model, optimizer, loader = prepare(
+        gpt, adamw, batches, scheduler, min_replica_size=args.min_replicas
+    )
+    checkpoints = Checkpoints(args.checkpoints, manager, gpt, adamw, scheduler)
+    checkpoints.resume()
+
+    while manager.current_step() < args.steps:
+        batch = loader.take().to(device)
+        if manager.has_healed():
+            log(manager, "healed from a peer")
+        loss = model(batch, labels=batch, use_cache=False).loss
+        loss.backward()
+        torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+        committed = optimizer.step()
+        optimizer.zero_grad()
+        if not committed:
+            log(manager, "not committed; its samples will be used again")
+            continue
+        log(manager, f"loss {loss.item():.3f}, {manager.num_participants()} replicas")
+        # Every replica saves the last step, so the result does not depend on one replica surviving.
+        is_due = manager.current_step() % args.save_every == 0 and manager.participating_rank() == 0
+        if is_due or manager.current_step() == args.steps:
+            checkpoints.save()
+
+    manager.shutdown()
+    checksum = 0
+    for parameter in gpt.parameters():
+        checksum = zlib.crc32(parameter.detach().full_tensor().float().cpu().numpy(), checksum)
+    log(manager, f"finished, weights {checksum:08x}")
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
