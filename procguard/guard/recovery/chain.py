@@ -6,6 +6,9 @@ is of use, up to ``max_recovery_attempts``, each within ``recovery_timeout``. Af
 on what was asked: where all stop for one (``stop_all_on_failure``) all stay stopped, because one job cannot
 run in part; otherwise the worker that cannot be helped stays out and the others go on.
 
+Unless all workers restart together, a chain that is only waiting for ``depends_on`` yields to other work.
+Its waiting workers are **deferred**: a follow-up chain runs the remaining steps once they have started.
+
 A full disk does not end a chain: it goes on in memory. Only tasks do not move then, because a move that a
 killed guard forgets would put a task on two workers; the failed worker restarts with its own.
 """
@@ -13,7 +16,7 @@ killed guard forgets would put a task on two workers; the failed worker restarts
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 
 from procguard.config.guard import RecoveryConfig
@@ -50,7 +53,10 @@ class Chain:
         hooks: Hooks,
         settings: RecoveryConfig,
         clock: Clock,
+        others_waiting: Callable[[], bool],
     ) -> None:
+        self._others_waiting = others_waiting
+        self._deferred: dict[str, Journal] = {}
         self._state = state
         self._workers = workers
         self._desired = desired
@@ -77,7 +83,7 @@ class Chain:
             failed = self._failures.take(finished=True)
         self._failed = failed
         if not failed:
-            return False
+            return self._begin_follow_up()
         _log.warning("Recovery of %s begins", ", ".join(failed))
         reassign = self._settings.task_reassignment
         rules = Rules(stop_all=False) if finished else Rules(self._settings.stop_all_on_failure, reassign)
@@ -106,6 +112,16 @@ class Chain:
         idle = not saves and not any(states[worker_id] in plan.LIVING for worker_id in concerned)
         self._state.update_anyway(change, later=idle)
         return True
+
+    def _begin_follow_up(self) -> bool:
+        """Continue the recovery of a deferred worker that has left the start queue, if there is one."""
+        for worker_id in [w for w in self._deferred if w not in self._desired.start_queue]:
+            journal, view = self._deferred.pop(worker_id), self._workers.views().get(worker_id)
+            if view is not None and view.to_run:
+                only = (worker_id,)
+                self._set_journal(replace(journal, failed=only, stop=only, start=only, moves=(), left_out=()))
+                return True
+        return False
 
     def run(self) -> RecoveryOutcome:
         """Do what the journal says is left."""
@@ -158,9 +174,18 @@ class Chain:
         # A worker may have finished, or be gone from the configuration, since the journal was written.
         known = {w for w in self._workers.states() if w in records and not records[w].left_out}
         due = {w: records[w].start_due or 0.0 for w in journal.start if w in known}
+        self._deferred = {w: earlier for w, earlier in self._deferred.items() if w not in due}
         errors = self._desired.start_when_due(
-            due, deadline=self._deadline, interrupted=lambda: self._must_stop_again(journal)
+            due,
+            deadline=self._deadline,
+            interrupted=lambda: self._must_stop_again(journal),
+            should_yield=lambda: (
+                not journal.stop_all and (self._others_waiting() or self._failures.has_more())
+            ),
         )
+        if deferred := {w: journal for w in due if w in self._desired.start_queue}:
+            self._deferred |= deferred
+            self._set_journal(replace(journal, start=tuple(w for w in journal.start if w not in deferred)))
         if errors and (journal.stop_all or not self._is_last_attempt(journal)):
             return "; ".join(f"{worker_id} {error}" for worker_id, error in sorted(errors.items()))
         if not self._clock.closing.is_set() and not self._must_stop_again(journal):
@@ -172,6 +197,7 @@ class Chain:
         while True:
             if starts_ended:
                 starts_ended = self._start_ended(journal)
+            self._desired.start_queue.advance()  # the restarted workers may need these to form a quorum
             awaited = self._restarted(journal)
             if not awaited or self._hooks.ready(awaited, self._deadline):
                 break
@@ -336,6 +362,7 @@ class Chain:
         """The end is written first: a guard that dies while it stops the others leaves no half of a chain."""
         outcome = self._outcome(OutcomeKind.GAVE_UP, journal, reason, EXIT_GAVE_UP)
         _log.error("Recovery gives up: %s", reason)
+        self._desired.start_queue.cancel(self._workers.states())
         gave_up = PermanentFailure(reason, EXIT_GAVE_UP, journal.started_at)
         self._state.update_anyway(
             lambda document: replace(document, recovery=None, gave_up=gave_up), durable=True
@@ -349,7 +376,8 @@ class Chain:
         kind = OutcomeKind.DEGRADED if journal.left_out else OutcomeKind.RECOVERED
         away = self._workers.unreachable() & set(journal.start)
         delays_s = self._delays(set(journal.start) - away)
-        outcome = self._outcome(kind, journal)._replace(delays_s=tuple(delays_s.items()))
+        deferred = tuple(worker_id for worker_id in journal.stop if worker_id in self._deferred)
+        outcome = self._outcome(kind, journal)._replace(delays_s=tuple(delays_s.items()), deferred=deferred)
         started = ", ".join([w for w in journal.start if w not in away and w not in delays_s])
         said = [f"{started} restarted"] if started else []
         said += [*outcome.later, *[f"{w} restarts as soon as it can be reached" for w in sorted(away)]]

@@ -22,9 +22,10 @@ from procguard.errors import StateError
 from procguard.guard.process.exits import StopReason, WorkerState
 from procguard.guard.recovery import plan, tasks
 from procguard.guard.recovery.restart_policy import RestartHistory
+from procguard.guard.recovery.start_queue import OnError, StartQueue
 from procguard.guard.recovery.state import StateManager, task_table, with_task_table, with_workers
 from procguard.guard.recovery.state_file import LEFT_OUT_FINISHED, Document, WorkerRecord
-from procguard.guard.recovery.workers import Clock, Workers
+from procguard.guard.recovery.workers import POLL_S, Clock, Workers
 
 _log = logging.getLogger(__name__)
 
@@ -52,6 +53,7 @@ class DesiredState:
         self._dependency_timeout_s = dependency_timeout_s
         self._starting = threading.RLock()
         """Held for each start, and while it is written down who is wanted, or has finished."""
+        self.start_queue = StartQueue(workers, clock, self._start_if_wanted)
         self._ends = False
         """This guard has begun to stop its workers for good."""
 
@@ -103,21 +105,33 @@ class DesiredState:
         self._state.update_anyway(change, durable=True)
         return self._workers.stop_in_order({*removed, *changed}, StopReason.RELOAD)
 
-    def start(self, worker_ids: Iterable[str]) -> dict[str, str]:
-        """Start those of these that are wanted, unless they run; who could not be started, and why."""
+    def start(
+        self, worker_ids: Iterable[str], on_error: OnError = lambda worker_id, error: None
+    ) -> dict[str, str]:
+        """Start the wanted workers among these, and return the errors so far by worker.
+
+        Workers with unready dependencies stay in ``start_queue``. ``on_error`` receives their errors too.
+        """
         asked = tuple(worker_ids)
+        errors: dict[str, str] = {}
         if not asked:
-            return {}
+            return errors
         self.create_tasks(asked)
         states = self._workers.states()
         self._assign_orphans([worker_id for worker_id in asked if states.get(worker_id) not in plan.LIVING])
         records, now = self._state.document.workers, self._clock.now()
         due = {w: records[w].start_due or now if w in records else now for w in asked}
-        errors = self.start_when_due(due, deadline=now + self._dependency_timeout_s)
-        self.clear_start_due([worker_id for worker_id in asked if due[worker_id] <= now])
-        for worker_id, error in errors.items():
+
+        def failed(worker_id: str, error: str) -> None:
             _log.error("Worker %s %s", worker_id, error)
-        return errors
+            self.clear_start_due([worker_id])
+            errors[worker_id] = error
+            on_error(worker_id, error)
+
+        self.start_queue.add(due, now + self._dependency_timeout_s, failed)
+        self.start_queue.advance()
+        self.clear_start_due([w for w in asked if due[w] <= now and w not in self.start_queue])
+        return dict(errors)
 
     def create_tasks(self, worker_ids: Iterable[str]) -> None:
         """Make the tasks that their settings name and that do not exist yet."""
@@ -148,6 +162,7 @@ class DesiredState:
         *,
         deadline: float,
         interrupted: Callable[[], bool] = lambda: False,
+        should_yield: Callable[[], bool] = lambda: False,
     ) -> dict[str, str]:
         """Start these workers, unless an operator has stopped them; who could not be started, and why.
 
@@ -157,22 +172,20 @@ class DesiredState:
             due: when each of them starts, at the earliest; monotonic seconds.
             deadline: until then a worker waits for those it depends on; then it starts without.
             interrupted: asked while waiting; True ends it all, with the rest not started.
+            should_yield: polled while waiting; True returns early and leaves the rest in ``start_queue``.
         """
         errors: dict[str, str] = {}
-        depends_on = self._workers.dependencies()
-        started: set[str] = set()
-        for group in plan.start_order(due, depends_on):
-            needed = {n for w in group for n in depends_on.get(w, ()) if n in started or n not in due}
-            if not self._workers.wait_until_running(needed, due, deadline, interrupted):
+        self.start_queue.add(due, deadline, errors.__setitem__)
+        while True:
+            self.start_queue.advance()
+            if not any(worker_id in self.start_queue for worker_id in due):
                 return errors
-            for worker_id in group:
-                with self._starting:
-                    if self._may_start(worker_id) and (
-                        error := self._workers.start(worker_id, due[worker_id])
-                    ):
-                        errors[worker_id] = error
-            started |= set(group) - errors.keys()
-        return errors
+            if self._clock.closing.is_set() or interrupted():
+                self.start_queue.cancel(due)
+                return errors
+            if should_yield():
+                return errors
+            self._clock.sleep(POLL_S)
 
     # --- what happens to workers
 
@@ -272,6 +285,10 @@ class DesiredState:
         return completion_of(states, self._state.document.workers, configs, recovers=recovers)
 
     # --- inside
+
+    def _start_if_wanted(self, worker_id: str, due: float) -> str:
+        with self._starting:
+            return self._workers.start(worker_id, due) if self._may_start(worker_id) else ""
 
     def _may_start(self, worker_id: str) -> bool:
         """Whether it may start now; if so, that it has finished is no longer true."""

@@ -16,6 +16,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from procguard.guard.process.exits import Stop, StopReason, WorkerState
+from procguard.guard.recovery.start_queue import StartQueue
 from procguard.guard.recovery.tasks import Move
 from procguard.guard.recovery.workers import Workers
 from procguard.system.text import span
@@ -58,17 +59,20 @@ class RecoveryOutcome(NamedTuple):
     exit_code: int = 0
     delays_s: tuple[tuple[str, float], ...] = ()
     """Whose start is yet to come, and in how many seconds."""
+    deferred: tuple[str, ...] = ()
+    """Workers that are still waiting for their dependencies. Their restart has a separate outcome."""
 
     @property
     def text(self) -> str:
         duration = f" in {span(self.duration_s)}" if self.duration_s else ""
-        how = [] if self.delays_s and self.kind is OutcomeKind.RECOVERED else [f"{self.kind.value}{duration}"]
+        how = [] if self.later and self.kind is OutcomeKind.RECOVERED else [f"{self.kind.value}{duration}"]
         return f"recovery of {', '.join(self.failed)}: {'; '.join([*how, *self.later])}"
 
     @property
     def later(self) -> list[str]:
         """The starts that are yet to come, in words."""
-        return [f"{worker_id} restarts in {span(delay_s)}" for worker_id, delay_s in self.delays_s]
+        delayed = [f"{worker_id} restarts in {span(delay_s)}" for worker_id, delay_s in self.delays_s]
+        return delayed + [f"{w} restarts when its dependencies are ready" for w in self.deferred]
 
     def __bool__(self) -> bool:
         return self.kind not in (OutcomeKind.GAVE_UP, OutcomeKind.DISABLED, OutcomeKind.INTERRUPTED)
@@ -91,7 +95,8 @@ class FailureReport:
 class FailureQueue:
     """Thread-safe."""
 
-    def __init__(self, workers: Workers) -> None:
+    def __init__(self, workers: Workers, start_queue: StartQueue) -> None:
+        self._start_queue = start_queue
         self._workers = workers
         self._lock = threading.Lock()
         self._waiting: list[FailureReport] = []
@@ -134,6 +139,8 @@ class FailureQueue:
             for worker_id, pid in report.pids.items():
                 view = views.get(worker_id)
                 if view is None or view.wanted is False or view.out or view.state is WorkerState.WAITING:
+                    continue
+                if worker_id in self._start_queue:  # its restart is already decided
                     continue
                 if not view.living or now_pids.get(worker_id) == pid:
                     why = report.hung.get(worker_id)

@@ -39,6 +39,7 @@ from procguard.guard.recovery.hooks import Checkpoints, Hooks, in_hook
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.state_file import PermanentFailure
 from procguard.guard.recovery.workers import (
+    POLL_S,
     Clock,
     ConfigOf,
     EnvironmentOf,
@@ -110,9 +111,17 @@ class FailureHandler:
         self._desired = DesiredState(
             state_manager, self._workers, self._clock, self.settings.recovery_timeout
         )
-        self._failures = FailureQueue(self._workers)
+        self._failures = FailureQueue(self._workers, self._desired.start_queue)
+        self._waiting_threads: set[int] = set()
         self._chain = Chain(
-            self._state, self._workers, self._desired, self._failures, self._hooks, self.settings, self._clock
+            self._state,
+            self._workers,
+            self._desired,
+            self._failures,
+            self._hooks,
+            self.settings,
+            self._clock,
+            others_waiting=lambda: bool(self._waiting_threads),
         )
         self._turn = threading.Lock()
         """Held while workers are recovered, started or restarted."""
@@ -277,6 +286,13 @@ class FailureHandler:
             first: done before all else, while nobody else stops or starts a worker.
         """
         configured, recovers = set(also), self.settings.enable_auto_recovery
+        errors: dict[str, str] = {}
+
+        def start_failed(worker_id: str, error: str) -> None:
+            errors[worker_id] = error
+            if recovers:
+                self._failures.put(FailureReport({worker_id: None}))
+
         with self._in_turn():
             first(self._desired)
             self._desired.finish_end()  # unless that has done it
@@ -292,13 +308,15 @@ class FailureHandler:
             if outcome.kind is not OutcomeKind.GAVE_UP:
                 missing = self._desired.missing(configured)
                 self._desired.mark_wanted(missing)
-                errors = self._desired.start(missing)
+                self._desired.start(missing, start_failed)
                 if errors and recovers:
-                    outcome = self._recover(errors)
-                elif errors:
-                    left_out = tuple(sorted(errors.items()))
-                    outcome = RecoveryOutcome(OutcomeKind.DISABLED, tuple(errors), left_out=left_out)
-                    self._publish(outcome)
+                    outcome = self._recover()
+        if errors and not recovers:
+            left_out = tuple(sorted(errors.items()))
+            outcome = RecoveryOutcome(OutcomeKind.DISABLED, tuple(errors), left_out=left_out)
+            self._publish(outcome)
+        elif outcome and self.gave_up is not None:
+            outcome = self._refusal()
         if self._state.unsaved:  # without auto_save: what the guard before this one has left no longer holds
             with suppress(StateError):  # which is logged
                 self._state.save()
@@ -332,12 +350,14 @@ class FailureHandler:
     def _start(self, asked: list[str], *, stop_first: bool) -> dict[str, bool]:
         self._refuse_at_the_end()  # before it is written: the next guard would do it
         self._desired.mark_wanted(asked)
+        errors: dict[str, str] = {}
         with self._in_turn_to_start():
             self._recover()
             self._desired.reset_failures(asked)
             unkillable = self._workers.stop(asked, StopReason.OPERATOR) if stop_first else set()
-            errors = self._desired.start([w for w in asked if w not in unkillable])
-        return {w: w not in unkillable and w not in errors and self._desired.is_wanted(w) for w in asked}
+            self._desired.start([w for w in asked if w not in unkillable], errors.__setitem__)
+        failed = {*unkillable, *errors, *(w for w in asked if self.gave_up or w in self._desired.start_queue)}
+        return {w: w not in failed and self._desired.is_wanted(w) for w in asked}
 
     @contextmanager
     def between_recoveries(self) -> Iterator[DesiredState]:
@@ -468,8 +488,21 @@ class FailureHandler:
     def _in_turn(self) -> Iterator[None]:
         if in_hook():
             raise UsageError("a hook of the recovery cannot wait for its end; ask from another thread")
+        queue = self._desired.start_queue
+        self._waiting_threads.add(threading.get_ident())
         with self._turn:
+            self._waiting_threads.discard(threading.get_ident())
             yield
+            queued = queue.take_added()
+        # Wait for dependencies without the lock, so that other workers can recover in the meantime.
+        while queued:
+            self._clock.sleep(POLL_S)
+            with self._turn:
+                if self._closing.is_set():
+                    return
+                queue.advance()
+                self._recover()
+                queued = {worker_id for worker_id in queued if worker_id in queue} | queue.take_added()
 
     @contextmanager
     def _in_turn_to_start(self) -> Iterator[None]:

@@ -284,7 +284,7 @@ def start_order(starting: Collection[str], depends_on: Mapping[str, Collection[s
     What depends on a worker that does not start reaches through it: of a -> b -> c, where only a and c
     start, c is first. A circle, which the configuration refuses, starts at once rather than never.
     """
-    needs = {worker_id: _reached(worker_id, starting, depends_on) for worker_id in sorted(starting)}
+    needs = {worker_id: all_dependencies(worker_id, depends_on) for worker_id in sorted(starting)}
     groups: list[list[str]] = []
     while needs:
         group = [w for w, needed in needs.items() if not needed & needs.keys()] or list(needs)
@@ -293,10 +293,8 @@ def start_order(starting: Collection[str], depends_on: Mapping[str, Collection[s
     return groups
 
 
-def _reached(
-    worker_id: str, starting: Collection[str], depends_on: Mapping[str, Collection[str]]
-) -> set[str]:
-    """Who of those that start must be there before this one."""
+def all_dependencies(worker_id: str, depends_on: Mapping[str, Collection[str]]) -> set[str]:
+    """Return the direct and indirect dependencies of a worker."""
     reached: set[str] = set()
     ahead = list(depends_on.get(worker_id, ()))
     while ahead:
@@ -304,7 +302,7 @@ def _reached(
         if needed not in reached:
             reached.add(needed)
             ahead += depends_on.get(needed, ())
-    return reached & set(starting)
+    return reached
 
 
 def _goes_on(view: WorkerView) -> bool:

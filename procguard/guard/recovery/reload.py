@@ -99,12 +99,11 @@ class Reload:
         """
         fixed = [config.model_dump(exclude={"workers"}) for config in (before, after)]
         self._state.update_anyway(lambda document: replace(document, reloading=True), durable=True)
+        errors: dict[str, str] = {}
         with self._recovery.between_recoveries() as desired:
             change, unkillable = self._stop_changed(desired, {w.worker_id: w for w in after.workers})
             self._tell_adapter(before, after)
-            errors = desired.start(
-                [worker_id for worker_id in change.to_start if worker_id not in unkillable]
-            )
+            desired.start([w for w in change.to_start if w not in unkillable], errors.__setitem__)
         did = {worker_id: what for what, ids in change._asdict().items() for worker_id in ids}
         return ReloadResult(
             workers={w: did[w] for w in (*[worker.worker_id for worker in after.workers], *change.stopped)},

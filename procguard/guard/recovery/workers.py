@@ -43,7 +43,6 @@ FOLDER_SUFFIX = ".d"
 """Of the guard's folder beside its state file."""
 POLL_S = 0.02
 """How often a worker is looked at that another one waits for."""
-_STARTING = (WorkerState.STARTING, WorkerState.WAITING)
 _NOT_READY = (
     HealthStatus.STARTING,
     HealthStatus.UNKNOWN,
@@ -218,43 +217,12 @@ class Workers:
             return f"could not be started: {error}"
         return "" if started else "could not be started"
 
-    def wait_until_running(
-        self,
-        worker_ids: Collection[str],
-        due: Mapping[str, float],
-        deadline: float,
-        interrupted: Callable[[], bool],
-    ) -> bool:
-        """Wait for workers that others depend on, each for its ``start_period``; False: interrupted.
-
-        Args:
-            due: when each of them starts.
-            deadline: nobody is waited for longer.
-            interrupted: asked while waiting; so is whether the guard ends.
-        """
-        until = {
-            w: min(deadline, max(due.get(w, 0.0), self._clock.now()) + self._start_period(w))
-            for w in worker_ids
-        }
-        while True:
-            states = self.states()
-            starting = [w for w in worker_ids if states.get(w) in _STARTING]
-            now = self._clock.now()
-            late = [w for w in starting if until[w] <= now]
-            if len(late) == len(starting):
-                if late:
-                    names = ", ".join(sorted(late))
-                    _log.warning("Starting what depends on %s, which does not run yet", names)
-                return True
-            if self._clock.closing.is_set() or interrupted():
-                return False
-            self._clock.sleep(POLL_S)
-
     def dependencies(self) -> dict[str, tuple[str, ...]]:
         """Whom each worker depends on."""
         return {w: config.depends_on for w in self._manager.statuses() if (config := self.config_of(w))}
 
-    def _start_period(self, worker_id: str) -> float:
+    def start_period(self, worker_id: str) -> float:
+        """How long the worker may take to become ready, in seconds."""
         config = self.config_of(worker_id)
         return config.start_period if config else 0.0
 

@@ -1,0 +1,136 @@
+"""A worker that waits for ``depends_on`` does not delay any other worker. Runs in virtual time."""
+
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from procguard.guard.health.events import HealthStatus
+from procguard.guard.recovery.handler import FailureHandler
+from procguard.guard.recovery.state import StateManager
+from tests.guard.programs import until
+from tests.guard.recovery.world import FakeManager, World, by_id, worker
+
+CONFIGS = by_id(
+    worker("slow"),
+    worker("dependent", depends_on=["slow"]),
+    worker("other"),
+    worker("follower", depends_on=["other"]),
+)
+TIMEOUT_S = 30
+
+
+class Scenario:
+    """The clock stands still, so a wait ends only when the test makes the dependency ready."""
+
+    def __init__(self, pool):
+        self.pool = pool
+        self.world = World()
+        self.manager = FakeManager(self.world, CONFIGS, lambda place: None)
+        self.unready = set()
+        self.restored = []
+        self.waiting = threading.Event()
+        self.state = StateManager()
+        self.recovery = FailureHandler(
+            self.state,
+            self.manager,
+            {"stop_all_on_failure": False},
+            checkpoint=self,
+            health=lambda name: HealthStatus.STARTING if name in self.unready else HealthStatus.HEALTHY,
+            clock=lambda: self.world.now,
+            pause=self.pause,
+        )
+
+    def pause(self, seconds):
+        self.waiting.set()
+        time.sleep(0.001)
+
+    def before_stop(self, worker_ids):
+        pass
+
+    def after_restart(self, worker_ids):
+        self.restored += [(name, name in self.world.living) for name in worker_ids]
+
+    def crash(self, name):
+        self.world.end(name)
+        return self.pool.submit(self.recovery.handle_failure, [name])
+
+    def reload(self):
+        with self.recovery.between_recoveries() as desired:
+            desired.stop_for_reload([], ["dependent"])
+            desired.start(["dependent"])
+
+    def block_dependent(self, trigger):
+        if trigger != "startup":
+            self.recovery.resume(CONFIGS)
+        self.unready.add("slow")
+        future = {
+            "startup": lambda: self.pool.submit(self.recovery.resume, CONFIGS),
+            "restart": lambda: self.pool.submit(self.recovery.restart, ["dependent"]),
+            "reload": lambda: self.pool.submit(self.reload),
+            "recovery": lambda: self.crash("dependent"),
+        }[trigger]()
+        assert self.waiting.wait(TIMEOUT_S)
+        return future
+
+
+@pytest.fixture
+def scenario():
+    with ThreadPoolExecutor(4) as pool:
+        scenario = Scenario(pool)
+        yield scenario
+        scenario.recovery.close()
+
+
+TRIGGERS = pytest.mark.parametrize("trigger", ["startup", "restart", "reload", "recovery"])
+
+
+@TRIGGERS
+@pytest.mark.parametrize("crashed", ["other", "slow"])
+def test_other_workers_recover_during_the_wait(scenario, trigger, crashed):
+    blocked = scenario.block_dependent(trigger)
+    assert scenario.crash(crashed).result(TIMEOUT_S).restarted == (crashed,)
+    assert set(scenario.world.living) == {"slow", "other", "follower"}
+    assert not blocked.done()
+    scenario.unready.clear()
+    blocked.result(TIMEOUT_S)
+    assert set(scenario.world.living) == set(CONFIGS)
+
+
+@TRIGGERS
+def test_stopping_a_waiting_worker_cancels_its_start(scenario, trigger):
+    blocked = scenario.block_dependent(trigger)
+    scenario.recovery.stop(["dependent"])
+    blocked.result(TIMEOUT_S)
+    assert "dependent" not in scenario.world.living
+
+
+def test_deferred_recovery_counts_once_and_runs_its_checkpoint_hook(scenario):
+    blocked = scenario.block_dependent("recovery")
+    scenario.crash("other").result(TIMEOUT_S)
+    scenario.crash("dependent").result(TIMEOUT_S)  # a duplicate report
+    scenario.unready.clear()
+    assert blocked.result(TIMEOUT_S).deferred == ("dependent",)
+    assert scenario.restored == [("other", True), ("dependent", True)]
+    assert scenario.state.get_worker_state("dependent")["restarts"] == 1
+
+
+@pytest.mark.parametrize("trigger", ["startup", "recovery"])
+def test_deferred_start_that_fails_is_retried_and_reported(scenario, trigger):
+    scenario.block_dependent(trigger)
+    scenario.crash("other").result(TIMEOUT_S)
+    scenario.manager.unstartable.add("dependent")
+    scenario.unready.clear()
+    until(lambda: scenario.recovery.history[-1].left_out, "the worker is marked as failed")
+    outcome = scenario.recovery.history[-1]
+    assert (list(dict(outcome.left_out)), outcome.attempts) == (["dependent"], 3)
+
+
+def test_operator_learns_that_a_deferred_start_failed(scenario):
+    blocked = scenario.block_dependent("restart")
+    scenario.manager.unstartable.add("dependent")
+    scenario.unready.clear()
+    assert blocked.result(TIMEOUT_S) == {"dependent": False}
