@@ -4,7 +4,7 @@
 
 can_run() {
     "$1" -c 'import importlib.util, sys; sys.exit(not all(map(importlib.util.find_spec, sys.argv[1:])))' \
-        procguard click pydantic yaml zmq msgspec rich fastapi uvicorn httptools prometheus_client fastapi_offline 2>/dev/null
+        procguard click pydantic yaml zmq msgspec psutil rich fastapi uvicorn httptools prometheus_client fastapi_offline 2>/dev/null
 }
 
 find_python() {

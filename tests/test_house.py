@@ -40,7 +40,7 @@ OUTSIDE = "ctrl_c env config transport adapters"
 HOUSE = {
     "errors": Room(),
     "exit_codes": Room("errors"),
-    "system": Room("errors"),
+    "system": Room("errors", "psutil"),
     "env": Room("errors"),
     "wire": Room("errors system.signals", "msgspec"),
     "transport": Room(f"{NOUNS} system", "zmq"),

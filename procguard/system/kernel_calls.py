@@ -1,18 +1,28 @@
 """Calls of the kernel that Python has only where the machine on which it was built knew them.
 
 uv's and conda's Pythons are built for old systems and run on new ones: the kernel can do it, ``os`` cannot.
-There libc makes the call. What the kernel itself cannot do, or a sandbox forbids, is an ``OSError``.
+There libc makes the call. If the kernel lacks pidfds or a sandbox blocks them, the ``pidfd_`` functions fall
+back to ``polled_pidfd``. Always use them instead of the equivalents in ``os`` and ``signal``.
 """
 
 from __future__ import annotations
 
+import contextlib
 import errno
+import functools
 import os
+import select
 import signal
+import stat
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from procguard.system.polled_pidfd import PolledProcess, Poller
 
 P_PIDFD: int = getattr(os, "P_PIDFD", 3)
 """For ``os.waitid``."""
 _MFD_CLOEXEC = 1
+_OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
 """Newer calls have the same number on all processors."""
@@ -27,6 +37,70 @@ def memfd_create(name: str) -> int:
 
 def pidfd_open(pid: int) -> int:
     """A descriptor that is readable once the process has ended."""
+    if (reason := _pidfd_unavailable()) is None:
+        return _native_pidfd_open(pid)
+    _poller().log_fallback(reason)
+    return _poller().open(pid)
+
+
+def pidfd_from_parent(pidfd: int) -> int:
+    """Return a usable pidfd, given one that the parent process opened for itself and passed down."""
+    if _is_substitute(pidfd):
+        with contextlib.suppress(ProcessLookupError):
+            reopened = _poller().open(os.getppid())
+            # End of file means that the parent has exited, so getppid() named another process.
+            if not select.select([pidfd], [], [], 0)[0]:
+                os.dup2(reopened, pidfd, inheritable=False)
+            os.close(reopened)
+    return pidfd
+
+
+def pidfd_wait(pidfd: int, options: int) -> os.waitid_result | None:
+    """``os.waitid`` for the process of a pidfd."""
+    if (process := polled_process(pidfd)) is None:
+        return os.waitid(P_PIDFD, pidfd, options)
+    if not process.exists():
+        raise ChildProcessError(errno.ECHILD, os.strerror(errno.ECHILD))
+    return os.waitid(os.P_PID, process.pid, options)
+
+
+def polled_process(pidfd: int) -> PolledProcess | None:
+    """Return the process behind a substitute descriptor, or None for a real pidfd."""
+    return _poller().find(os.fstat(pidfd).st_ino) if _is_substitute(pidfd) else None
+
+
+def _is_substitute(pidfd: int) -> bool:
+    try:
+        return stat.S_ISFIFO(os.fstat(pidfd).st_mode)
+    except OSError:
+        return False
+
+
+def _poller() -> Poller:
+    from procguard.system.polled_pidfd import poller  # imports psutil, which most systems never need
+
+    return poller
+
+
+@functools.cache
+def _pidfd_unavailable() -> OSError | None:
+    """Probe all three calls: Linux 5.3 cannot wait on a pidfd, and seccomp can block any of them."""
+    try:
+        pidfd = _native_pidfd_open(os.getpid())
+        try:
+            pidfd_send_signal(pidfd, 0)
+            with contextlib.suppress(ChildProcessError):
+                pidfd_wait(pidfd, os.WEXITED | os.WNOHANG)
+        finally:
+            os.close(pidfd)
+    except OSError as error:
+        if error.errno in _OUT_OF_RESOURCES:
+            raise
+        return error.with_traceback(None)
+    return None
+
+
+def _native_pidfd_open(pid: int) -> int:
     if hasattr(os, "pidfd_open"):
         return os.pidfd_open(pid)
     return _call("syscall", _PIDFD_OPEN, pid, 0)
@@ -34,7 +108,11 @@ def pidfd_open(pid: int) -> int:
 
 def pidfd_send_signal(pidfd: int, number: int) -> None:
     """Send a signal to the process of a pidfd."""
-    if hasattr(signal, "pidfd_send_signal"):
+    if (process := polled_process(pidfd)) is not None:
+        if not process.exists():
+            raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
+        os.kill(process.pid, number)
+    elif hasattr(signal, "pidfd_send_signal"):
         signal.pidfd_send_signal(pidfd, number)
     else:
         _call("syscall", _PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)

@@ -20,7 +20,7 @@ import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from procguard.system.kernel_calls import pidfd_open, pidfd_send_signal
+from procguard.system.kernel_calls import pidfd_open, pidfd_send_signal, polled_process
 
 PF_EXITING = 0x4
 """Flag of a task that has begun to exit (linux/sched.h); set before its robust mutexes are released."""
@@ -82,7 +82,8 @@ class ProcStat:
 def parse_stat(content: bytes) -> ProcStat:
     """Parse what ``/proc/PID/stat`` holds."""
     fields = _fields(content)
-    hidden = fields[_START_CODE] == _START_CODE_HIDDEN
+    # gVisor reports 0 for both the start time and the exit status, which must not pass for a clean exit.
+    hidden = fields[_START_CODE] == _START_CODE_HIDDEN or fields[_START_TIME] == b"0"
     return ProcStat(
         letter=fields[0].decode("ascii"),
         parent=int(fields[_PARENT]),
@@ -255,6 +256,10 @@ def pid_of(pidfd: int) -> int:
 
     Raises ``ProcessLookupError`` when it has been reaped, another ``OSError`` when /proc cannot tell.
     """
+    if (process := polled_process(pidfd)) is not None:
+        if not process.exists():
+            raise ProcessLookupError(f"the process of pidfd {pidfd} has been reaped")
+        return process.pid
     with open(f"/proc/self/fdinfo/{pidfd}", "rb") as file:
         content = file.read(_FDINFO_BYTES_MAX)
     for line in content.splitlines():
@@ -268,6 +273,8 @@ def pid_of(pidfd: int) -> int:
 
 def has_ended(pidfd: int) -> bool:
     """Whether the process has, with all of its threads."""
+    if (process := polled_process(pidfd)) is not None:
+        return process.has_exited()
     poll = select.poll()
     poll.register(pidfd, select.POLLIN)
     return bool(poll.poll(0))

@@ -27,6 +27,7 @@ from procguard.client.membership.listener_loop import ListenerLoop
 from procguard.client.membership.process_watch import Death, ProcessWatcher
 from procguard.client.membership.session import Session, TrainerStatus
 from procguard.client.membership.spawn import NO_FD, inherited_fds
+from procguard.system.kernel_calls import pidfd_from_parent
 from procguard.system.promptness import run_promptly, stay_in_memory
 from procguard.system.signals import SENT_TO_ALL
 from procguard.transport.zmq.endpoints import ZmqMemberTransport, heard_over_ipv6
@@ -101,7 +102,7 @@ def main(host: str, port: int, topic: bytes) -> None:
     logging.getLogger("procguard").addHandler(LinkLog(link))
     watch = None
     if pidfd != NO_FD:
-        watch = ProcessWatch(ProcessWatcher(None if memfd == NO_FD else memfd, pidfd))
+        watch = ProcessWatch(ProcessWatcher(None if memfd == NO_FD else memfd, pidfd_from_parent(pidfd)))
     keys = None if keys_fd == NO_FD else inherited_keys(keys_fd)
     transport = ZmqMemberTransport(host, port, keys)
     group_service = GroupService(partial(ZmqRankServer, keys=keys))

@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from procguard.system.after_fork import own
-from procguard.system.kernel_calls import P_PIDFD, pidfd_open, pidfd_send_signal
+from procguard.system.kernel_calls import pidfd_open, pidfd_send_signal, pidfd_wait
 from procguard.system.proc import reaped_exit_status, wait_status
 from procguard.system.signals import SENT_TO_ALL
 
@@ -79,7 +79,7 @@ class Child:
                 pid, status = os.waitpid(self.pid, os.WNOHANG)
                 self.status = status if pid else None
                 return bool(pid)
-            found = os.waitid(P_PIDFD, fd, os.WEXITED | os.WNOHANG)
+            found = pidfd_wait(fd, os.WEXITED | os.WNOHANG)
             self.status = wait_status(found) if found else None
             return found is not None
         except ChildProcessError:  # by os.wait(), or by the kernel where SIGCHLD is ignored

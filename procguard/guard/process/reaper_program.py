@@ -26,6 +26,8 @@ SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, sig
 """As in ``procguard.system.signals``."""
 KEY_LENGTH = 16
 """A token's first half is the worker's own: a newer token replaces the one before it."""
+POLL_INTERVAL_MS = 50
+"""Without pidfds. This program cannot import psutil, so it reads /proc directly."""
 ROUND_PAUSE_S = 0.02
 ROUNDS_MAX = 500
 """Ten seconds. What even then has not died is in a system call that nothing ends."""
@@ -48,18 +50,13 @@ def await_end(guard: int, start_ticks: int) -> set[str]:
     unread = b""
     poll = select.poll()
     poll.register(0, select.POLLIN)
-    try:
-        pidfd = pidfd_open(guard)
-    except ProcessLookupError:
-        pidfd = None
-    if pidfd is not None and start_ticks_of(guard) == start_ticks:
+    pidfd = pidfd_open(guard)
+    if pidfd is not None:
         poll.register(pidfd, select.POLLIN)
-    else:  # it was faster in dying than we in starting
-        pidfd = None
     while True:
-        # The pidfd first, the pipe after it: what was written before the death is then read for sure.
-        ready = {fd for fd, _ in poll.poll(0 if pidfd is None else None)}
-        dead = pidfd is None or pidfd in ready
+        # The guard first, the pipe after it: what was written before the death is then read for sure.
+        dead = start_ticks_of(guard) != start_ticks
+        dead = dead or pidfd in dict(poll.poll(POLL_INTERVAL_MS if pidfd is None else None))
         while 0 in {fd for fd, _ in poll.poll(0)}:
             chunk = os.read(0, 65536)
             if not chunk:
@@ -89,9 +86,10 @@ def kill_all(tokens: set[str]) -> bool:
                     found = True
                     if os.getsid(pid) == pid:
                         os.killpg(pid, signal.SIGKILL)
-                    kill(pidfd)
+                    kill(pid, pidfd)
             finally:
-                os.close(pidfd)
+                if pidfd is not None:
+                    os.close(pidfd)
     return found
 
 
@@ -106,17 +104,27 @@ def carries(pid: int, tokens: set[str]) -> bool:
     return False
 
 
-def pidfd_open(pid: int) -> int:
-    """Also where this Python has none, as ``kill``: ``procguard.system.kernel_calls`` says why."""
-    return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else call(434, pid, 0)
+def pidfd_open(pid: int) -> int | None:
+    """Return a pidfd, or None if the process is gone or pidfds are unavailable."""
+    try:
+        return os.pidfd_open(pid) if hasattr(os, "pidfd_open") else call(434, pid, 0)
+    except OSError:
+        return None
 
 
-def kill(pidfd: int) -> None:
-    """SIGKILL."""
-    if hasattr(signal, "pidfd_send_signal"):
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
-    else:
-        call(424, pidfd, signal.SIGKILL, 0, 0)
+def kill(pid: int, pidfd: int | None) -> None:
+    """Send SIGKILL, through the pidfd if possible."""
+    try:
+        if pidfd is None:
+            os.kill(pid, signal.SIGKILL)
+        elif hasattr(signal, "pidfd_send_signal"):
+            signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        else:
+            call(424, pidfd, signal.SIGKILL, 0, 0)
+    except ProcessLookupError:
+        pass
+    except OSError:  # pidfd_send_signal is blocked
+        os.kill(pid, signal.SIGKILL)
 
 
 def call(number: int, *arguments: int) -> int:
@@ -130,12 +138,13 @@ def call(number: int, *arguments: int) -> int:
 
 
 def start_ticks_of(pid: int) -> int:
-    """When a process started, in clock ticks since boot; -1 when there is none."""
+    """When a process started, in clock ticks since boot; -1 when it has exited."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             content = file.read()
-        return int(content[content.rindex(b")") + 1 :].split()[19])
-    except OSError:
+        fields = content[content.rindex(b")") + 1 :].split()
+        return -1 if fields[0] in b"ZX" else int(fields[19])
+    except (FileNotFoundError, ProcessLookupError):
         return -1
 
 

@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from procguard.errors import UsageError
 from procguard.system import proc
 from procguard.system.fork_lock import fork_lock
-from procguard.system.kernel_calls import P_PIDFD, pidfd_open
+from procguard.system.kernel_calls import pidfd_open, pidfd_wait
 from procguard.system.open_files import restore_limit
 from procguard.wire.guard_messages import START_VARIABLE
 
@@ -74,7 +74,7 @@ class MainProcess:
         """The wait status of one that has ended, without reaping it; None when nobody can tell."""
         if self._popen is not None:
             with contextlib.suppress(OSError):  # somebody else has reaped it
-                found = os.waitid(P_PIDFD, self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+                found = pidfd_wait(self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT)
                 if found is not None:
                     return proc.wait_status(found)
         stat = proc.find_stat(self.pid)
@@ -93,14 +93,14 @@ class MainProcess:
             return
         with contextlib.suppress(OSError):
             # Not reaped by anybody, so the group's number is still its own.
-            os.waitid(P_PIDFD, self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            pidfd_wait(self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             os.killpg(self.pid, signal.SIGKILL)
 
     def close(self) -> None:
         """Reap it and close its pidfd."""
         if self._popen is not None:
             with contextlib.suppress(OSError):
-                os.waitid(P_PIDFD, self.pidfd, os.WEXITED | os.WNOHANG)
+                pidfd_wait(self.pidfd, os.WEXITED | os.WNOHANG)
             self._popen.returncode = 0  # we have its status; Popen must not look for it any more
         os.close(self.pidfd)
 
@@ -150,8 +150,7 @@ def spawn(
         with contextlib.suppress(ProcessLookupError):
             os.killpg(popen.pid, signal.SIGKILL)
         popen.wait()
-        remedy = "Linux 5.4 or later is needed" if error.errno == errno.ENOSYS else "raise ulimit -n"
-        raise UsageError(f"{worker_id}: cannot be watched ({error.strerror}); {remedy}") from None
+        raise UsageError(f"{worker_id}: cannot be watched ({error.strerror}); raise ulimit -n") from None
 
 
 def environment_of(

@@ -41,7 +41,7 @@ from procguard.guard.process.spawn import MainProcess, environment_of, spawn
 from procguard.guard.process.termination_message import termination_message
 from procguard.system import proc
 from procguard.system.event_loop import EventLoop
-from procguard.system.kernel_calls import P_PIDFD
+from procguard.system.kernel_calls import pidfd_wait
 from procguard.system.signals import signal_number
 
 _log = logging.getLogger(__name__)
@@ -234,7 +234,7 @@ class Worker:
         pidfd = self._orphans.pop(orphan)
         self._context.loop.remove_reader(pidfd)
         with contextlib.suppress(ChildProcessError):  # another's process
-            os.waitid(P_PIDFD, pidfd, os.WEXITED | os.WNOHANG)
+            pidfd_wait(pidfd, os.WEXITED | os.WNOHANG)
         os.close(pidfd)
         # Its children may be ours now. Of very many, one look at all of them for each would not end.
         if not self._orphans:
