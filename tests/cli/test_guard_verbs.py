@@ -315,5 +315,5 @@ def test_a_verb_loads_nothing_of_the_lighthouses_wire(arguments: list[str]) -> N
 
 def test_a_terminal_without_a_size_is_of_the_usual_one(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(isatty=lambda: True))
-    monkeypatch.setattr(shutil, "get_terminal_size", lambda: os.terminal_size((0, 0)))
+    monkeypatch.setattr(shutil, "get_terminal_size", lambda **_: os.terminal_size((0, 0)))
     assert width_of_terminal() == 80
