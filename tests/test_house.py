@@ -44,7 +44,7 @@ HOUSE = {
     "env": Room("errors"),
     "wire": Room("errors system.signals", "msgspec"),
     "transport": Room(f"{NOUNS} system", "zmq"),
-    "config": Room("errors env", "pydantic pydantic_core yaml"),
+    "config": Room("errors env system.files", "pydantic pydantic_core yaml"),
     "lighthouse": Room(f"{NOUNS} exit_codes system transport.base", "click msgspec"),
     "client": Room(f"{NOUNS} exit_codes system transport.base", "msgspec"),
     "guard": Room(f"{NOUNS} system config adapters.communication.base", "pydantic pydantic_core"),

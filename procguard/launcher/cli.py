@@ -91,8 +91,8 @@ def main(**options: Any) -> None:
                     obituaries=Obituaries({**os.environ, **config.env}),
                 )  # fmt: skip
                 stack.enter_context(written_log("text", "INFO"))
-                own_log = stack.enter_context(log_file(f"{LOGS}/{config.worker_id}.launcher.log"))
-                stack.enter_context(written_log("text", "INFO", own_log))
+                path = f"{LOGS}/{config.worker_id}.launcher.log"
+                stack.enter_context(written_log("text", "INFO", stack.enter_context(log_file(path)), path))
                 code = launcher.run()
     except ProcGuardError as error:
         refusal = _Refusal if isinstance(error, (UsageError, Conflict)) else click.ClickException

@@ -1,9 +1,11 @@
-"""Files that are replaced as a whole, and locks that end with the process that holds them."""
+"""File operations: atomic replacement, locks, and opening files and streams for output."""
 
 from __future__ import annotations
 
 import fcntl
 import os
+import re
+import stat
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -11,6 +13,8 @@ from pathlib import Path
 
 LOCK_POLL_S = 0.01
 _PID_BYTES_MAX = 20
+_SYMLINKS_MAX = 40
+_DESCRIPTOR_PATH = re.compile(r"/(?:dev|proc/(?P<pid>self|\d+))/fd/(?P<fd>\d+)")
 
 
 class Locked(Exception):
@@ -55,6 +59,66 @@ def replace_file(
     if sync_folder:
         with _folder(os.path.dirname(path) or ".") as folder:
             os.fsync(folder)
+
+
+def is_stream(path: str | Path) -> bool:
+    """Whether the path names a pipe, a device, or an open descriptor such as ``/dev/stdout``."""
+    if _descriptor_link(path):
+        return True
+    try:
+        return stat.S_IFMT(os.stat(path).st_mode) in (stat.S_IFIFO, stat.S_IFCHR)
+    except OSError:
+        return False
+
+
+def own_descriptor(path: str | Path) -> int | None:
+    """Return the descriptor of this process that the path refers to, such as 1 for ``/dev/stdout``."""
+    link = _descriptor_link(path)
+    return int(link["fd"]) if link and link["pid"] in (None, "self", str(os.getpid())) else None
+
+
+def _descriptor_link(path: str | Path) -> re.Match[str] | None:
+    name = os.fspath(path)
+    with suppress(OSError):
+        for _ in range(_SYMLINKS_MAX):
+            if link := _DESCRIPTOR_PATH.fullmatch(name):
+                return link
+            name = os.path.normpath(os.path.join(os.path.dirname(name), os.readlink(name)))
+    return None
+
+
+def open_for_appending(path: Path, mode: int = 0o644, *, create: bool = True) -> int:
+    """Open a file or stream for output.
+
+    Raises:
+        OSError: It cannot be opened. A named pipe without a reader fails with ``ENXIO``.
+    """
+    if (descriptor := own_descriptor(path)) is not None:
+        return os.dup(descriptor)  # reopening fails for a socket (journald) and for another user's pipe
+    flags = os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK | os.O_NOCTTY
+    if create:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        flags |= os.O_CREAT
+    descriptor = os.open(path, flags, mode)
+    os.set_blocking(descriptor, True)
+    return descriptor
+
+
+def is_at_path(descriptor: int, path: Path) -> bool:
+    """Whether the path still names the open file. True if an I/O error makes that unknown."""
+    try:
+        return os.path.samestat(os.fstat(descriptor), os.stat(path))
+    except OSError as error:
+        return not isinstance(error, (FileNotFoundError, NotADirectoryError))
+
+
+def is_disk_full(path: Path) -> bool:
+    """Whether the file system has run out of blocks or inodes."""
+    try:
+        usage = os.statvfs(path)
+    except OSError:
+        return False
+    return (usage.f_blocks > 0 and usage.f_bavail == 0) or (usage.f_files > 0 and usage.f_favail == 0)
 
 
 def lock_file(path: Path, mode: int = 0o600) -> int:

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 P_PIDFD: int = getattr(os, "P_PIDFD", 3)
 """For ``os.waitid``."""
 _MFD_CLOEXEC = 1
+_FALLOC_FL_COLLAPSE_RANGE = 0x08
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
@@ -33,6 +34,14 @@ def memfd_create(name: str) -> int:
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     return _call("memfd_create", name.encode(), _MFD_CLOEXEC)
+
+
+def collapse_range(descriptor: int, start: int, size: int) -> bool:
+    """Atomically remove whole blocks from a file. Returns False if unsupported; ext4 and XFS support it."""
+    try:
+        return _call("fallocate", descriptor, _FALLOC_FL_COLLAPSE_RANGE, start, size) == 0
+    except OSError:
+        return False
 
 
 def pidfd_open(pid: int) -> int:

@@ -22,8 +22,10 @@ from pathlib import Path
 from queue import Full, Queue
 
 from procguard.errors import StateError
+from procguard.system.files import is_at_path, is_stream, open_for_appending, own_descriptor
 
 LINES_WAITING_MAX = 10_000
+LOG_FILE_MODE = 0o600
 LAST_LINES_S = 1.0
 """How long the process stays for the lines that are not written yet."""
 
@@ -62,9 +64,11 @@ class JsonLines(logging.Formatter):
 class LineWriter(logging.Handler):
     """Queues lines without ever waiting; its thread writes them to a file descriptor."""
 
-    def __init__(self, fd: int) -> None:
+    def __init__(self, fd: int, path: str | None = None) -> None:
         super().__init__()
         self._fd = fd
+        self._path = Path(path).absolute() if path and not is_stream(path) else None
+        self._reopened = contextlib.ExitStack()
         self._lines: Queue[bytes | None] = Queue(LINES_WAITING_MAX)
         self._lost = 0
         self._thread = threading.Thread(target=self._write_all, name="procguard-log", daemon=True)
@@ -97,8 +101,17 @@ class LineWriter(logging.Handler):
 
     def _write_all(self) -> None:
         while (line := self._lines.get()) is not None:
+            with contextlib.suppress(OSError):
+                self._reopen_if_rotated()
             with contextlib.suppress(OSError):  # the disk is full, the reader gone: the log ends, not we
                 self._write(line)
+        self._reopened.close()
+
+    def _reopen_if_rotated(self) -> None:
+        if self._path is not None and not is_at_path(self._fd, self._path):
+            self._fd = open_for_appending(self._path, LOG_FILE_MODE)
+            self._reopened.close()
+            self._reopened.callback(os.close, self._fd)
 
     def _write(self, line: bytes) -> None:
         while line:
@@ -109,21 +122,24 @@ class LineWriter(logging.Handler):
 
 
 @contextlib.contextmanager
-def written_log(style: str, level: str, fd: int = 2) -> Iterator[None]:
+def written_log(style: str, level: str, fd: int = 2, path: str | None = None) -> Iterator[None]:
     """While it lasts, ProcGuard's log goes to ``fd``, from ``level`` upward.
 
     Args:
         style: ``text``, ``json``, or a format of Python's ``logging``.
+        path: the file behind ``fd``. It is reopened if it gets deleted or renamed.
     """
-    writer = LineWriter(fd)
+    writer = LineWriter(fd, path)
     own = {"text": TextLines, "json": JsonLines}
     writer.setFormatter(own[style]() if style in own else logging.Formatter(style))
     root = logging.getLogger("procguard")
+    previous_level = root.level
     root.addHandler(writer)
     root.setLevel(level.upper())
     try:
         yield
     finally:
+        root.setLevel(previous_level)
         root.removeHandler(writer)
         writer.close()
 
@@ -141,8 +157,10 @@ def log_file(path: str | None) -> Iterator[int]:
         yield 2
         return
     try:
-        Path(path).parent.mkdir(parents=True, exist_ok=True)
-        fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+        if own_descriptor(path) is None and Path(path).is_fifo() and os.access(path, os.R_OK):
+            fd = os.open(path, os.O_RDWR)  # so that the reader can attach later, or restart
+        else:
+            fd = open_for_appending(Path(path), LOG_FILE_MODE)
     except OSError as error:
         raise StateError(
             f"logging.file: {path} cannot be written ({error.strerror}); name another file"

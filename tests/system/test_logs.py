@@ -140,3 +140,10 @@ def test_a_descriptor_that_somebody_made_non_blocking(pipe: Pipe) -> None:
 def test_a_log_that_may_hold_a_token_is_made_for_its_user_alone(tmp_path: Path) -> None:
     with log_file(str(tmp_path / "logs" / "guard.log")):
         assert stat.S_IMODE((tmp_path / "logs" / "guard.log").stat().st_mode) == 0o600
+
+
+def test_log_level_is_restored(pipe: Pipe) -> None:
+    before = LOGGER.getEffectiveLevel()
+    with written_log("text", "critical", pipe.writing):
+        LOGGER.error("suppressed")
+    assert (LOGGER.getEffectiveLevel(), pipe.text()) == (before, "")

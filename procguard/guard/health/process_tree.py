@@ -55,11 +55,12 @@ class ProcessTree:
         if root is None:
             return None
         cpu_s, memory_bytes = root.cpu_s, root.memory_bytes
-        for pid in descendants(self.pid):
+        children = descendants(self.pid)
+        for pid in children:
             if content := _read(f"{pid}/stat"):
                 more_cpu_s, more_bytes = proc.parse_usage(content)
                 cpu_s, memory_bytes = cpu_s + more_cpu_s, memory_bytes + more_bytes
-        return Usage(cpu_s, memory_bytes, _output(self.pid))
+        return Usage(cpu_s, memory_bytes, _output(self.pid, children))
 
 
 def descendants(pid: int) -> list[int]:
@@ -100,24 +101,28 @@ def ancestors(pid: int) -> tuple[int, ...]:
     return (*found, *session)
 
 
-def _output(pid: int) -> tuple[int, ...]:
-    """Numbers that change when the process, or one that shares its output, writes.
+def _output(root: int, children: list[int]) -> tuple[int, ...]:
+    """Numbers that change when a process of the tree writes output.
 
-    The sizes of the files that are its stdout and stderr; where neither is a file, the bytes that the
-    process itself has written to anything.
+    Files count with their modification time, because rotation can restore an earlier size. If the root
+    writes to a pipe or device, all bytes that it has written count too.
     """
-    numbers: tuple[int, ...] = ()
+    root_files = _output_files(root)
+    files = {*root_files, *(file for pid in children for file in _output_files(pid))}
+    numbers = [number for file in sorted(files) for number in file]
+    if len(root_files) < 2:
+        numbers += [int(line[6:]) for line in _read(f"{root}/io").splitlines() if line.startswith(b"wchar:")]
+    return tuple(numbers)
+
+
+def _output_files(pid: int) -> list[tuple[int, int, int]]:
+    files = []
     for fd in (1, 2):
         with contextlib.suppress(OSError):
             status = os.stat(f"/proc/{pid}/fd/{fd}")
             if stat.S_ISREG(status.st_mode):
-                numbers += (status.st_ino, status.st_size)
-    if numbers:
-        return numbers
-    for line in _read(f"{pid}/io").splitlines():
-        if line.startswith(b"wchar:"):
-            return (int(line[6:]),)
-    return ()
+                files.append((status.st_ino, status.st_size, status.st_mtime_ns))
+    return files
 
 
 def _tokens(pid: int) -> tuple[str, ...]:

@@ -11,13 +11,13 @@ mark is gone when the front is.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import logging
 import os
 import secrets
 import threading
 from pathlib import Path
 
+from procguard.guard.output.open_log import OpenLog
 from procguard.guard.process.log_offsets import LogPart
 from procguard.guard.process.log_position import (
     Position,
@@ -30,14 +30,13 @@ from procguard.guard.process.log_position import (
     size_of,
     write_position,
 )
+from procguard.system.kernel_calls import collapse_range
 
 _log = logging.getLogger(__name__)
 
 BLOCK_BYTES = 4096
 COPY_BYTES = 8 << 20
 CATCH_UP_ROUNDS_MAX = 100
-
-_FALLOC_FL_COLLAPSE_RANGE = 0x08
 
 
 class LogFile:
@@ -62,11 +61,34 @@ class LogFile:
         self._position: Position | None = None
         self._size_known = 0
         """When it is shorter, somebody else has cut it."""
+        self._open_log: OpenLog | None = None
+        """Set while a worker writes to the file. Guarded by ``_run_lock``."""
 
-    def begin_run(self, descriptor: int | None) -> None:
-        """What is in it by now is an earlier run's; without a descriptor it is the present one's."""
+    def begin_run(self, descriptor: int | None, writer: tuple[int, int] | None = None) -> None:
+        """What is in it by now is an earlier run's; without a descriptor it is the present one's.
+
+        Args:
+            writer: the PID of an adopted worker, and its descriptor for this file.
+        """
+        self.end_run()
         with self._run_lock:
             self._run_start = 0 if descriptor is None else os.fstat(descriptor).st_size
+            with contextlib.suppress(OSError):
+                self._open_log = (
+                    OpenLog.of_process(self.path, *writer) if writer else OpenLog(self.path, self.path)
+                )
+
+    def end_run(self) -> None:
+        """Release the worker's file. If it was deleted or renamed, move its remaining output first."""
+        with self._run_lock:
+            detached = self._open_log is not None and not self._open_log.is_attached
+        if detached:
+            with self._lock:
+                self._settled(is_final=True)
+        with self._run_lock:
+            if self._open_log is not None:
+                self._open_log.close()
+            self._open_log = None
 
     def tail(self, bytes_max: int, *, wait: bool = True) -> bytes:
         """The last bytes of the present run's output, as far as they are kept.
@@ -77,6 +99,7 @@ class LogFile:
         if not self._lock.acquire(blocking=wait):
             return b""
         try:
+            self._settled()
             size = size_of(self.path)
             wanted = max(0, min(bytes_max, size - self._run_start))
             last = _last_bytes(self.path, min(wanted, size))
@@ -122,6 +145,7 @@ class LogFile:
                 self._mark(source, size // BLOCK_BYTES * BLOCK_BYTES)
                 self._cut_uncopied(source)
             self._size_known = 0
+            self._follow_external_changes()
 
     def drop_unfinished_backup(self) -> None:
         """The disk did not take it."""
@@ -142,16 +166,32 @@ class LogFile:
     def _unfinished(self) -> Path:
         return self.path.with_name(f"{self.path.name}.tmp")
 
-    def _settled(self) -> Position:
+    def _settled(self, *, is_final: bool = False) -> Position:
         if self._position is None:
             self._position = read_position(self.path)
         if self._position.stage is not Stage.IDLE:
             self._finish_rotation()
-        size = size_of(self.path)
-        if size < self._size_known:
-            self._note(self._position.after_cut(self._size_known, kept=False))
-        self._size_known = size
+        self._follow_external_changes(is_final=is_final)
         return self._position
+
+    def _follow_external_changes(self, *, is_final: bool = False) -> None:
+        """Keep offsets valid and output flowing after the file was truncated, deleted, or renamed."""
+        assert self._position is not None
+        with self._run_lock:
+            size, log = size_of(self.path), self._open_log
+            detached = log if log is not None and not log.is_attached else None
+            if detached is not None:
+                size = size_of(self.path)  # the first reading may predate the change
+            elif log is not None:
+                log.mark_attached(size)
+            if size < self._size_known:
+                self._note(self._position.after_cut(self._size_known, kept=False))
+                self._run_start = 0
+            if detached is not None:
+                with contextlib.suppress(OSError):  # retried at the next check
+                    detached.move_output(0 if is_final else self.bytes_max or 0)
+                size = size_of(self.path)
+            self._size_known = size
 
     def _finish_rotation(self) -> None:
         assert self._position is not None
@@ -251,15 +291,7 @@ def copy(source: int, target: int, begin: int, size: int) -> None:
 
 def collapse_front(descriptor: int, size: int) -> bool:
     """Take whole blocks out of the front of a file; False where that cannot be done."""
-    if not 0 < size < os.fstat(descriptor).st_size:
-        return False
-    try:
-        libc = ctypes.CDLL(None, use_errno=True)
-        fallocate = libc.fallocate
-    except (OSError, AttributeError):  # another libc
-        return False
-    fallocate.argtypes = (ctypes.c_int, ctypes.c_int, ctypes.c_int64, ctypes.c_int64)
-    return bool(fallocate(descriptor, _FALLOC_FL_COLLAPSE_RANGE, 0, size) == 0)
+    return 0 < size < os.fstat(descriptor).st_size and collapse_range(descriptor, 0, size)
 
 
 def _last_bytes(path: Path, count: int) -> bytes:

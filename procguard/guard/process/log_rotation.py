@@ -11,19 +11,19 @@ what is cut off is not kept. No worker is stopped for that.
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import os
-import stat as stat_bits
 import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 from procguard.errors import UsageError
+from procguard.guard.output.forwarder import Forwarder
 from procguard.guard.process.log_file import LogFile
 from procguard.guard.process.log_offsets import LogPart
 from procguard.guard.process.log_position import size_of
+from procguard.system.files import is_disk_full, is_stream, open_for_appending
 
 _log = logging.getLogger(__name__)
 
@@ -46,6 +46,9 @@ class LogFiles:
         self._ending = threading.Event()
         self._thread: threading.Thread | None = None
         self._silent_until: dict[str, float] = {}
+        self._forwarders: dict[Path, Forwarder] = {}
+        self.full_directories: tuple[Path, ...] = ()
+        """Log directories whose disk was full at the last check."""
 
     def open(self, path: Path, *, bytes_max: int, backups: int) -> int:
         """Open a file for a new run to append to, and rotate it from now on; the caller closes it.
@@ -54,7 +57,7 @@ class LogFiles:
             UsageError: it cannot be written; names the path and the remedy.
         """
         try:
-            descriptor = _open_for_appending(path)
+            descriptor = open_for_appending(path)
         except OSError as error:
             if error.errno in _NO_SPACE:
                 self._report(str(path), f"{path}: no space for a worker's output; it is thrown away")
@@ -63,23 +66,49 @@ class LogFiles:
                 f"log_file: {str(path)!r} cannot be written ({error.strerror}); "
                 "name one that this user can write"
             ) from None
-        status = os.fstat(descriptor)
-        if stat_bits.S_ISREG(status.st_mode):
+        if not is_stream(path):
             self.add(path, bytes_max=bytes_max, backups=backups, descriptor=descriptor)
         return descriptor
 
-    def add(self, path: Path, *, bytes_max: int, backups: int, descriptor: int | None = None) -> None:
+    def add(
+        self,
+        path: Path,
+        *,
+        bytes_max: int,
+        backups: int,
+        descriptor: int | None = None,
+        writer: tuple[int, int] | None = None,
+    ) -> None:
         """Rotate this file from now on; with its ``descriptor``, what is in it by now is an earlier run's."""
         file = self._file(path)
-        file.begin_run(descriptor)
+        file.begin_run(descriptor, writer)
         file.bytes_max, file.backups = bytes_max, backups
         with self._lock:
             if self._thread is None:
                 self._thread = threading.Thread(target=self._run, name="procguard-output", daemon=True)
                 self._thread.start()
 
+    def forward(self, path: Path, destination: Path | None) -> None:
+        """Copy the file's new output to a stream from now on. None stops forwarding."""
+        with self._lock:
+            if destination is not None and destination not in self._forwarders:
+                self._forwarders[destination] = Forwarder(destination)
+            forwarders = dict(self._forwarders)
+        for stream, forwarder in forwarders.items():
+            if stream == destination:
+                forwarder.add(path, self._file(path).read)
+            else:
+                forwarder.remove(path)
+
+    def end_run(self, path: Path) -> None:
+        """Record that the worker that wrote to the file has exited."""
+        if file := self._files.get(path):
+            file.end_run()
+
     def remove(self, path: Path) -> None:
         """Nobody writes into it any more."""
+        self.end_run(path)
+        self.forward(path, None)
         with self._lock:
             self._files.pop(path, None)
 
@@ -104,6 +133,10 @@ class LogFiles:
         self._ending.set()
         if self._thread is not None:
             self._thread.join(JOIN_TIMEOUT_S)
+        for path in list(self._files):
+            self.end_run(path)
+        for forwarder in self._forwarders.values():
+            forwarder.close()
 
     def rotate(self, elapsed_s: float) -> float:
         """Rotate the files that have grown too large; returns in how many seconds to look again.
@@ -159,10 +192,9 @@ class LogFiles:
             self._report(str(file.path), f"{file.path}: cannot be kept short: {error.strerror}")
 
     def _check_free_space(self, folders: set[Path]) -> None:
-        for folder in folders:
-            with contextlib.suppress(OSError):
-                if os.statvfs(folder).f_bavail == 0:
-                    self._report(f"space {folder}", f"{folder}: the disk is full; what workers print is lost")
+        self.full_directories = tuple(sorted(filter(is_disk_full, folders)))
+        for folder in self.full_directories:
+            self._report(f"space {folder}", f"{folder}: the disk is full; worker output is being lost")
 
     def _report(self, about: str, text: str) -> None:
         """Say it at most once a minute."""
@@ -181,12 +213,3 @@ def next_check_s(size: int, grown: int, elapsed_s: float, bytes_max: int) -> flo
 
 
 _NO_SPACE = {28, 122}  # ENOSPC, EDQUOT
-
-
-def _open_for_appending(path: Path) -> int:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    # A FIFO without a reader must not make us wait for one.
-    flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOCTTY
-    descriptor = os.open(path, flags, 0o644)
-    os.set_blocking(descriptor, True)
-    return descriptor

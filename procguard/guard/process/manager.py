@@ -265,6 +265,10 @@ class ProcessManager:
         with self._lock:
             return {worker_id: worker.status for worker_id, worker in self._workers.items()}
 
+    def full_log_directories(self) -> tuple[Path, ...]:
+        """Return the worker log directories whose disk was full at the last check. Does not block."""
+        return self._made_context.log_files.full_directories if self._made_context else ()
+
     def tail(self, worker_id: str, bytes_max: int = TAIL_BYTES, stream: str = "stderr") -> bytes:
         """The last bytes that the worker's present (or last) run has printed."""
         return self._context.log_files.tail(self._log_path(worker_id, stream), bytes_max)

@@ -41,6 +41,7 @@ from procguard.guard.process.spawn import MainProcess, environment_of, spawn
 from procguard.guard.process.termination_message import termination_message
 from procguard.system import proc
 from procguard.system.event_loop import EventLoop
+from procguard.system.files import is_stream
 from procguard.system.kernel_calls import pidfd_wait
 from procguard.system.signals import signal_number
 
@@ -119,19 +120,24 @@ class Worker:
         self.config = config
         # Without the defaults, so that a key which a later version knows changes nobody who does not use it.
         self._config_hash = config_hash(config.model_dump(exclude_defaults=True))
+        # Records from before ``env_file`` existed hash every key, including the defaults.
+        self._legacy_hash = config_hash(config.model_dump(exclude=None if config.env_file else {"env_file"}))
         self.lifecycle.stop_timeout_s = config.stop_timeout
         if not self.lifecycle.stoppable:
             self._set_log_paths()
         self._refresh()
 
     def _set_log_paths(self) -> None:
+        self._stream: Path | None = None
         if self.output is not None:
             stdout, stderr = self.output.stdout, self.output.stderr
             self.log_file = stdout if isinstance(stdout, Path) else NOWHERE
             self.error_file = stderr if isinstance(stderr, Path) else NOWHERE
             return
-        name = self.config.log_file or self._context.logs / f"{self.config.worker_id}.log"
-        self.log_file = Path(name)
+        name = self.config.log_file
+        if name and is_stream(name):
+            self._stream, name = Path(name), None
+        self.log_file = Path(name or self._context.logs / f"{self.config.worker_id}.log")
         self.error_file = error_file_of(self.log_file)
 
     # --- commands ---
@@ -183,6 +189,7 @@ class Worker:
         self.orphan_search = _orphan_search(self.key, process, adopted=True)
         self._started_at = record.started_at if record else None
         self._starts += 1
+        self._forward_output()
         if process is None:
             self._step(lifecycle.Spawned())
             self._step(lifecycle.MainProcessExited(None))
@@ -332,7 +339,9 @@ class Worker:
             if pid_file:
                 pid_file.prepare()
                 undo.callback(pid_file.withdraw)
+            undo.callback(self._release_log_files)
             stdout, stderr = opened.enter_context(self._opened_log_files())
+            self._forward_output()
             token, now = book.new_token(self._name), self._context.wall_clock()
             ending = config.model_dump(mode="json", include=_ENDING, exclude_defaults=True)
             intent = Record(self._name, token, proc.boot_id(), self._config_hash, now, ending=ending)
@@ -363,7 +372,7 @@ class Worker:
         self._started_with = record.config_hash if record else self._config_hash
         self._context.loop.add_reader(process.pidfd, self._main_process_exited)
         if process.is_adopted:
-            self._rotate_log_files()
+            self._rotate_log_files(process.pid)
             self._pid_file = self._named_pid_file()
             if self.config.on_supervisor_death == "kill":
                 self._context.reaper.add(self._token)
@@ -405,6 +414,7 @@ class Worker:
             what = "1 process behind; it was" if one else f"{self._orphan_count} processes behind; they were"
             _log.log(level, "%s left %s ended%s", self._name, what, remedy)
         self._process = self.orphan_search = self._pid_file = None
+        self._release_log_files()
         self._context.book.remove(self._name)
         self._refresh()
 
@@ -460,11 +470,21 @@ class Worker:
     def _named_pid_file(self) -> PidFile | None:
         return PidFile(self._name, Path(self.config.pid_file)) if self.config.pid_file else None
 
-    def _rotate_log_files(self) -> None:
+    def _rotate_log_files(self, pid: int) -> None:
         rotation = self.config.log_rotation
+        for fd, path in enumerate((self.log_file, self.error_file), start=1):
+            if not is_stream(path):
+                self._context.log_files.add(
+                    path, bytes_max=rotation.max_bytes, backups=rotation.backups, writer=(pid, fd)
+                )
+
+    def _forward_output(self) -> None:
         for path in (self.log_file, self.error_file):
-            if path.is_file():
-                self._context.log_files.add(path, bytes_max=rotation.max_bytes, backups=rotation.backups)
+            self._context.log_files.forward(path, self._stream)
+
+    def _release_log_files(self) -> None:
+        for path in (self.log_file, self.error_file):
+            self._context.log_files.end_run(path)
 
     # --- for others ---
 
@@ -487,7 +507,7 @@ class Worker:
             adopted=runs and self._process is not None and self._process.is_adopted,
             next_start_at=context.wall_clock() + wait_s if wait_s < inf else None,
             error_file=str(self.error_file),
-            outdated=runs and self._started_with != self._config_hash,
+            outdated=runs and self._started_with not in (self._config_hash, self._legacy_hash),
         )
 
 

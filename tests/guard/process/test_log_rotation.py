@@ -152,7 +152,7 @@ def test_no_space_for_a_new_file_throws_the_output_away(
     def no_space(path: Path) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(output, "_open_for_appending", no_space)
+    monkeypatch.setattr(output, "open_for_appending", no_space)
     descriptor = log_files.open(tmp_path / "x.log", bytes_max=SIZE_MAX, backups=2)
     assert os.path.samestat(os.fstat(descriptor), os.stat(os.devnull))
     os.close(descriptor)
