@@ -17,6 +17,8 @@ from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from procguard.config.encoding import EncodingError, decode_text
+
 FILE_BYTES_MAX = 1 << 20
 
 _NOTHING = re.compile(r"[^\S\n]*(?:#[^\n]*)?(?:\n|\Z)")
@@ -46,17 +48,9 @@ def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
     if len(content) > FILE_BYTES_MAX:
         return {}, [f"is larger than {FILE_BYTES_MAX} bytes; that cannot be a file of variables"]
     try:
-        text = content.decode("utf-8-sig").replace("\r\n", "\n")
-    except UnicodeDecodeError as error:
-        return {}, [f"has a mistake in line {_line_of(content, error.start)}: no UTF-8; save it as such"]
-    if b"\0" in content:
-        line = _line_of(content, content.index(b"\0"))
-        return {}, [f"has a mistake in line {line}: a NUL character, which no variable can have; remove it"]
-    return parsed(text)
-
-
-def _line_of(content: bytes, at: int) -> int:
-    return content.count(b"\n", 0, at) + 1
+        return parsed(decode_text(content))
+    except EncodingError as error:
+        return {}, [f"has a mistake in line {error.line}: {error}"]
 
 
 def parsed(text: str) -> tuple[dict[str, str], list[str]]:

@@ -237,6 +237,7 @@ def broken_rules(
     recovery: RecoveryConfig | None,
     state: StateConfig | None,
     also_there: Collection[str] = (),
+    streams: Collection[str] = (),
 ) -> Iterator[Broken]:
     """What is wrong between several keys.
 
@@ -245,7 +246,11 @@ def broken_rules(
         monitoring: None where it cannot be read itself.
         communication, recovery, state: likewise.
         also_there: names of workers that cannot be read themselves: to depend on them is no mistake.
+        streams: values of ``log_file`` that name a pipe or device, which workers may share.
     """
+    workers = [
+        (i, w.model_copy(update={"log_file": None}) if w.log_file in streams else w) for i, w in workers
+    ]
     if monitoring is not None:
         yield from _timeout_too_short(monitoring)
     if communication is not None:

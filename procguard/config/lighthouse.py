@@ -12,6 +12,7 @@ nearest known one. Nothing here touches a socket or looks up a name.
 from __future__ import annotations
 
 import ipaddress
+import logging
 import os
 import re
 from collections.abc import Iterator, Mapping
@@ -34,6 +35,8 @@ from procguard.config.problems import KeyPath, problem_of, shown
 from procguard.config.yaml_file import read_yaml
 from procguard.env import LIGHTHOUSE_PORT, PORT_MAX, find_lighthouse_variables, parse_flag
 from procguard.errors import ConfigError
+
+_log = logging.getLogger(__name__)
 
 DURATION_MS_MAX = 24 * 60 * 60 * 1000
 REPLICAS_MAX = 100_000
@@ -204,10 +207,21 @@ def _fill_in_paths(file: dict[str, _Setting], folder: Path, environ: Mapping[str
         if setting is None or not isinstance(setting.value, str) or not setting.value:
             continue  # the model says what is wrong, if anything is
         try:
-            file[key] = setting._replace(value=expand_path(setting.value, folder, environ))
+            path = expand_path(setting.value, folder, environ)
         except ValueError as error:
             yield f"{setting.place}: {key} = {shown(setting.value)} {error}"
             del file[key]
+            continue
+        if not os.path.exists(path) and os.path.isdir(setting.value):  # where earlier releases looked
+            expected, path = path, os.path.abspath(setting.value)
+            _log.warning(
+                "%s: %s not found at %s; using %s instead. Move the directory or set an absolute path",
+                setting.place,
+                key,
+                expected,
+                path,
+            )
+        file[key] = setting._replace(value=path)
 
 
 def _from_variables(environ: Mapping[str, str]) -> dict[str, _Setting]:

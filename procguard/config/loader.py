@@ -31,10 +31,11 @@ from procguard.config.problems import (
     problem_at,
     validated,
 )
-from procguard.config.worker import WorkerConfig
+from procguard.config.worker import WorkerConfig, worker_warnings
 from procguard.config.worker_requirements import missing_places, not_writable
 from procguard.config.yaml_file import YamlFile, read_yaml
 from procguard.errors import ConfigError
+from procguard.system.files import is_stream
 
 __all__ = ["ConfigLoader", "GuardConfig", "LighthouseConfig", "WorkerConfig", "load_lighthouse_config"]
 
@@ -65,6 +66,10 @@ class ConfigLoader:
         environ: where ``${VAR}`` is looked up.
         look_at_machine: whether a program that is not found, a folder that is missing and the like are
             problems; False is for a file that is meant for another machine.
+        replaces: the running configuration, for a reload. A file that looks truncated is then an error.
+
+    Attributes:
+        warnings: settings that are valid but probably unintended, from the last ``load`` or ``check``.
     """
 
     def __init__(
@@ -73,7 +78,10 @@ class ConfigLoader:
         environ: Mapping[str, str] = os.environ,
         *,
         look_at_machine: bool = True,
+        replaces: GuardConfig | None = None,
     ) -> None:
+        self._replaces = replaces
+        self.warnings: list[Problem] = []
         self.path = Path(path)
         self._environ = environ
         self._look_at_machine = look_at_machine
@@ -95,12 +103,13 @@ class ConfigLoader:
 
     def check(self) -> tuple[GuardConfig | None, list[Problem]]:
         """The settings, or None and all that is wrong. Raises nothing."""
-        self._problems = []
+        self._problems, self.warnings = [], []
         try:
             self._file = read_yaml(self.path, remedy="name the guard's YAML file")
         except ConfigError as error:
             return None, [Problem("", "", str(error))]
         content = dict(self._file.content)
+        self._reject_truncated(content)
         for path in _PATHS:
             self._expand(content, path, self._absolute)
         sections = self._sections(content)
@@ -112,6 +121,7 @@ class ConfigLoader:
             sections.get("recovery"),
             sections.get("state"),
             also_there=unread,
+            streams={w.log_file for _, w in workers if w.log_file and is_stream(w.log_file)},
         )
         self._problems += [problem_at(*rule, self._file.place) for rule in broken]
         if self._look_at_machine:
@@ -145,6 +155,15 @@ class ConfigLoader:
         """
         state = read_yaml(self.path, remedy="name the guard's YAML file").content.get("state")
         return isinstance(state, dict) and "${" in str(state.get("state_file"))
+
+    def _reject_truncated(self, content: Mapping[str, object]) -> None:
+        """A failed template run or a full disk must not make a reload stop every worker."""
+        if self._replaces is None or content.get("workers") is not None:
+            return
+        if self._replaces.workers or not content:
+            problem = "has no workers list" if content else "is empty"
+            text = f"the file {problem}; restore it, or write `workers: []` to stop all workers"
+            self._problems.append(Problem(str(self.path), "workers", text))
 
     def _look(self, workers: list[tuple[int, WorkerConfig]], sections: Mapping[str, Any]) -> None:
         """What this machine does not have."""
@@ -194,6 +213,10 @@ class ConfigLoader:
             worker = self._worker(self._expanded(entry, index), ("workers", index))
             if worker is not None:
                 workers.append((index, worker))
+                self.warnings += [
+                    problem_at(("workers", index, key), entry[key], phrase, self._file.place)
+                    for key, phrase in worker_warnings(entry)
+                ]
             elif isinstance(entry, dict) and isinstance(entry.get("worker_id"), str):
                 unread.append(entry["worker_id"])
         return workers, unread

@@ -41,6 +41,14 @@ def without_line_joints(command: str) -> str:
     return _QUOTED_OR_ESCAPED.sub(joined, command)
 
 
+def leading_assignment(command: str) -> str:
+    """Describe the error if the command starts with ``NAME=value``, which cannot be executed."""
+    first = _WORD.search(command)
+    if first and _ASSIGNMENT.match(first[0]):
+        return f"begins with the variable {first[0]!r}; put it under env:, or {_IN_A_SHELL}"
+    return ""
+
+
 def shells_own(command: str, which: Callable[[str], str | None] = shutil.which) -> str:
     """What is wrong with it, and the remedy; empty where nothing is. Quoted text means itself.
 
@@ -48,8 +56,8 @@ def shells_own(command: str, which: Callable[[str], str | None] = shutil.which) 
         which: finds a program; what begins another line is an argument unless it is one.
     """
     words = _WORD.findall(command)
-    if words and _ASSIGNMENT.match(words[0]):
-        return f"begins with the variable {words[0]!r}; put it under env:, or {_IN_A_SHELL}"
+    if problem := leading_assignment(command):
+        return problem
     for word in words:
         if _OPERATOR.fullmatch(word) and not set(word) & _QUOTING:
             where = ", or put the folder under working_dir:" if words[0] == "cd" else ""

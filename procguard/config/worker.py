@@ -8,10 +8,11 @@ seconds. Built by ``config`` from a file and by ``ProcessManager.register_worker
 from __future__ import annotations
 
 import difflib
+import logging
 import re
 import shlex
 import signal
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
 from urllib.parse import urlsplit
@@ -20,8 +21,10 @@ from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Fie
 
 from procguard.config.env_file import named_in, read_env_file, with_variables
 from procguard.config.problems import validated
-from procguard.config.shell_syntax import shells_own, without_line_joints
+from procguard.config.shell_syntax import leading_assignment, shells_own, without_line_joints
 from procguard.errors import UsageError
+
+_log = logging.getLogger(__name__)
 
 DAY_S = 24 * 60 * 60.0
 WORDS_COUNT_MAX = 4096
@@ -55,7 +58,7 @@ def _words(command: Any) -> Any:
         raise ValueError(f"cannot be split into words ({str(error).lower()}); close what is open") from None
     if not words:
         raise ValueError("is empty; write what to run, such as python train.py")
-    if problem := shells_own(command):
+    if problem := leading_assignment(command):
         raise ValueError(problem)
     return tuple(words)
 
@@ -156,8 +159,8 @@ class WorkerConfig(BaseModel):
     ] = ()
     """Their variables are in ``env`` already, put there by whoever read the settings."""
     pid_file: PathText | None = None
-    worker_type: Literal["process", "notify"] = "process"
-    """``notify``: it says READY=1 on NOTIFY_SOCKET once it is well."""
+    worker_type: str = "process"
+    """A free-form label. Only ``notify`` has an effect: the worker must send READY=1 to NOTIFY_SOCKET."""
     max_restarts: Annotated[int, Field(ge=0)] = 5
     restart_window: PositiveSeconds = 300.0
     restart_delay: Seconds = 1.0
@@ -181,6 +184,19 @@ class WorkerConfig(BaseModel):
     log_file: PathText | None = None
     log_rotation: LogRotation = LogRotation()
     on_supervisor_death: Literal["keep", "kill"] = "keep"
+
+
+def worker_warnings(entry: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    """Yield the key and an explanation for each setting that is valid but probably unintended."""
+    command, kind = entry.get("command"), entry.get("worker_type")
+    if isinstance(command, str) and (problem := shells_own(without_line_joints(command))):
+        yield "command", problem
+    if (
+        isinstance(kind, str)
+        and kind != "notify"
+        and difflib.get_close_matches(kind.lower(), ["notify"], 1, 0.8)
+    ):
+        yield "worker_type", "is only a label; set it to 'notify' to wait for READY=1"
 
 
 def error_file_of(log_file: Path) -> Path:
@@ -216,4 +232,6 @@ def parse_worker(worker_id: str, config: WorkerConfig | Mapping[str, Any]) -> Wo
     found, problems = validated(WorkerConfig, entry, lambda path: "")
     if found is None:
         raise UsageError("\n".join(f"{worker_id}: {problem}" for problem in problems))
+    for key, phrase in worker_warnings(entry):
+        _log.warning("%s: %s %s", worker_id, key, phrase)
     return parse_worker(worker_id, found)

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from procguard.config.problems import shown
 from procguard.config.worker import WorkerConfig
+from procguard.system.files import own_descriptor
 
 
 class Missing(NamedTuple):
@@ -28,7 +29,10 @@ class Missing(NamedTuple):
 
 def missing_places(worker: WorkerConfig) -> Iterator[Missing]:
     """All that stands in the way of this worker's start."""
-    folder = Path(worker.working_dir) if worker.working_dir else Path.cwd()
+    try:
+        folder = Path(worker.working_dir or Path.cwd())
+    except FileNotFoundError:  # the current directory was removed, but a worker can still inherit it
+        folder = Path()
     if phrase := _no_folder(folder):
         yield Missing("working_dir", worker.working_dir or str(folder), phrase)
     elif phrase := _no_program(worker, folder):
@@ -91,6 +95,8 @@ def not_writable(path: Path, *, makes_folders: bool) -> str:
     Args:
         makes_folders: its folders are made when it is; so the first that exists is asked.
     """
+    if own_descriptor(path) in (1, 2):
+        return ""
     if phrase := _out_of_reach(path):
         return phrase
     if path.is_dir():

@@ -11,14 +11,20 @@ from __future__ import annotations
 
 from itertools import islice
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import yaml
 
+from procguard.config.encoding import EncodingError, decode_text
 from procguard.config.problems import KeyPath, shown
 from procguard.errors import ConfigError
 
 FILE_BYTES_MAX = 1 << 20
+PYTHON_PARSER_CHARACTERS_MAX = 32 << 10
+"""Longer files are parsed with libyaml, which is much faster but has less specific error messages."""
+ITEMS_COUNT_MAX = 20_000
+"""Per list or mapping; twice as many as any setting accepts."""
 MERGED_COUNT_MAX = 100_000
 """Keys that merge keys (``<<``) may bring in; more is a file made to fill the memory."""
 _MERGE = "tag:yaml.org,2002:merge"
@@ -67,11 +73,20 @@ class YamlFile(NamedTuple):
         return str(node.value)
 
 
+_key_indexes: WeakKeyDictionary[yaml.Node, dict[str | int, int]] = WeakKeyDictionary()
+"""The position of each key, by mapping node. Without it, locating an error per key takes quadratic time."""
+
+
 def _within(node: yaml.Node | None, part: str | int) -> tuple[yaml.Mark, yaml.Node] | None:
     """Where the key or item begins, and its value."""
     if isinstance(node, yaml.MappingNode):
-        pairs = [pair for pair in node.value if pair[0].value == part]
-        return (pairs[0][0].start_mark, pairs[0][1]) if pairs else None
+        if node not in _key_indexes:
+            _key_indexes[node] = {
+                key.value: index for index, (key, _) in enumerate(node.value) if key.id == "scalar"
+            }
+        if (index := _key_indexes[node].get(part)) is not None:
+            key, value = node.value[index]
+            return key.start_mark, value
     if isinstance(node, yaml.SequenceNode) and isinstance(part, int) and part < len(node.value):
         return node.value[part].start_mark, node.value[part]
     return None
@@ -83,10 +98,16 @@ class _StrictLoader(yaml.SafeLoader):
     PyYAML itself lets the last of two equal keys win, and unfolds merge keys without a limit.
     """
 
-    def __init__(self, text: bytes) -> None:
+    def __init__(self, text: str) -> None:
         super().__init__(text)
         self._merged_count = 0
         self._merging: set[int] = set()
+
+    def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
+        """Called by PyYAML for each node. Rejects an oversized collection without parsing the rest."""
+        if parent is not None and len(parent.value) >= ITEMS_COUNT_MAX:
+            raise _at(parent, f"more than {ITEMS_COUNT_MAX} entries; check that this is a configuration file")
+        return super().compose_node(parent, index)
 
     def flatten_mapping(self, node: yaml.MappingNode) -> None:
         """Called by PyYAML for each mapping, before it is constructed."""
@@ -124,6 +145,23 @@ class _StrictLoader(yaml.SafeLoader):
         return pairs
 
 
+class _LibyamlLoader(_StrictLoader):
+    """Takes only the events from libyaml, whose own composer overflows the C stack on deep nesting."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self._parser: Any = yaml.CBaseLoader(text)
+
+    def check_event(self, *choices: Any) -> Any:
+        return self._parser.check_event(*choices)
+
+    def peek_event(self) -> Any:
+        return self._parser.peek_event()
+
+    def get_event(self) -> Any:
+        return self._parser.get_event()
+
+
 def _at(node: yaml.Node, problem: str) -> yaml.MarkedYAMLError:
     return yaml.MarkedYAMLError(problem=problem, problem_mark=node.start_mark)
 
@@ -142,9 +180,13 @@ def read_yaml(path: Path, remedy: str) -> YamlFile:
     Raises:
         ConfigError: it cannot be read, or is no such mapping.
     """
-    text = _read_bounded(path, remedy)
     try:
-        loader = _StrictLoader(text)
+        text = decode_text(_read_bounded(path, remedy))
+    except EncodingError as error:
+        raise ConfigError(f"{path}, line {error.line}: {error}") from None
+    use_libyaml = yaml.__with_libyaml__ and len(text) > PYTHON_PARSER_CHARACTERS_MAX
+    try:
+        loader = _LibyamlLoader(text) if use_libyaml else _StrictLoader(text)
         try:
             root = loader.get_single_node()
             content = None if root is None else loader.construct_document(root)
@@ -153,6 +195,11 @@ def read_yaml(path: Path, remedy: str) -> YamlFile:
     except yaml.MarkedYAMLError as error:
         line = f", line {error.problem_mark.line + 1}" if error.problem_mark else ""
         raise ConfigError(f"{path}{line}: {_with_remedy(str(error.problem))}") from None
+    except yaml.reader.ReaderError as error:
+        number = text.count("\n", 0, error.position) + 1
+        raise ConfigError(
+            f"{path}, line {number}: invalid character U+{error.character:04X}; remove it"
+        ) from None
     except (yaml.YAMLError, ValueError, LookupError, AttributeError) as error:
         # Besides its own errors, PyYAML lets through what Python says to a scalar of the wrong tag (!!int x).
         raise ConfigError(f"{path}: not readable as YAML: {' '.join(str(error).split())}") from None

@@ -376,7 +376,7 @@ def test_what_is_not_yaml(write_yaml: WriteYaml, text: str) -> None:
 def test_what_is_not_text(tmp_path: Path) -> None:
     path = tmp_path / "l.yaml"
     path.write_bytes(b"port: \xff\xfe\x00")
-    assert problem_of(path).startswith(f"{path}: not readable as YAML")
+    assert problem_of(path).startswith(f"{path}, line 1: ")
 
 
 def test_a_file_nested_beyond_reason(write_yaml: WriteYaml) -> None:

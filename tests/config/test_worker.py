@@ -56,7 +56,7 @@ def test_lines_are_joined_as_a_shell_joins_them() -> None:
         ("a", 5, "a: int is no mapping of settings"),
         ("a", {"command": ("x\0",)}, "holds a NUL character"),
         ("a", {**COMMAND, "env": {"A": "\0"}}, "gives A a NUL character; remove it"),
-        ("a", {**COMMAND, "worker_type": "gpu"}, "worker_type = 'gpu' must be 'process' or 'notify'"),
+        ("a", {**COMMAND, "worker_type": 5}, "worker_type = 5"),
     ],
 )
 def test_what_cannot_be(worker_id: str, config: Any, said: str) -> None:

@@ -123,3 +123,24 @@ def test_merge_keys_bring_in_what_is_not_set_here_and_the_first_one_wins(tmp_pat
 def test_merge_keys_that_cannot_be(tmp_path: Path, text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(words)):
         read(tmp_path, text)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["- a\n" * 250_000, "workers: [" + "1," * 500_000, "".join(f"k{n}: 1\n" for n in range(90_000))],
+    ids=["block list", "flow list", "mapping"],
+)
+def test_oversized_collection_is_rejected_before_the_rest_is_parsed(tmp_path: Path, text: str) -> None:
+    with pytest.raises(ConfigError, match=r"line 1: .*20000"):
+        read(tmp_path, text + "@syntax error")
+
+
+def test_large_files_get_the_same_values_lines_and_checks(tmp_path: Path, file: YamlFile) -> None:
+    padding = "#" * 100_000
+    large = read(tmp_path, TEXT + padding)
+    assert large.content == file.content
+    assert large.place(("list", 0, "deep", "y")).endswith("line 6")
+    with pytest.raises(ConfigError, match=r"line 12: .*first"):
+        read(tmp_path, TEXT + "first: 2\n" + padding)
+    with pytest.raises(ConfigError, match="nest"):
+        read(tmp_path, "[" * 100_000)

@@ -1,0 +1,32 @@
+"""Configuration and environment files in the encodings and line endings that editors produce."""
+
+from __future__ import annotations
+
+import pytest
+
+from procguard.config import ConfigLoader
+
+FILES = {
+    "guard.yaml": "workers:\n# 训练\n- worker_id: w\n  command: echo 训练\n  env_file: job.env\n",
+    "job.env": "# comment\nNAME=训练\nKEY='two\nlines'\nLAST=1\n",
+}
+NEWLINES = pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
+
+
+@NEWLINES
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-32"])
+def test_unicode_files_load_with_the_same_values(tmp_path, encoding, newline):
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(text, encoding, newline=newline)
+    [worker] = ConfigLoader(tmp_path / "guard.yaml").load().workers
+    assert worker.command == ("echo", "训练")
+    assert worker.env == {"NAME": "训练", "KEY": "two\nlines", "LAST": "1"}
+
+
+@NEWLINES
+@pytest.mark.parametrize("legacy", FILES)
+def test_gbk_is_rejected_with_the_line_and_the_fix(tmp_path, legacy, newline):
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(text, "gbk" if name == legacy else "utf-8", newline=newline)
+    _, [problem] = ConfigLoader(tmp_path / "guard.yaml").check()
+    assert all(part in str(problem) for part in (legacy, "line 2", "save as UTF-8"))
