@@ -1,24 +1,29 @@
 #!/bin/sh
-# Starts a manager: a guard with the HTTP API and the page, where launchers of other machines report.
+# Starts a guard that serves the HTTP API and the dashboard, and accepts remote workers.
 set -eu
 
 usage() {
     cat <<END
-Usage: $0 [--config FILE] [--daemon]
+Usage: $0 [--config FILE] [--daemon] [--no-web]
 
-  --config FILE  The guard's YAML file, with web.enabled: true.  [default: configs/manager.yaml]
-  --daemon       In the background, with its log in logs/manager.log.
+Start a guard that serves the HTTP API and the dashboard on web.port (default: 5000).
+
+  --config FILE  Guard configuration file.  [default: configs/manager.yaml]
+  --daemon       Run in the background and log to logs/manager.log.
+  --no-web       Serve HTTP only if the file sets web.enabled: true.
 END
 }
 
 here=$(cd "$(dirname "$0")" && pwd)
 config=$here/configs/manager.yaml
 daemon=
+web=--web
 while [ $# -gt 0 ]; do
     case $1 in
         --config) [ $# -gt 1 ] || { usage >&2; exit 2; }; config=$2; shift ;;
         --config=*) config=${1#--config=} ;;
         --daemon) daemon=1 ;;
+        --no-web) web= ;;
         -h | --help) usage; exit ;;
         *) echo "$0: there is no $1" >&2; usage >&2; exit 2 ;;
     esac
@@ -26,7 +31,7 @@ while [ $# -gt 0 ]; do
 done
 
 . "$here/scripts/find_python.sh"
-[ "$daemon" ] || exec "$python" -m procguard.main --config "$config"
+[ "$daemon" ] || exec "$python" -m procguard.main --config "$config" $web
 
 is_there() { "$python" -m procguard.main status --config "$config" --timeout 1 >/dev/null 2>&1; }
 
@@ -38,7 +43,7 @@ log=logs/manager.log
 mkdir -p logs
 (umask 077 && touch "$log") # it may hold the token
 before=$(wc -c <"$log")
-setsid "$python" -m procguard.main --config "$config" >>"$log" 2>&1 </dev/null &
+setsid "$python" -m procguard.main --config "$config" $web >>"$log" 2>&1 </dev/null &
 pid=$!
 until is_there; do
     if ! kill -0 "$pid" 2>/dev/null; then

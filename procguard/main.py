@@ -101,8 +101,11 @@ class _Doors(click.Group):
 )
 @click.version_option(package_name="procguard")
 @click.option("--config", metavar="FILE", help="Run the guard that this YAML file describes.")
+@click.option(
+    "--web", is_flag=True, help="With --config, serve the HTTP API and dashboard (overrides web.enabled)."
+)
 @click.pass_context
-def main(ctx: click.Context, config: str | None) -> None:
+def main(ctx: click.Context, config: str | None, web: bool = False) -> None:
     """Keep distributed training alive.
 
     `procguard --config FILE` runs a guard; the commands ask one that runs, or a lighthouse.
@@ -114,7 +117,7 @@ def main(ctx: click.Context, config: str | None) -> None:
         _hold_standard_streams()
         from procguard.guard.guard import ProcGuard
 
-        ctx.exit(ProcGuard(config).run())
+        ctx.exit(ProcGuard(config, web=web).run())
     elif config is not None:
         name = ctx.invoked_subcommand
         raise UsageError(f"--config stands before {name}; write `procguard {name} --config {config}`")

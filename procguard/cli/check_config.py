@@ -28,7 +28,9 @@ INVALID = 2
 @click.pass_context
 def check_config(ctx: click.Context, *, file: Path, json_wanted: bool, elsewhere: bool) -> None:
     """Say all that is wrong with a guard's YAML file. Exit code 2 if anything is."""
-    config, problems = checked(file, elsewhere=elsewhere)
+    config, problems = checked(
+        file, elsewhere=elsewhere, warn=lambda warning: click.echo(f"Warning: {warning}", err=True)
+    )
     if json_wanted:
         click.echo(json.dumps(as_json(file, config, problems), indent=2))
     elif config is not None and not problems:

@@ -121,6 +121,8 @@ def _heading(
     lines = _wrapped(
         f"Guard {guard.get('pid', '?')}: {said}{up}", width, style if state != "running" else Style.STRONG
     )
+    for warning in guard.get("warnings", ()):
+        lines += _wrapped(f"  Warning: {warning}", width, Style.BAD)
     if guard.get("config"):
         lines += _wrapped(f"  {guard['config']}", width, Style.DIM)
     if workers:

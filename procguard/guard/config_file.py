@@ -5,6 +5,7 @@ At a start, at a reload and for ``procguard check-config`` alike, so that what p
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -18,13 +19,34 @@ from procguard.web.access.tls import tls_context
 WEB_MODULES = ("fastapi", "uvicorn", "prometheus_client")
 
 
-def checked(file: Path, *, elsewhere: bool = False) -> tuple[GuardConfig | None, list[Problem]]:
+def anchored(path: Path) -> Path:
+    """Return an absolute path that stays valid if the current directory is removed. Symlinks are kept."""
+    if path.is_absolute():
+        return path
+    base, parts = Path.cwd(), path.parts
+    while parts[:1] == ("..",):
+        base, parts = base.parent, parts[1:]
+    return base.joinpath(*parts)
+
+
+def checked(
+    file: Path,
+    *,
+    elsewhere: bool = False,
+    replaces: GuardConfig | None = None,
+    warn: Callable[[Problem], object] = lambda warning: None,
+) -> tuple[GuardConfig | None, list[Problem]]:
     """The settings, and all that is wrong: the file is good if nothing is.
 
     Args:
         elsewhere: the file is for another machine, so programs and folders are not looked for.
+        replaces: the running configuration, for a reload.
+        warn: receives each setting that is valid but probably unintended.
     """
-    config, problems = ConfigLoader(file, look_at_machine=not elsewhere).check()
+    loader = ConfigLoader(file, look_at_machine=not elsewhere, replaces=replaces)
+    config, problems = loader.check()
+    for warning in loader.warnings:
+        warn(warning)
     if config is not None and not elsewhere:
         try:
             adapter_class(config.communication)

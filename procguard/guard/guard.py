@@ -26,11 +26,11 @@ from procguard.adapters.communication.base import CheckpointAdapter, Communicati
 from procguard.adapters.communication.registry import make_adapter
 from procguard.config.guard import GuardConfig
 from procguard.config.loader import ConfigLoader
-from procguard.config.problems import one_line_each
+from procguard.config.problems import Problem, one_line_each
 from procguard.env import guard_folders
-from procguard.errors import ConfigError, GuardError, ProcGuardError, UsageError
+from procguard.errors import ConfigError, GuardError, ProcGuardError, StateError, UsageError
 from procguard.guard.all_workers import AllWorkers
-from procguard.guard.config_file import checked
+from procguard.guard.config_file import anchored, checked
 from procguard.guard.control.commands import GuardCommands
 from procguard.guard.control.server import ControlServer
 from procguard.guard.control.snapshot import GuardState, GuardStatus
@@ -48,6 +48,7 @@ from procguard.guard.recovery.workers import FOLDER_SUFFIX
 from procguard.guard.remote.workers import RemoteWorkers
 from procguard.guard.stop_signals import Terminal, stop_signals
 from procguard.guard.systemd import ServiceManager
+from procguard.system.files import is_disk_full
 from procguard.system.logs import log_file, written_log
 from procguard.system.open_files import raise_limit
 from procguard.system.threads import JobThread
@@ -62,7 +63,7 @@ REMOTE_FOLDER = "remote"
 JOBS_CLOSE_S = 10.0
 """Longer than an adapter's timeout by default."""
 OPEN_FILES_WANTED = 1 << 16
-"""Each worker takes two; where 1,024 are allowed, that would be the end of it at 500 workers."""
+"""Each worker takes four, so the usual limit of 1,024 would allow only 250 workers."""
 
 
 class ProcGuard:
@@ -71,6 +72,7 @@ class ProcGuard:
     Args:
         config_path: the YAML file.
         checkpoint_adapter: called before workers are stopped for a recovery, and after they have restarted.
+        web: serve the HTTP API and the dashboard regardless of ``web.enabled``.
 
     The methods are called in the order in which they stand, or ``run`` alone, which calls those that were
     not.
@@ -81,9 +83,17 @@ class ProcGuard:
     """
 
     def __init__(
-        self, config_path: str | os.PathLike[str], *, checkpoint_adapter: CheckpointAdapter | None = None
+        self,
+        config_path: str | os.PathLike[str],
+        *,
+        checkpoint_adapter: CheckpointAdapter | None = None,
+        web: bool = False,
     ) -> None:
         self.config_path = Path(config_path)
+        self._config_file = anchored(self.config_path)
+        self._config_warnings: list[Problem] = []
+        self._full_directories: list[Path] = []
+        self._web = web
         self.checkpoint_adapter = checkpoint_adapter
         self.config: GuardConfig | None = None
         self._stack = contextlib.ExitStack()
@@ -103,7 +113,10 @@ class ProcGuard:
 
     def load_config(self) -> GuardConfig:
         """Read and check the file. Raises ``ConfigError`` with a line for each problem."""
-        self.config = ConfigLoader(self.config_path).load()
+        self._config_file = anchored(Path(self.config_path))
+        loader = ConfigLoader(self.config_path)
+        self.config = loader.load()
+        self._config_warnings = loader.warnings
         return self.config
 
     def setup_logging(self) -> None:
@@ -111,7 +124,7 @@ class ProcGuard:
         if not self._logging_is_set_up:
             wanted = self._loaded().logging
             fd = self._stack.enter_context(log_file(wanted.file))
-            self._stack.enter_context(written_log(wanted.format, wanted.level, fd))
+            self._stack.enter_context(written_log(wanted.format, wanted.level, fd, wanted.file))
             self._logging_is_set_up = True
 
     def initialize_components(self) -> None:
@@ -124,6 +137,8 @@ class ProcGuard:
         if self._initialized:
             return
         config = self._loaded()
+        for warning in self._config_warnings:
+            _log.warning("%s", warning)
         raise_limit(OPEN_FILES_WANTED)
         self._worker_configs = {worker.worker_id: worker for worker in config.workers}
         state_file = Path(config.state.state_file)
@@ -234,7 +249,7 @@ class ProcGuard:
                 raise GuardError(
                     "the guard is not there yet, or about to end; it reads the file when it starts"
                 )
-            after, problems = checked(self.config_path)
+            after, problems = checked(self._config_file, replaces=self._loaded(), warn=_log.warning)
             if after is None or problems:
                 self.event_log.add("reload", "the configuration has mistakes; nothing has changed")
                 raise ConfigError(one_line_each(problems))
@@ -266,10 +281,27 @@ class ProcGuard:
                 self._wake.clear()
                 self._service.alive()
                 self.state_manager.check_lock()
+                self._check_storage()
                 self._terminal.look()
             self._service.stopping(self._reason or "asked to stop")
             self._log_stop()
         return self._exit_code
+
+    def _check_storage(self) -> None:
+        """Detect a full disk while nothing is being written, and save the state once there is space."""
+        config = self._loaded()
+        directories = {Path(file).parent for file in (config.state.state_file, config.logging.file) if file}
+        self._full_directories = [directory for directory in directories if is_disk_full(directory)]
+        if self.state_manager.write_error:
+            with contextlib.suppress(StateError):
+                self.state_manager.save()
+
+    def _storage_warnings(self) -> tuple[str, ...]:
+        full = {*self._full_directories, *self.process_manager.full_log_directories()}
+        warnings = [f"disk full: {', '.join(map(str, sorted(full)))}"] if full else []
+        if error := self.state_manager.write_error:
+            warnings.append(f"state is not being saved: {error}")
+        return tuple(warnings)
 
     def _log_stop(self) -> None:
         """Say why the guard stops, and which workers it may have to wait for."""
@@ -322,13 +354,13 @@ class ProcGuard:
         self.process_manager.subscribe(self._worker_event)
         self.failure_handler.subscribe(self._recovery_ended)
         self.process_monitor.start()
-        if self._loaded().web.enabled:
+        if self._web or self._loaded().web.enabled:
             self._serve_web()
         control = ControlServer(
             self._commands,
             Path(self._loaded().state.state_file),
             folders=guard_folders(),
-            config=self.config_path,
+            config=self._config_file,
             started_at=self._started_at,
         )
         control.start()
@@ -446,9 +478,10 @@ class ProcGuard:
         return GuardStatus(
             pid=os.getpid(),
             started_at=self._started_at,
-            config=str(self.config_path.absolute()),
+            config=str(self._config_file),
             state=state,
             reason=gave_up.reason if gave_up else self._reason,
             exit_code=gave_up.exit_code if gave_up else self._exit_code,
             host=socket.gethostname(),
+            warnings=self._storage_warnings(),
         )

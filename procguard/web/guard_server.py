@@ -11,6 +11,7 @@ from procguard.config.guard import GuardConfig
 from procguard.env import LIGHTHOUSE_PORT, Address, Variable, parse_address
 from procguard.guard.control.api import GuardApi
 from procguard.guard.remote.api import RemoteApi
+from procguard.system.files import own_descriptor
 from procguard.web.server import WebServer
 
 
@@ -27,7 +28,16 @@ def guard_server(
         ConfigError: the key for the lighthouse cannot be read.
     """
     lighthouse = lighthouse_of(config)
-    return WebServer(config.web, guard, remote, lighthouse, folder=folder, has_started=has_started)
+    logs_to_console = config.logging.file is None or own_descriptor(config.logging.file) in (1, 2)
+    return WebServer(
+        config.web,
+        guard,
+        remote,
+        lighthouse,
+        folder=folder,
+        has_started=has_started,
+        logs_to_console=logs_to_console,
+    )
 
 
 def lighthouse_of(config: GuardConfig) -> Target | None:

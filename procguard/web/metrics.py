@@ -53,6 +53,9 @@ def _guard_metrics(snapshot: GuardSnapshot | None) -> Iterator[Metric]:
     for one in GuardState:
         state.add_metric([one.value], float(one == guard.state))
     yield state
+    warnings = _gauge("guard_warnings", "Number of active guard warnings, such as a full disk.")
+    warnings.add_metric([], len(guard.warnings))
+    yield warnings
     by_state = _gauge("workers", "Workers by state.", "state")
     counts = Counter(WorkerState(worker.state) for worker in workers)
     for kind in WorkerState:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import os
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable
@@ -54,6 +55,7 @@ class WebServer:
         folder: for the token that is made where none is set.
         has_started: whether the guard is ready; asked often, from the server's thread.
         listener: one that listens already.
+        logs_to_console: False if the log goes to a file. A generated token is then also printed to stderr.
     """
 
     def __init__(
@@ -66,7 +68,9 @@ class WebServer:
         folder: Path | None = None,
         has_started: Callable[[], bool] = lambda: True,
         listener: socket.socket | None = None,
+        logs_to_console: bool = True,
     ) -> None:
+        self._logs_to_console = logs_to_console
         self._config = config
         self._folder = folder
         self._given_listener = listener
@@ -185,17 +189,16 @@ class WebServer:
         everywhere = config.host in ("0.0.0.0", "::")
         host = socket.gethostname() if everywhere else config.host
         url = f"{scheme}://{f'[{host}]' if ':' in host else host}:{self.port}"
-        if is_local:
-            _log.info("Web: %s (for this machine only)", url)
-            return
-        query = f"/?token={self.token}" if is_made else ""
-        _log.info("Web: %s%s", url, query)
-        if self._launchers is None:
-            return
-        shown = self.token if is_made else "..."
-        _log.info(
-            "On each other machine: %s=%s procguard-worker --worker-id NAME --manager-url %s --command '...'",
-            VARIABLE,
-            shown,
-            url,
-        )
+        shows_token = is_made and not (is_local and config.trust_loopback)
+        query = f"/?token={self.token}" if shows_token else ""
+        lines = [f"Web: {url}{query}{' (for this machine only)' if is_local else ''}"]
+        if self._launchers is not None and not is_local:
+            lines.append(
+                f"On each other machine: {VARIABLE}={self.token if is_made else '...'} "
+                f"procguard-worker --worker-id NAME --manager-url {url} --command '...'"
+            )
+        for line in lines:
+            _log.info("%s", line)
+        if shows_token and not (self._logs_to_console and _log.isEnabledFor(logging.INFO)):
+            with suppress(OSError):
+                print(*lines, sep="\n", file=sys.stderr, flush=True)

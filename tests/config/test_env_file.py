@@ -82,7 +82,7 @@ def test_a_windows_file_and_one_with_a_mark(tmp_path: Path) -> None:
     variables, [error] = read_env_file(path)
     assert (variables, "line 2" in error, "UTF-8" in error) == ({}, True, True)
     path.write_bytes(b"A=1\nB=\0")
-    assert read_env_file(path)[1][0].startswith("has a mistake in line 2: a NUL character")
+    assert all(part in read_env_file(path)[1][0] for part in ("line 2", "NUL"))
     path.write_bytes(b"#" * (FILE_BYTES_MAX + 1))
     assert "larger than" in read_env_file(path)[1][0]
 

@@ -90,7 +90,10 @@ def _named(communication: CommunicationConfig) -> str:
 
 
 def _imported(module_name: str, named: str) -> Any:
-    here = os.getcwd()
+    try:
+        here = os.getcwd()
+    except FileNotFoundError:  # removed while the guard was running
+        here = ""
     added = here not in sys.path and "" not in sys.path
     if added:
         sys.path.append(here)

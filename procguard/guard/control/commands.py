@@ -93,10 +93,16 @@ class GuardCommands:
         worker_id = status.worker_id
         config = self._workers.config_of(worker_id) or WorkerConfig(worker_id=worker_id, command=("?",))
         usage = self._workers.get_usage(worker_id)
+        state, health = status.state, self._workers.get_status(worker_id)
+        if record.left_out and state is WorkerState.STOPPED and status.last_exit is None:
+            # It exited under an earlier guard, so only the state file knows the outcome.
+            finished = record.left_out == LEFT_OUT_FINISHED
+            state = WorkerState.FINISHED if finished else WorkerState.FAILED
+            health = HealthStatus.STOPPED if finished else HealthStatus.DEAD
         return WorkerSnapshot(
             worker_id=worker_id,
-            state=WorkerState.EXHAUSTED if record.exhausted and status.pid is None else status.state,
-            health=self._workers.get_status(worker_id),
+            state=WorkerState.EXHAUSTED if record.exhausted and status.pid is None else state,
+            health=health,
             reasons=(
                 *self._left_out(record),
                 *self._awaited(config, status, record),

@@ -41,6 +41,8 @@ class GuardStatus:
     reason: str = ""
     exit_code: int = 0
     host: str = ""
+    warnings: tuple[str, ...] = ()
+    """Conditions that need an operator although the guard keeps running, such as a full disk."""
 
 
 @dataclass(frozen=True, slots=True)

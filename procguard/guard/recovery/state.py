@@ -63,7 +63,8 @@ class StateManager:
         self._changes_count = 0
         self._saved_count = 0
         self._durable_due = False
-        self._write_fails = False
+        self.write_error = ""
+        """Why the last write failed. Empty if it succeeded."""
         self._lock_was_there = True
         self._auto_save = auto_save
         self._file = StateFile(state_file) if state_file is not None else None
@@ -346,11 +347,11 @@ class StateManager:
                 if self._saved_count >= change:
                     return  # somebody's write took ours along
                 document, number, durable = self._document, self._changes_count, self._durable_due
-            first = not self._write_fails
+            first = not self.write_error
             try:
                 self._write(encoded(document), durable)
             except StateError as error:
-                self._write_fails = True
+                self.write_error = str(error)
                 if first:
                     _log.error("%s; ProcGuard goes on, and tries again with each change", error)
                 if first or told:
@@ -363,8 +364,8 @@ class StateManager:
         self._saved_count = number
         if number == self._changes_count:
             self._durable_due = False
-        if self._write_fails:
-            self._write_fails = False
+        if self.write_error:
+            self.write_error = ""
             _log.info("%s: can be written again", self.path)
 
     def _write(self, content: bytes, durable: bool) -> None:

@@ -140,6 +140,7 @@ class App extends Component {
       </header>
       <main>
         ${connection.state === "refused" && html`<p class="banner" role="alert"><b>This page may not see the guard.</b> ${clean(connection.reason)}</p>`}
+        ${guard?.warnings?.map((warning) => html`<p class="banner" role="alert"><b>Warning:</b> ${clean(warning)}</p>`)}
         <${Summary} rows=${all} sentence=${sentence} last=${last} open=${this.open} />
         ${isKnown && all.length > 0 ? html`<section class="table" aria-label="Workers and replicas">
           <div class="tools">

@@ -5,15 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from enum import Enum
 from functools import partial
+from signal import SIGKILL
 from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Header, Query, Response
 from fastapi.responses import StreamingResponse
 from pydantic import BaseModel, ConfigDict, Field
 
+from procguard.errors import UsageError
 from procguard.guard.control.api import EVENTS_COUNT_MAX, GuardApi, perform
 from procguard.guard.control.protocol import Request
 from procguard.guard.control.snapshot import GuardSnapshot, WorkerSnapshot
+from procguard.system.signals import signal_number
 from procguard.web.api_errors import ApiError
 from procguard.web.event_stream import EventStream
 from procguard.web.guard_api import check_workers
@@ -32,13 +35,18 @@ class Verb(str, Enum):
 
 
 class Command(BaseModel):
-    """A command for one worker. `force`: SIGKILL at once, with `stop`. `signal` goes with `kill`."""
+    """A command for one worker.
+
+    `stop` with `force: true` sends SIGKILL immediately, and the worker stays stopped. `kill` sends `signal`,
+    and the guard recovers the worker as after a crash. `kill` with `restart: false` is a forced stop.
+    """
 
     model_config = ConfigDict(extra="forbid")
 
     command: Verb
     force: bool = False
     signal: Annotated[str, Field(max_length=20)] = "SIGKILL"
+    restart: bool = True
 
 
 class ManyCommand(Command):
@@ -127,18 +135,22 @@ class GuardRoutes:
         """On a thread: it may take as long as a worker takes to end."""
         verb = command.command
         arguments: dict[str, Any] = {"ids": list(ids)}
+        if not command.restart and verb is not Verb.STOP:
+            if verb is not Verb.KILL or signal_number(command.signal, "signal") != SIGKILL:
+                raise UsageError("restart: false requires the kill command with SIGKILL; use stop instead")
+            verb = Verb.STOP
         needless: set[str] = set()
         if verb in (Verb.START, Verb.STOP):
             wanted = verb is Verb.START
             needless = {w.worker_id for w in self._guard.status().workers if (w.pid is not None) is wanted}
         if verb is Verb.STOP:
-            arguments["force"] = command.force
+            arguments["force"] = command.force or command.command is Verb.KILL
         elif verb is Verb.KILL:
             arguments["signal"] = command.signal
         done = perform(self._guard, Request(verb.value, arguments)) if ids else {}
         return {
             worker_id: CommandOutcome(
-                worker_id=worker_id, command=verb, ok=ok, changed=ok and worker_id not in needless
+                worker_id=worker_id, command=command.command, ok=ok, changed=ok and worker_id not in needless
             )
             for worker_id, ok in done.items()
         }

@@ -144,6 +144,7 @@ def test_the_guards_own_part(tmp_path: Path) -> None:
         ("reason", ""),
         ("exit_code", 0),
         ("host", socket.gethostname()),
+        ("warnings", []),
     ]
 
 
@@ -156,6 +157,7 @@ SNAPSHOT = {
         "reason": "",
         "exit_code": 0,
         "host": "",
+        "warnings": [],
     },
     "workers": [
         {
