@@ -7,13 +7,30 @@ What the package offers is therefore loaded when it is first asked for, in ``__g
 
 from __future__ import annotations
 
+import sys
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from importlib.machinery import ModuleSpec
     from typing import Any
 
     from procguard.guard.guard import ProcGuard
 
 __all__ = ["ProcGuard"]
+
+
+class _AliasFinder:
+    """Resolves the module paths of earlier releases. Python consults it only if no such file exists."""
+
+    def find_spec(self, name: str, path: object, target: object = None) -> ModuleSpec | None:
+        if not name.startswith("procguard.") or name == "procguard.aliases":
+            return None
+        from procguard.aliases import find_alias
+
+        return find_alias(name)
+
+
+sys.meta_path.append(_AliasFinder())
 
 
 def __getattr__(name: str) -> Any:

@@ -9,3 +9,4 @@ from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.state import StateManager
 
 __all__ = ["FailureHandler", "HealthStatus", "ProcessManager", "ProcessMonitor", "StateManager"]
+__path__: list[str] = []  # Allows the submodules listed in procguard.aliases, such as core.monitor.

@@ -35,55 +35,37 @@ CommandCallback = Callable[[str, Mapping[str, Any]], Any]
 
 
 class CommandAnswer(NamedTuple):
-    """What came of a command."""
+    """The result of a command sent to a worker."""
 
     ok: bool
-    """The worker has carried it out."""
+    """Whether the worker executed the command."""
     result: Any = None
-    """What the worker's function returned; JSON's types."""
+    """The JSON-serializable value that the worker returned."""
     error: str = ""
-    """Why not, for people; empty when ``ok``."""
+    """The error message. Empty if ``ok`` is True."""
 
 
 class WorkerFailure(NamedTuple):
-    """A failure that the other side told of, and that the guard could not have seen itself."""
+    """A failure that an adapter reports because the guard cannot detect it locally."""
 
     worker_id: str
     reason: str
-    """For people, such as "heartbeat timed out"."""
+    """A human-readable cause, such as "heartbeat timed out"."""
     pid: int
-    """Of the process that failed, on ``host``; 0: unknown. A worker that has another one by now is fine."""
+    """The PID of the failed process on ``host``, or 0 if unknown. A report for an earlier PID is ignored."""
     host: str
 
 
 class CommunicationAdapter(ABC):
-    """The guard's end; ``with`` initializes and closes it."""
+    """Base class for communication between a guard and its workers.
 
-    @abstractmethod
-    def initialize(self) -> None:
-        """Begin: open what is to be opened.
+    A subclass must implement ``send_heartbeat`` and at least one of ``send_command`` and ``request``.
+    As a context manager, an adapter calls ``initialize`` on entry and ``close`` on exit.
+    """
 
-        Raises:
-            UsageError: that cannot be, such as a port that is in use; names the key and the remedy.
-        """
+    heartbeat_callback: HeartbeatCallback | None = None
+    """Set by the default ``set_heartbeat_callback``. Call it with a worker ID to report a heartbeat."""
 
-    @abstractmethod
-    def close(self) -> None:
-        """End, within the timeout. Every call that waits is answered; later ones are False."""
-
-    @abstractmethod
-    def register_worker(self, worker_id: str) -> None:
-        """Listen to this worker from now on. Again, after a restart of it: whoever spoke for it before is
-        forgotten.
-
-        The guard calls it at each start, on the thread that watches its processes: it must return at once, so
-        it may take a lock that is held for moments, and wait for nothing else."""
-
-    @abstractmethod
-    def unregister_worker(self, worker_id: str) -> None:
-        """Do not listen to it any more; one that is not registered is no error."""
-
-    @abstractmethod
     def request(
         self,
         worker_id: str,
@@ -91,48 +73,76 @@ class CommunicationAdapter(ABC):
         arguments: Mapping[str, Any] | None = None,
         timeout_s: float | None = None,
     ) -> CommandAnswer:
-        """Have a worker do something, and wait for its answer.
+        """Send a command to a worker and wait for the result.
+
+        If a subclass implements only ``send_command``, this method calls it and ignores ``timeout_s``.
 
         Args:
-            command: a name that the worker knows; what it means is between the two.
-            arguments: of JSON's types.
-            timeout_s: None: the adapter's own.
+            worker_id: The worker that receives the command.
+            command: An application-defined command name.
+            arguments: JSON-serializable arguments.
+            timeout_s: Timeout in seconds. Defaults to the adapter's timeout.
 
         Raises:
-            UsageError: the arguments cannot be sent, or this is called from a callback.
+            UsageError: If the arguments cannot be serialized, or if called from an adapter callback.
         """
+        if type(self).send_command is CommunicationAdapter.send_command:
+            raise NotImplementedError(f"{type(self).__name__} must implement send_command or request")
+        if self.send_command(worker_id, command, **(arguments or {})):
+            return CommandAnswer(True)
+        return CommandAnswer(False, error=f"command {command!r} failed for worker {worker_id!r}")
+
+    def send_command(self, worker_id: str, command: str, **arguments: Any) -> bool:
+        """Send a command to a worker and return whether it succeeded. Use ``request`` to get its result."""
+        return self.request(worker_id, command, arguments).ok
 
     @abstractmethod
     def send_heartbeat(self, worker_id: str) -> bool:
-        """Beat for a worker that cannot itself, as if it had: for code in the guard's process that knows the
-        worker to be well. False when it is not registered or the adapter is closed."""
+        """Record a heartbeat on behalf of a worker, from code that runs in the guard process.
 
-    @abstractmethod
+        Returns:
+            False if the worker is not registered or the adapter is closed.
+        """
+
+    def initialize(self) -> None:  # noqa: B027  # optional hook
+        """Open the adapter's connections.
+
+        Raises:
+            UsageError: If the configuration cannot be used, for example because a port is in use.
+        """
+
+    def close(self) -> None:  # noqa: B027  # optional hook
+        """Close the adapter within its timeout. Pending and later commands fail."""
+
+    def register_worker(self, worker_id: str) -> None:  # noqa: B027  # optional hook
+        """Accept messages from a worker and discard its previous connections.
+
+        The guard calls this on its monitoring thread each time the worker starts, so it must not block.
+        """
+
+    def unregister_worker(self, worker_id: str) -> None:  # noqa: B027  # optional hook
+        """Stop accepting messages from a worker. Does nothing if the worker is not registered."""
+
     def set_heartbeat_callback(self, callback: HeartbeatCallback | None) -> None:
-        """Who is told of each beat; ``ProcessMonitor.heartbeat`` usually."""
+        """Set the function to call for each heartbeat, typically ``ProcessMonitor.heartbeat``."""
+        self.heartbeat_callback = callback
 
-    @abstractmethod
     def connected_workers(self) -> list[str]:
-        """Registered workers that could be given a command now, sorted."""
-
-    # --- what most adapters need not change ---
-
-    def send_command(self, worker_id: str, command: str, **arguments: Any) -> bool:
-        """Have a worker do something; True once it has. ``request`` says more."""
-        return self.request(worker_id, command, arguments).ok
+        """Return the sorted IDs of the workers that are known to be connected."""
+        return []
 
     def environment(self, worker_id: str) -> dict[str, str]:
-        """The variables with which a worker's process finds its way back here."""
+        """Return the environment variables that a worker needs to connect to this adapter."""
         return {}
 
-    def set_failure_callback(self, callback: FailureCallback | None) -> None:  # noqa: B027  # see below
-        """Who is told of failures that the other side knows of; most adapters know of none."""
+    def set_failure_callback(self, callback: FailureCallback | None) -> None:  # noqa: B027  # optional hook
+        """Set the function to call with failures that the adapter detects."""
 
-    def set_replica_ids(self, replica_ids: Mapping[str, str]) -> None:  # noqa: B027  # most have no use for it
-        """Which member of a lighthouse each worker is from now on, by worker_id: the guard has reloaded."""
+    def set_replica_ids(self, replica_ids: Mapping[str, str]) -> None:  # noqa: B027  # optional hook
+        """Update the mapping from worker IDs to replica IDs after a configuration reload."""
 
     def wait_ready(self, worker_ids: Sequence[str], timeout_s: float) -> bool:
-        """Wait until these workers, just started, do their work together. Where nobody can tell, they do."""
+        """Wait until newly started workers are ready. The default returns True immediately."""
         return True
 
     def __enter__(self) -> CommunicationAdapter:
@@ -144,16 +154,16 @@ class CommunicationAdapter(ABC):
 
 
 class CheckpointAdapter(ABC):
-    """What is to be done around a stop and a restart of workers, such as saving and restoring their state.
+    """Hooks that run during recovery, for example to save and restore worker state.
 
-    Called by the recovery chain, on its thread, while other workers may be running. An exception is logged
-    and does not hold up the chain; a call that does not return does, for no longer than ``recovery_timeout``.
+    Hooks run on the recovery thread, while other workers may be running. An exception is logged, and recovery
+    continues. A hook that blocks delays recovery for at most ``recovery_timeout``.
     """
 
     @abstractmethod
     def before_stop(self, worker_ids: Sequence[str]) -> None:
-        """These workers are about to be stopped. Some of them may be dead already."""
+        """Called before the workers are stopped. Some of them may have exited already."""
 
     @abstractmethod
     def after_restart(self, worker_ids: Sequence[str]) -> None:
-        """These workers run again."""
+        """Called after the workers have restarted."""

@@ -64,6 +64,9 @@ def adapter_class(communication: CommunicationConfig) -> type[CommunicationAdapt
             f"{named} is no CommunicationAdapter; derive it from procguard.adapters.CommunicationAdapter"
         )
     missing = sorted(found.__abstractmethods__)
+    base = CommunicationAdapter
+    if found.send_command is base.send_command and found.request is base.request:
+        missing.insert(0, "send_command")
     if missing:
         raise ConfigError(f"{named} lacks {', '.join(missing)}; write what procguard.adapters says of them")
     try:

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from procguard import ProcGuard
 from procguard.adapters import (
     CommunicationAdapter,
     LighthouseAdapter,
@@ -47,6 +48,13 @@ class Fails(MockCommunicationAdapter):
 
 class Half(CommunicationAdapter):
     pass
+
+class Minimal(CommunicationAdapter):
+    def send_command(self, worker_id, command, **kwargs):
+        return (worker_id, command, kwargs) == ("w", "save", {"step": 3})
+
+    def send_heartbeat(self, worker_id):
+        return True
 
 class Other:
     pass
@@ -126,7 +134,7 @@ def test_ones_own_gets_exactly_what_stands_in_the_file(mine: None) -> None:
         ("my_adapters:Nobody", "the module my_adapters has no Nobody; correct the name"),
         ("my_adapters:Other", "is no CommunicationAdapter; derive it from procguard.adapters"),
         ("my_adapters:MODULE", "has no MODULE"),
-        ("my_adapters:Half", "lacks close, connected_workers, initialize"),
+        ("my_adapters:Half", "send_command, send_heartbeat"),
         ("my_adapters:Strict", "cannot be made with .*adapter_config: missing a required .*'colour'"),
         ("my_adapters:Fails", "could not be made: OSError: no such queue; correct"),
     ],
@@ -140,3 +148,17 @@ def test_a_key_that_it_does_not_take_is_found_without_making_it(mine: None) -> N
     with pytest.raises(ConfigError, match="got an unexpected keyword argument 'size'"):
         adapter_class(settings("my_adapters:Fails", size=3))
     assert adapter_class(settings("my_adapters:Fails")).__name__ == "Fails"
+
+
+def test_guard_runs_with_a_two_method_adapter(mine, tmp_path):
+    (tmp_path / "guard.yaml").write_text(
+        "workers: [{worker_id: w, command: sleep 60}]\n"
+        "communication: {adapter_type: 'my_adapters:Minimal'}\n"
+        "state: {state_file: state.json}\n"
+    )
+    with closing(ProcGuard(tmp_path / "guard.yaml")) as guard:
+        guard.initialize_components()
+        guard.start_workers()
+        assert guard.process_manager.get_worker_status("w").pid
+        assert guard.communication_adapter.request("w", "save", {"step": 3}).ok
+        assert not guard.communication_adapter.request("w", "save", {"step": 4}).ok
