@@ -81,7 +81,7 @@ def test_real_trainers_find_one_wrong_bit_and_heal_it(tmp_path: Path) -> None:
     with Job(tmp_path) as job:
         trio = job.fill("a", "b", "c", PROCGUARD_CHECK_STATE_EVERY="5", ON_DIVERGENCE="heal")
         job.trains(*trio)  # one that still heals would overwrite the bit
-        trio[1].do("trainer.weights.view('u8')[3] ^= 1 << 40")  # the lowest bit may be rounded away
+        trio[1].do("trainer.weights.view('i8')[3] ^= 1 << 40")  # the lowest bit may be rounded away
         job.until(lambda: all(trainer.said("diverged") for trainer in trio), "all know of it")
         job.trains(*trio)
         for trainer in trio:

@@ -15,6 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from torch import Generator
+from torch.utils.data import DataLoader
 from transformers import Trainer
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import rotate_checkpoints
@@ -212,6 +214,9 @@ class ProcGuardTrainer(Trainer):
         return loss
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
+        # Batches come from get_batch_samples, so Trainer gets an empty loader to fast-forward on resume.
+        # With its own generator, iterating over it leaves the global random state unchanged.
+        kwargs["train_dataloader"] = DataLoader([], generator=Generator())
         try:
             super()._run_epoch(*args, **kwargs)
         except ToldBefore:
