@@ -49,6 +49,7 @@ from procguard.lighthouse.events import (
     TopicUnsubscribed,
     TurnEnded,
 )
+from procguard.lighthouse.peer_levels import PeerLevels
 from procguard.transport.base import (
     FilesRunOut,
     Frame,
@@ -63,8 +64,10 @@ from procguard.transport.base import (
     Unsubscribed,
 )
 from procguard.wire.codec import decode, encode
-from procguard.wire.messages import Heartbeat, notice_topic
+from procguard.wire.legacy import is_legacy, reject_legacy
+from procguard.wire.messages import Heartbeat, Hello, notice_topic
 from procguard.wire.protocol import Message
+from procguard.wire.snapshot_messages import SnapshotRequest
 
 BATCH_COUNT_MAX = 250
 """Frames read in one batch: about a millisecond's work, for which a notice may have to wait."""
@@ -118,6 +121,7 @@ class Service:
         self._rate = _Rate(self._turned_at)
         self._invalid_frames, self._failed_handshakes = _LimitedLog(), _LimitedLog()
         self._refused_keys, self._own_errors = _LimitedLog(), _LimitedLog()
+        self._levels = PeerLevels()
         self._refused: dict[str, None] = {}
         """What was logged of refused keys, oldest first."""
         self._log_lines: list[Log] = []
@@ -211,7 +215,7 @@ class Service:
         """Whether it was a heartbeat."""
         if type(inbound) is Frame or type(inbound) is OperatorFrame:
             message = self._decoded(inbound.payload, now)
-            if message is None:
+            if message is None or not self._negotiate(inbound, message, now):
                 return False
             operator = inbound.operator if type(inbound) is OperatorFrame else ""
             self._step(MessageReceived(inbound.peer, message, operator), now)
@@ -224,6 +228,7 @@ class Service:
         elif type(inbound) is Subscribed:
             self._step(TopicSubscribed(inbound.topic), now)
         elif type(inbound) is Unsubscribed:
+            self._levels.unsubscribed(inbound.topic)
             self._step(TopicUnsubscribed(inbound.topic), now)
         elif type(inbound) is HandshakeFailed:
             self._counters["failed handshakes"] += 1
@@ -237,6 +242,18 @@ class Service:
             self._refused.clear()
             logger.warning("%s", inbound.text)
         return False
+
+    def _negotiate(self, frame: Frame | OperatorFrame, message: Message, now: float) -> bool:
+        """Record the sender's capability level. Returns False if its release is unsupported."""
+        if type(message) is Hello and is_legacy(frame.payload):
+            rejected = reject_legacy("replica", message)
+            self._counters["version mismatches"] += 1
+            self._log_refusal(rejected.text, now)
+            self._send(SendMessage((frame.peer,), rejected))
+            return False
+        if type(message) is Hello or type(message) is SnapshotRequest:
+            self._levels.record(frame.peer, message)
+        return True
 
     def _decoded(self, frame: bytes, now: float) -> Message | None:
         try:
@@ -266,14 +283,15 @@ class Service:
 
     def _send(self, effect: SendMessage) -> None:
         self._has_told = True
-        frame = encode(effect.message)
+        frame = encode(effect.message, self._levels.for_peers(effect.peers))
         for peer in effect.peers:
             if not self._transport.send(peer, frame):
                 self._counters["answers dropped (peer gone, or not reading)"] += 1
 
     def _publish(self, effect: Publish) -> None:
         self._has_told = True
-        self._transport.publish(notice_topic(effect.job_id) + encode(effect.message))
+        frame = encode(effect.message, self._levels.for_job(effect.job_id))
+        self._transport.publish(notice_topic(effect.job_id) + frame)
 
     def _persist(self, effect: PersistEpoch) -> None:
         try:

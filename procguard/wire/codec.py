@@ -14,9 +14,10 @@ from msgspec import Struct, ValidationError
 from msgspec.msgpack import Decoder, Encoder
 
 from procguard.errors import ProtocolError
+from procguard.wire.capabilities import downgrade
 from procguard.wire.known_claims import UnreadClaim, with_known_claims
 from procguard.wire.later_fields import without_later_fields
-from procguard.wire.messages import Hello
+from procguard.wire.messages import CAPABILITY_LEVEL, Hello, Welcome
 from procguard.wire.protocol import KINDS, PROTOCOL_VERSION, Message
 
 M = TypeVar("M", bound=tuple[Any, ...])
@@ -54,10 +55,15 @@ class Codec(Generic[M]):
     Args:
         version: first item of every frame; a frame of another version is refused.
         kinds: number on the wire to ``NamedTuple`` class.
+        peer_level: capability level to assume for a peer that has not announced one.
     """
 
-    def __init__(self, version: int, kinds: Mapping[int, type[M]]) -> None:
+    def __init__(
+        self, version: int, kinds: Mapping[int, type[M]], peer_level: int = CAPABILITY_LEVEL
+    ) -> None:
         self.version = version
+        self._peer_level = peer_level
+        self._ends_with_level = {kind for kind in kinds.values() if _last_field(kind) == "capability_level"}
         self.kinds = dict(kinds)
         self._numbers = {message: number for number, message in kinds.items()}
         self._decoders: dict[bytes, tuple[type[M], Callable[[bytes], tuple[Any, ...]]]] = {}
@@ -72,9 +78,15 @@ class Codec(Generic[M]):
         for kind in kinds or self._numbers:
             self._add_decoder(self._numbers[kind], kind)
 
-    def encode(self, message: M) -> bytes:
-        """One frame of a message whose fields are known to be right; they are not checked."""
-        return _pack((self.version, self._numbers[type(message)], *message))
+    def encode(self, message: M, level: int | None = None) -> bytes:
+        """Encode a message for a peer with capability ``level``. The fields are not validated."""
+        kind = type(message)
+        if level is None:
+            level = self._peer_level
+        fields = downgrade(message, level) if level < CAPABILITY_LEVEL else message
+        if kind in self._ends_with_level and not fields[-1]:
+            fields = fields[:-1]  # Level 0 is implied, and older peers decode extra fields slowly.
+        return _pack((self.version, self._numbers[kind], *fields))
 
     def decode(self, frame: bytes) -> M:
         """The message in a frame; without what a later version has added to it.
@@ -117,6 +129,27 @@ class Codec(Generic[M]):
         return self._decoders[key]
 
 
+class ClientCodec(Generic[M]):
+    """The codec of one client connection. It encodes at the level of the server's last ``Welcome``."""
+
+    def __init__(self, codec: Codec[M]) -> None:
+        self._codec = codec
+        self._level = 0
+
+    def encode(self, message: M) -> bytes:
+        return self._codec.encode(message, self._level)
+
+    def decode(self, frame: bytes) -> M:
+        message = self._codec.decode(frame)
+        if isinstance(message, Welcome):
+            self._level = message.capability_level
+        return message
+
+
+def _last_field(kind: Any) -> str | None:
+    return next(reversed(kind._fields), None)
+
+
 def _frame_type(kind: Any, **instead: Any) -> Any:
     """The type of a whole frame: version and kind, then the fields of the message, some of another type."""
     hints = get_type_hints(kind, include_extras=True) | instead
@@ -134,6 +167,6 @@ def _with_field(problem: str, kind: Any) -> str:
     return f"{kind.__name__}{field}: {what}"
 
 
-WIRE: Codec[Message] = Codec(PROTOCOL_VERSION, KINDS)
+WIRE: Codec[Message] = Codec(PROTOCOL_VERSION, KINDS, peer_level=0)
 encode = WIRE.encode
 decode = WIRE.decode

@@ -68,4 +68,4 @@ GUARD_KINDS: dict[int, type[GuardMessage]] = {
     KIND_OF[HelloWanted]: HelloWanted,
     65: Command,
 }
-GUARD: Codec[GuardMessage] = Codec(PROTOCOL_VERSION, GUARD_KINDS)
+GUARD: Codec[GuardMessage] = Codec(PROTOCOL_VERSION, GUARD_KINDS, peer_level=0)

@@ -21,6 +21,8 @@ from msgspec import Meta
 
 from procguard.system.signals import signal_name
 
+CAPABILITY_LEVEL = 0
+"""The highest level in ``capabilities.ADDED_VALUES``, which this release announces to its peers."""
 DEFAULT_PORT = 29510
 FRAME_BYTES_MAX = 1 << 20
 """What a member may send. The lighthouse's own answers may be larger (a quorum of thousands)."""
@@ -59,6 +61,8 @@ def optional_fields(*names: str) -> Callable[[type[R]], type[R]]:
         defaults = record._field_defaults  # type: ignore[attr-defined]
         for name in defaults.keys() - set(names):
             del defaults[name]  # msgspec reads these; the constructor has its own
+        if "capability_level" in defaults:
+            defaults["capability_level"] = 0  # the level of a peer that announces none
         return record
 
     return declare
@@ -189,7 +193,7 @@ class Claim(NamedTuple):
     quorum: QuorumClaim | None
 
 
-@optional_fields()
+@optional_fields("capability_level")
 class Hello(NamedTuple):
     """A process presents itself. Without a claim it joins; with one it goes on where it was.
 
@@ -213,6 +217,7 @@ class Hello(NamedTuple):
     min_replicas: UInt63 = 0
     progress_timeout_s: Seconds = 0.0
     """0: off."""
+    capability_level: UInt63 = CAPABILITY_LEVEL
 
 
 class StopScope(IntEnum):
@@ -355,12 +360,14 @@ class Settings(NamedTuple):
     """How long a member goes on in its quorum without a word of the lighthouse; 0: it asks for each step."""
 
 
+@optional_fields("capability_level")
 class Welcome(NamedTuple):
     epoch: UInt63
     incarnation: Incarnation
     notice_port: UInt63
     seq: UInt63
     settings: Settings
+    capability_level: UInt63 = CAPABILITY_LEVEL
 
 
 class Rejection(IntEnum):

@@ -11,6 +11,7 @@ from typing import Annotated, NamedTuple
 from msgspec import Meta
 
 from procguard.wire.messages import (
+    CAPABILITY_LEVEL,
     Cause,
     Divergence,
     Incarnation,
@@ -30,9 +31,11 @@ from procguard.wire.messages import (
 from procguard.wire.rendezvous_messages import RunStatus
 
 
+@optional_fields("capability_level")
 class SnapshotRequest(NamedTuple):
     job_id: Annotated[str, Meta(max_length=255)]
     """Empty: every job."""
+    capability_level: UInt63 = CAPABILITY_LEVEL
 
 
 class MemberState(IntEnum):

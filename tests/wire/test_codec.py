@@ -37,10 +37,11 @@ from procguard.wire.messages import (
     Settings,
     StopScope,
     UInt63,
+    Welcome,
 )
 from procguard.wire.protocol import KIND_OF, KINDS, PROTOCOL_VERSION
 from procguard.wire.rendezvous_messages import NodeOffer
-from procguard.wire.snapshot_messages import CostView, JobView, MemberView, QuorumView
+from procguard.wire.snapshot_messages import CostView, JobView, MemberView, QuorumView, SnapshotRequest
 
 ITEMS_MAX = 3
 HEARTBEAT = Heartbeat(bytes(range(16)), Incarnation(1, 2), True, False, Phase.COMPUTE, 4, 5)
@@ -457,6 +458,7 @@ def test_every_field_has_its_bounds():
     assert not seen & {int, float, str, bytes}
     assert {kind: kind._field_defaults for kind in seen if getattr(kind, "_field_defaults", None)} == {
         NodeOffer: {"keep_alive_s": 0.0},
+        **{kind: {"capability_level": 0} for kind in (Hello, Welcome, SnapshotRequest)},
         Process: {"pid_namespace": 0},
         CostView: {"seconds_settled": None},
         JobView: {

@@ -43,6 +43,7 @@ from procguard.transport.base import MemberTransport
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.transport.zmq.key_files import find_person, read_member
 from procguard.wire.codec import decode, encode
+from procguard.wire.legacy import is_legacy, version_mismatch
 from procguard.wire.messages import (
     DEFAULT_PORT,
     CauseKind,
@@ -332,6 +333,8 @@ class LighthouseAdapter(CommunicationAdapter):
             return
         if not isinstance(snapshot, Snapshot):
             return
+        if not self._answer_count and is_legacy(frame):
+            _log.warning("%s", version_mismatch("the lighthouse"))
         job = next((job for job in snapshot.jobs if job.job_id == self._job_id), None)
         with self._changed:
             self._job = job

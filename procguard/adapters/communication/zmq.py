@@ -32,6 +32,7 @@ from procguard.errors import ProtocolError, UsageError
 from procguard.transport.base import Frame, HandshakeFailed, LighthouseTransport
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
 from procguard.wire.guard_messages import GUARD, Answer, Command, FromGuard
+from procguard.wire.legacy import is_legacy, reject_legacy
 from procguard.wire.messages import DATA_BYTES_MAX, Heartbeat, Hello, Settings, Welcome
 
 DEFAULT_PORT = 29520
@@ -107,6 +108,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         self._waiting: dict[int, _Waiting] = {}
         # Another guard's commands, given before it ended, may be answered to this one: not under our numbers.
         self._numbers = count(int.from_bytes(os.urandom(6), "big"))
+        self._legacy_workers: set[str] = set()
         self._warned_at = -WARNING_INTERVAL_S
 
     # --- the guard's calls --------------------------------------------------------------------------
@@ -298,8 +300,15 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             elif isinstance(message, Hello):
                 reply = connections.hello(frame.peer, message)
                 beats = message.replica_id if isinstance(reply, Welcome) else None
+        if isinstance(message, Hello) and is_legacy(frame.payload):
+            # The worker keeps repeating its Hello, which still counts as a heartbeat.
+            reply = reject_legacy("worker", message)
+            if beats is not None and beats not in self._legacy_workers:
+                self._legacy_workers.add(beats)
+                _log.warning("%s", reply.text)
         if reply is not None:
-            transport.send(frame.peer, GUARD.encode(reply))
+            level = message.capability_level if isinstance(message, Hello) else 0
+            transport.send(frame.peer, GUARD.encode(reply, level))
         if beats is not None:
             self._report_beat(beats)
         if isinstance(message, Answer):

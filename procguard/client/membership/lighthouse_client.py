@@ -70,6 +70,7 @@ class LighthouseClient:
         on_heartbeats_lost: Callable[[], None] = lambda: None,
     ) -> None:
         self._transport = transport
+        self._codec = codec.ClientCodec(codec.WIRE)
         self._requests = Requests(hello)
         self._where = where
         self._on_new_incarnation = on_new_incarnation
@@ -142,7 +143,7 @@ class LighthouseClient:
             self._note_end(over)
             if not self._talk(requests.ask(asks, timeout_s, self._clock()), timeout_s, over, wanted):
                 self._raise_if_refused()
-                why = describe_wait(requests.waiting)
+                why = (requests.is_silent and self._transport.explain()) or describe_wait(requests.waiting)
                 raise QuorumTimeout(
                     f"no quorum within {timeout_s + waited_s:g} s at {self._where}: {why}; where that may "
                     "take longer, set PROCGUARD_QUORUM_TIMEOUT_SEC"
@@ -237,7 +238,7 @@ class LighthouseClient:
 
     def _receive(self, frame: bytes) -> None:
         try:
-            message = codec.decode(frame)
+            message = self._codec.decode(frame)
         except ProtocolError:
             return  # a lighthouse of another version: the request times out and says so
         earlier = self._requests.refusal
@@ -250,7 +251,7 @@ class LighthouseClient:
     def _perform(self, effects: tuple[Effect, ...]) -> None:
         for effect in effects:
             if isinstance(effect, ToLighthouse):
-                self._transport.send(codec.encode(effect.message))
+                self._transport.send(self._codec.encode(effect.message))
             elif isinstance(effect, NewIncarnation):
                 self._on_new_incarnation(effect.welcome)
             elif isinstance(effect, HeartbeatsLost):

@@ -75,6 +75,7 @@ class ListenerLoop:
     ) -> None:
         self._session = session
         self._transport = transport
+        self._codec = codec.ClientCodec(codec.WIRE)
         self._link = link
         self._watch = watch
         self._group_service = group_service
@@ -114,7 +115,7 @@ class ListenerLoop:
         for frame in self._transport.receive(FRAMES_MAX):
             self._receive(frame, now)
         for frame in self._transport.notices(FRAMES_MAX):
-            if (message := _decoded(frame[frame.find(b"\0") + 1 :])) is not None:
+            if (message := self._decode(frame[frame.find(b"\0") + 1 :])) is not None:
                 self._perform(self._session.receive_published(message, now))
         if now >= self._session.next_deadline():
             self._perform(self._session.time_passed(self._look(now), now))
@@ -153,20 +154,20 @@ class ListenerLoop:
             self._quit_at = now + PROOF_WAIT_S
 
     def _receive(self, frame: bytes, now: float) -> None:
-        if (message := _decoded(frame)) is not None:
+        if (message := self._decode(frame)) is not None:
             self._perform(self._session.receive(message, now))
             self._send(self._group_service.receive(message, now))
 
     def _send(self, requests: list[Message]) -> None:
         """What the group asks of the lighthouse."""
         for request in requests:
-            self._transport.send(codec.encode(request))
+            self._transport.send(self._codec.encode(request))
 
     def _perform(self, effects: tuple[Effect, ...]) -> None:
         for effect in effects:
             if isinstance(effect, ToLighthouse):
                 send = self._transport.send_one_way if effect.one_way else self._transport.send
-                send(codec.encode(effect.message))
+                send(self._codec.encode(effect.message))
             elif isinstance(effect, ToTrainer):
                 self._link.send(effect.message)
             elif isinstance(effect, Subscribe):
@@ -174,10 +175,9 @@ class ListenerLoop:
             elif isinstance(effect, Reconnect):
                 self._transport.reconnect()
 
-
-def _decoded(frame: bytes) -> Message | None:
-    try:
-        return codec.decode(frame)
-    except ProtocolError as error:
-        _log.warning("A frame from the lighthouse was dropped: %s", error)
-        return None
+    def _decode(self, frame: bytes) -> Message | None:
+        try:
+            return self._codec.decode(frame)
+        except ProtocolError as error:
+            _log.warning("A frame from the lighthouse was dropped: %s", error)
+            return None

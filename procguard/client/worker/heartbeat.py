@@ -49,13 +49,16 @@ from procguard.errors import ProtocolError, UsageError
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.wire.codec import ClientCodec
 from procguard.wire.guard_messages import GUARD, JOB, Answer, Command
-from procguard.wire.messages import DATA_BYTES_MAX, Hello
+from procguard.wire.legacy import GUARD_PROBE, version_mismatch
+from procguard.wire.messages import DATA_BYTES_MAX, Hello, HelloWanted
 
 CommandFunction = Callable[[str, Mapping[str, Any]], Any]
 
 EXCHANGE_INTERVAL_S = 0.05
 """``beat()`` called more often than this returns at once: it may stand in a loop of microseconds."""
+HELLOS_BEFORE_PROBE = 3
 RECEIVE_MAX = 100
 COMMANDS_WAITING_MAX = 16
 ERROR_CHARACTERS_MAX = 1000
@@ -114,6 +117,9 @@ class Heart:
         self._commands: queue.Queue[Command | None] = queue.Queue(COMMANDS_WAITING_MAX)
         self._answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
         self._stopping = False
+        self._codec = ClientCodec(GUARD)
+        self._guard_has_replied = False
+        self._unanswered_hellos = 0
         self._transport: MemberTransport | None = None
         self._address, self._worker_id = _find_guard(guard, worker_id, environ)
         if self._address is None:
@@ -157,7 +163,7 @@ class Heart:
             answer = self._run_command(command)
             with self._lock:
                 if self._transport is not None:
-                    self._transport.send(GUARD.encode(answer))
+                    self._transport.send(self._codec.encode(answer))
         return True
 
     def start(self) -> Heart:
@@ -204,17 +210,26 @@ class Heart:
         commands = []
         for frame in transport.receive(RECEIVE_MAX):
             try:
-                received = self._session.receive(GUARD.decode(frame), now)
+                reply = self._codec.decode(frame)
             except ProtocolError as error:
                 _log.warning("A frame from the guard at %s was dropped: %s", self._address, error)
                 continue
+            if isinstance(reply, HelloWanted) and not self._guard_has_replied:
+                # The guard answered the probe, but none of the Hellos before it.
+                _log.warning("Heartbeats to %s are ignored: %s", self._address, version_mismatch("the guard"))
+            self._guard_has_replied = True
+            received = self._session.receive(reply, now)
             if isinstance(received, Command):
                 commands.append(received)
             elif isinstance(received, Refused):
                 _log.warning("The guard at %s refuses this worker: %s", self._address, received.text)
         message = self._session.time_passed(now)
         if message is not None:
-            transport.send(GUARD.encode(message))
+            transport.send(self._codec.encode(message))
+            if not self._guard_has_replied:
+                self._unanswered_hellos += 1
+                if self._unanswered_hellos == HELLOS_BEFORE_PROBE:
+                    transport.send(GUARD_PROBE)
         return commands
 
     def _run_command(self, command: Command) -> Answer:
@@ -238,7 +253,7 @@ class Heart:
             for command in self._exchange(transport, self._clock()):
                 self._queue_command(command)
             while not self._answers.empty():
-                transport.send(GUARD.encode(self._answers.get()))
+                transport.send(self._codec.encode(self._answers.get()))
             wait_s = max(0.0, self._session.next_deadline() - self._clock())
             if transport.wait(wait_s, (self._wakeup.fileno(),)):
                 self._wakeup.clear()

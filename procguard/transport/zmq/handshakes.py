@@ -14,7 +14,8 @@ from __future__ import annotations
 import errno
 import socket
 import struct
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 import zmq
 
@@ -28,6 +29,7 @@ from procguard.transport.zmq.sockets import (
     endpoint,
     open_socket,
 )
+from procguard.wire.legacy import LIGHTHOUSE_PROBE, is_legacy, version_mismatch
 
 _EVENTS = (
     zmq.EVENT_ACCEPTED
@@ -118,7 +120,7 @@ class Handshakes:
 
 
 def why_refused(host: str, port: int, keys: MemberKeys | None) -> str:
-    """Connect once more, with an eye on the handshake; empty where it is not keys that are wrong."""
+    """Diagnose a silent server. Returns an empty string unless the keys or the release do not match."""
     mechanism, address = _mechanism(host, port)
     if mechanism == _WITH_KEYS and keys is None:
         return (
@@ -130,6 +132,8 @@ def why_refused(host: str, port: int, keys: MemberKeys | None) -> str:
             f"no key is asked for there, and {VARIABLE} names one ({keys.origin}): start the lighthouse with "
             f"--keys, or unset {VARIABLE}"
         )
+    if mechanism == _WITHOUT:
+        return _check_version(address, port, None)
     if mechanism != _WITH_KEYS or keys is None:
         return ""
     mine = f"{keys.role} {keys.name}, {fingerprint(keys.public)}, of {keys.origin}"
@@ -144,7 +148,26 @@ def why_refused(host: str, port: int, keys: MemberKeys | None) -> str:
             f"who serves there holds another key than the one that ours was made for ({mine}): does "
             f"{VARIABLE} name the right file?"
         )
+    return _check_version(address, port, keys) if outcome == zmq.EVENT_HANDSHAKE_SUCCEEDED else ""
+
+
+def _check_version(address: str, port: int, keys: MemberKeys | None) -> str:
+    with suppress(zmq.ZMQError), _probe_socket(address, keys) as dealer:
+        dealer.connect(endpoint(address, port))
+        dealer.send(LIGHTHOUSE_PROBE, zmq.NOBLOCK)
+        if dealer.poll(int(_LOOK_S * 1000)) and is_legacy(dealer.recv()):
+            return version_mismatch("the lighthouse")
     return ""
+
+
+@contextmanager
+def _probe_socket(address: str, keys: MemberKeys | None) -> Iterator[Socket]:
+    ipv6: Options = {zmq.IPV6: int(":" in address)}
+    context: Context = zmq.Context(io_threads=1)
+    try:
+        yield open_socket(context, zmq.DEALER, CLIENT | ipv6, keys.client_options() if keys else None)
+    finally:
+        context.destroy(linger=0)
 
 
 _WITH_KEYS, _WITHOUT = b"CURVE", b"NULL"
@@ -167,21 +190,18 @@ def _mechanism(host: str, port: int) -> tuple[bytes, str]:
 
 def _outcome(address: str, port: int, keys: MemberKeys) -> int:
     """The first thing that comes of a handshake; 0: nothing in time."""
-    ipv6: Options = {zmq.IPV6: int(":" in address)}
-    context: Context = zmq.Context(io_threads=1)
-    dealer = open_socket(context, zmq.DEALER, CLIENT | ipv6, keys.client_options())
-    monitor = dealer.get_monitor_socket(_OUTCOMES)
-    try:
-        dealer.connect(endpoint(address, port))
-        if not monitor.poll(int(_LOOK_S * 1000)):
+    with _probe_socket(address, keys) as dealer:
+        monitor = dealer.get_monitor_socket(_OUTCOMES)
+        try:
+            dealer.connect(endpoint(address, port))
+            if not monitor.poll(int(_LOOK_S * 1000)):
+                return 0
+            number: int = struct.unpack("=Hi", monitor.recv_multipart()[0])[0]
+            return number
+        except zmq.ZMQError:
             return 0
-        number: int = struct.unpack("=Hi", monitor.recv_multipart()[0])[0]
-        return number
-    except zmq.ZMQError:
-        return 0
-    finally:
-        dealer.disable_monitor()
-        context.destroy(linger=0)
+        finally:
+            dealer.disable_monitor()
 
 
 _OUTCOMES = (

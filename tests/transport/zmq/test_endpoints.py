@@ -689,9 +689,11 @@ def test_importing_it_brings_zmq_and_nothing_heavy():
     parts = ("after_fork", "authenticator", "endpoints", "handshakes", "keys", "notice_sockets", "sockets")
     transport = ("transport", "transport.base", "transport.zmq", *(f"transport.zmq.{part}" for part in parts))
     system = ("system", "system.after_fork", "system.open_files", "system.signals", "system.wakeup")
-    assert ours == str(
-        [f"procguard.{each}" for each in ("errors", *system, *transport, "wire", "wire.messages")]
-    )
+    wire = [
+        f"wire.{part}"
+        for part in ("legacy", "messages", "protocol", "rendezvous_messages", "snapshot_messages")
+    ]
+    assert ours == str([f"procguard.{each}" for each in ("errors", *system, *transport, "wire", *wire)])
     assert heavy == "[]"
 
 

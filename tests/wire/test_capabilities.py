@@ -1,0 +1,51 @@
+"""Every enum value on the wire is known to release 25e89d7 or has a fallback that is."""
+
+from __future__ import annotations
+
+from enum import EnumMeta
+from typing import get_args, get_type_hints
+
+from procguard.wire import capabilities
+from procguard.wire.capabilities import AddedValue, downgrade
+from procguard.wire.guard_messages import GUARD_KINDS
+from procguard.wire.messages import CAPABILITY_LEVEL, Cause, CauseKind
+from procguard.wire.protocol import KINDS
+
+LEVEL_0_MAXIMUM = {
+    "CauseKind": 9,
+    "Phase": 5,
+    "StopScope": 2,
+    "Rejection": 5,
+    "Reason": 6,
+    "OperatorResult": 2,
+    "RunEnd": 2,
+    "Finish": 2,
+    "StoreOperation": 2,
+    "RoundReason": 4,
+    "MemberState": 3,
+}
+"""The highest value of each enum in release 25e89d7. Do not raise these: extend ``ADDED_VALUES``."""
+
+
+def enums_in(hint):
+    if isinstance(hint, EnumMeta):
+        return {hint}
+    children = get_type_hints(hint).values() if hasattr(hint, "_fields") else get_args(hint)
+    return {enum for child in children for enum in enums_in(child)}
+
+
+def test_every_enum_value_can_be_sent_to_a_level_0_peer():
+    enums = {enum for kind in (KINDS | GUARD_KINDS).values() for enum in enums_in(kind)}
+    assert {enum.__name__: max(downgrade(tuple(enum), 0)) for enum in enums} == LEVEL_0_MAXIMUM
+
+
+def test_announced_level_covers_all_added_values():
+    assert max([added.level for added in capabilities.ADDED_VALUES], default=0) == CAPABILITY_LEVEL
+
+
+def test_fallbacks_chain_and_leave_equal_integers_unchanged(monkeypatch):
+    kinds = CauseKind.PROCESS_EXIT, CauseKind.STALLED, CauseKind.OPERATOR
+    added = [AddedValue(kinds[level], level, kinds[level - 1]) for level in (1, 2)]
+    monkeypatch.setattr(capabilities, "ADDED_VALUES", added)
+    for level, kind in enumerate(kinds):
+        assert downgrade((Cause(CauseKind.OPERATOR, signal=9),), level) == (Cause(kind, signal=9),)
