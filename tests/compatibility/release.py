@@ -1,0 +1,42 @@
+"""Runs the code of earlier releases, which is archived in ``releases/`` so that tests need no Git history.
+
+To record a new release: ``python -m tests.compatibility.release COMMIT``, with all extras installed.
+"""
+
+from __future__ import annotations
+
+import lzma
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+HERE = Path(__file__).parent
+REPOSITORY = HERE.parent.parent
+RECORDS = HERE / "releases"
+RELEASES = sorted(path.name for path in RECORDS.iterdir())
+LEGACY = "b3093b4"
+"""The only release without wire compatibility."""
+PREVIOUS = "25e89d7"
+
+
+def unpack(release: str, directory: Path) -> Path:
+    archive = lzma.decompress((RECORDS / release / "source.tar.xz").read_bytes())
+    subprocess.run(["tar", "x", "-C", directory], input=archive, check=True)
+    return directory
+
+
+def record(commit: str) -> None:
+    target = RECORDS / commit
+    target.mkdir(exist_ok=True)
+    archive = subprocess.check_output(["git", "archive", commit, "procguard", "examples", "configs"])
+    (target / "source.tar.xz").write_bytes(lzma.compress(archive))
+    with tempfile.TemporaryDirectory() as directory:
+        environment = os.environ | {"PYTHONPATH": str(unpack(commit, Path(directory)))}
+        for script, output in ("surface.py", "api.json"), ("write_stored_files.py", "stored"):
+            subprocess.run([sys.executable, HERE / script, target / output], env=environment, check=True)
+
+
+if __name__ == "__main__":
+    record(sys.argv[1])

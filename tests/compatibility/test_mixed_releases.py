@@ -1,0 +1,139 @@
+"""Processes of the working tree communicate with real processes of earlier releases."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+
+import pytest
+
+from tests.compatibility.release import HERE, LEGACY, PREVIOUS, REPOSITORY
+from tests.guard.processes import until
+from tests.lighthouse.running import free_ports
+
+TRAINER = HERE / "trainer.py"
+GUARD = """
+import sys, time
+from procguard.adapters import ZMQCommunicationAdapter
+with ZMQCommunicationAdapter(port_base=int(sys.argv[1])) as adapter:
+    adapter.register_worker("w")
+    adapter.set_heartbeat_callback(lambda worker: print("heartbeat from", worker))
+    print("ready")
+    while not adapter.connected_workers():
+        time.sleep(0.02)
+    print(adapter.request("w", "double", {"value": 21}, 60))
+    time.sleep(300)
+"""
+WORKER = """
+import sys, time
+from procguard.client import Heart
+with Heart(lambda name, arguments: 2 * arguments["value"], guard=f"127.0.0.1:{sys.argv[1]}", worker_id="w"):
+    time.sleep(300)
+"""
+
+
+def commits(trainer):
+    return [
+        (int(step), float(total)) for step, total in re.findall(r"committed (\d+) (\S+)\n", trainer.output)
+    ]
+
+
+@pytest.mark.parametrize(("before", "after"), [(PREVIOUS, "current"), ("current", PREVIOUS)])
+def test_replacing_the_lighthouse_loses_no_step(before, after, start, lighthouse, tmp_path):
+    port = free_ports()
+    first = lighthouse(before, port=port)
+    trainers = [start(before, TRAINER, 2, REPLICA_GROUP_ID=name) for name in "13"]
+    trainers[0].expect("committed 5 ")
+    first.terminate()
+    first.finish()
+    # Without a quorum lease, every step needs a reply from the new lighthouse.
+    lighthouse(after, "--standing-lease-ms=0", port=port)
+
+    def both_rejoined():
+        status = json.loads(start(before, "-m", "procguard.main", "status", "--json").finish())
+        return [len(member["ranks"]) for job in status["jobs"] for member in job["members"]] == [1, 1] or None
+
+    until(both_rejoined, "both replicas at the new lighthouse")
+    trainers[0].expect(f"committed {commits(trainers[0])[-1][0] + 20} ")
+    (tmp_path / "stop").touch()
+    for trainer in trainers:
+        assert "DISCARDED" not in trainer.finish()
+    expected = [(step, 2.0 * step) for step in range(1, commits(trainers[0])[-1][0] + 1)]
+    assert commits(trainers[0]) == commits(trainers[1]) == expected
+
+
+def start_guard_and_worker(start, guard_release, worker_release):
+    port = free_ports()
+    guard = start(guard_release, "-c", GUARD, port)
+    guard.expect("ready")
+    return guard, start(worker_release, "-c", WORKER, port)
+
+
+@pytest.mark.parametrize("releases", [(PREVIOUS, "current"), ("current", PREVIOUS)], ids="-".join)
+def test_guard_and_worker_exchange_heartbeats_and_commands(releases, start):
+    guard, worker = start_guard_and_worker(start, *releases)
+    guard.expect("ok=True, result=42")
+    guard.expect("(?s)(heartbeat from w.*){2}")
+    assert "mismatch" not in guard.output + worker.output
+
+
+def test_legacy_trainer_is_rejected_with_the_upgrade_step(start, lighthouse):
+    server = lighthouse("current")
+    start(LEGACY, TRAINER, 1).expect("LighthouseRejected.*version mismatch: replica.*Upgrade")
+    server.expect("version mismatch: replica")
+
+
+def test_legacy_lighthouse_is_reported_with_the_upgrade_step(start, lighthouse):
+    lighthouse(LEGACY)
+    trainer = start("current", TRAINER, 1)
+    trainer.expect("version mismatch: the lighthouse.*Upgrade")
+
+
+def test_legacy_worker_is_reported_and_stays_healthy(start):
+    guard, worker = start_guard_and_worker(start, "current", LEGACY)
+    worker.expect("version mismatch: worker 'w'")
+    guard.expect("(?s)(heartbeat from w.*){2}")
+    assert guard.output.count("version mismatch: worker 'w'") == 1
+
+
+def test_legacy_guard_is_reported_by_the_worker(start):
+    _, worker = start_guard_and_worker(start, LEGACY, "current")
+    worker.expect("version mismatch: the guard.*Upgrade")
+
+
+@pytest.fixture(scope="module")
+def next_release(tmp_path_factory):
+    """A copy of the working tree that reports process exits with a new failure cause."""
+    package = shutil.copytree(REPOSITORY / "procguard", tmp_path_factory.mktemp("next") / "procguard")
+    for file, pattern, replacement in [
+        ("wire/messages.py", r"\nCAPABILITY_LEVEL = \d+", r"\nCAPABILITY_LEVEL = 99"),
+        ("wire/messages.py", r"    PROCESS_EXIT = 1", r"    FALLBACK = 1\n    NEW = PROCESS_EXIT = 99"),
+        ("wire/messages.py", r"\Z", '_IN_WORDS[CauseKind.FALLBACK] = ""'),
+        ("wire/capabilities.py", r"\Z", r"from procguard.wire.messages import CauseKind\n"),
+        (
+            "wire/capabilities.py",
+            r"\Z",
+            "ADDED_VALUES.append(AddedValue(CauseKind.NEW, 99, CauseKind.FALLBACK))",
+        ),
+    ]:
+        text, count = re.subn(pattern, replacement, (package / file).read_text())
+        assert count == 1
+        (package / file).write_text(text)
+    return package.parent
+
+
+@pytest.mark.parametrize(
+    ("server", "survivor", "cause"),
+    [("next", "next", "NEW"), ("next", PREVIOUS, "PROCESS_EXIT"), (PREVIOUS, "next", "FALLBACK")],
+)
+def test_new_failure_cause_reaches_only_capable_peers(
+    server, survivor, cause, next_release, start, lighthouse
+):
+    releases = {"next": next_release, PREVIOUS: PREVIOUS}
+    lighthouse(releases[server], "--disconnect-grace-ms=4000")
+    observer = start(releases[survivor], TRAINER, 2, REPLICA_GROUP_ID="1")
+    victim = start(next_release, TRAINER, 2, REPLICA_GROUP_ID="3")
+    victim.expect("committed 20 ")
+    victim.kill()
+    assert observer.expect(r"cause (\w+)\n")[1] == cause

@@ -1,0 +1,101 @@
+"""The Python API, CLI flags, and HTTP routes of every release still exist."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+from importlib import import_module
+
+import pytest
+
+from procguard.aliases import ALIASES
+from tests.compatibility import surface
+from tests.compatibility.release import RECORDS, RELEASES, REPOSITORY
+
+SNAPSHOTS = {release: json.loads((RECORDS / release / "api.json").read_text()) for release in RELEASES}
+FRAMEWORKS = {
+    "torch": "torch",
+    "torchelastic": "torch",
+    "lightning": "lightning",
+    "transformers": "transformers",
+}
+SUPERSEDED = {"b3093b4": r"Manager\(quorum_timeout=.*|TrainerSettings\(\w+@\d+\)"}
+"""Facts that release 25e89d7 contradicts. The later release takes precedence."""
+
+
+@pytest.mark.filterwarnings("ignore")  # raised by the frameworks on import
+@pytest.mark.parametrize(
+    ("release", "section"), [(release, section) for release in RELEASES for section in SNAPSHOTS[release]]
+)
+def test_released_surface_is_intact(release, section):
+    released = SNAPSHOTS[release][section]
+    if framework := FRAMEWORKS.get(section.removeprefix("procguard.adapters.")):
+        pytest.importorskip(framework)
+    if section == "cli":
+        current = surface.cli_facts()
+    elif section == "http":
+        current = surface.http_facts()
+    else:
+        current = surface.module_facts(import_module(section), released)
+    facts = [
+        fact
+        for group in released.values()
+        for fact in group
+        if not re.fullmatch(SUPERSEDED.get(release, ""), fact)
+    ]
+    broken = surface.broken_facts(facts, current)
+    assert not broken, f"incompatible with release {release}: {broken}"
+
+
+@pytest.mark.parametrize(
+    ("changed", "broken"),
+    [
+        (lambda a, b=1, c=2, *, d=3: None, []),
+        (lambda a=0, b=1: None, []),
+        (lambda a: None, ["f(b)", "f(b@1)", "f(b=1)"]),
+        (lambda a, c=2, b=1: None, ["f(b@1)"]),
+        (lambda a, *, b=1: None, ["f(b@1)"]),
+        (lambda a, b=2: None, ["f(b=1)"]),
+        (lambda a, b=1, *, c: None, ["f requires 1"]),
+    ],
+)
+def test_check_reports_only_breaking_changes(changed, broken):
+    released = surface.object_facts("f", lambda a, b=1: None)
+    assert surface.broken_facts(released, surface.object_facts("f", changed)) == broken
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "name"),
+    [
+        ("core.monitor", "core", "ProcessMonitor"),
+        ("core.monitor", "core", "HealthStatus"),
+        ("core.manager", "core", "ProcessManager"),
+        ("core.handler", "core", "FailureHandler"),
+        ("core.state", "core", "StateManager"),
+        ("config.schema", "config", "WorkerConfig"),
+        ("config.schema", "config.guard", "MonitoringConfig"),
+        ("adapters.base", "adapters", "CommunicationAdapter"),
+        ("adapters.zmq_adapter", "adapters", "ZMQCommunicationAdapter"),
+        ("adapters.mock_adapter", "adapters", "MockCommunicationAdapter"),
+        ("utils.logger", "system.logs", "written_log"),
+        ("messages", "wire.messages", "Notice"),
+    ],
+)
+def test_alias_provides_the_current_object(old, new, name):
+    assert getattr(import_module(f"procguard.{old}"), name) is getattr(
+        import_module(f"procguard.{new}"), name
+    )
+
+
+def test_aliases_import_in_a_new_interpreter():
+    code = "from procguard import status; import " + ", ".join(f"procguard.{name}" for name in ALIASES)
+    subprocess.run(
+        [sys.executable, "-c", code + ", procguard.sim.clock"], cwd=REPOSITORY, check=True, timeout=60
+    )
+
+
+def test_unknown_module_is_not_found():
+    with pytest.raises(ModuleNotFoundError, match=r"procguard\.core\.missing"):
+        import_module("procguard.core.missing")

@@ -1,0 +1,44 @@
+"""The examples of every release run unchanged on the working tree."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.compatibility.release import LEGACY, PREVIOUS, RELEASES
+
+DIGITS = "train_digits.py --steps=5", "numpy", "done at step 5"
+DDP = (
+    "ddp_proactive/train_ddp_proactive.py --steps=5 --how=none --step-time-ms=0 --progress-timeout=60",
+    "torch",
+    "done at step 5",
+)
+SLOW = [
+    (LEGACY, *DDP),
+    (PREVIOUS, *DDP),
+    (PREVIOUS, *DIGITS),
+    (PREVIOUS, "slurm/train.py --steps=5", "numpy", "ends after step 5, 0 lost"),
+    (PREVIOUS, "train_with_dataloader.py --steps=5", "torch", "done at step 5"),
+    (PREVIOUS, "train_with_lightning.py --steps=5", "lightning", "max_steps=5"),
+    (PREVIOUS, "train_with_transformers.py --epochs=1", "transformers", "train_loss"),
+]
+
+
+@pytest.mark.filterwarnings("ignore")  # raised by the frameworks on import
+@pytest.mark.parametrize(
+    ("release", "command", "package", "result"),
+    [(LEGACY, *DIGITS), *(pytest.param(*case, marks=pytest.mark.chaos) for case in SLOW)],
+)
+def test_training_example(release, command, package, result, source, start, lighthouse):
+    pytest.importorskip(package)
+    lighthouse("current")
+    script, *flags = command.split()
+    path = source(release) / "examples" / script
+    assert result in start("current", path, *flags, REPLICA_GROUP_ID="0", NUM_REPLICA_GROUPS="1").finish()
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_worker_example(release, source, start):
+    worker = start("current", source(release) / "examples" / "guarded_worker.py", PROCGUARD_TASKS='["a"]')
+    worker.expect("working on a")
+    worker.terminate()
+    assert "ended after step" in worker.finish()
