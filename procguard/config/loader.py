@@ -187,7 +187,7 @@ class ConfigLoader:
             if kind is None:
                 phrase = f"is not a key of the guard; {nearest(key, list(known))}"
                 self._tell((key,), value, phrase)
-            elif isinstance(kind, type) and issubclass(kind, BaseModel):
+            elif isinstance(kind, type) and BaseModel in kind.__mro__:
                 sections[key] = self._validated(kind, {} if value is None else value, (key,))
         for key, field in known.items():
             if key != "workers" and key not in content:

@@ -123,12 +123,12 @@ def model_at(model: type[BaseModel], path: KeyPath) -> type[BaseModel] | None:
     for part in path:
         if isinstance(part, int):
             found = next(iter(get_args(found)), None)
-        elif isinstance(found, type) and issubclass(found, BaseModel) and part in found.model_fields:
+        elif isinstance(found, type) and BaseModel in found.__mro__ and part in found.model_fields:
             found = found.model_fields[part].annotation
         else:
             return None
         found = _bare(found)
-    return found if isinstance(found, type) and issubclass(found, BaseModel) else None
+    return found if isinstance(found, type) and BaseModel in found.__mro__ else None
 
 
 def _bare(annotation: Any) -> Any:
