@@ -5,7 +5,10 @@ VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 PEERS := .venv-peers
-CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and f"ProcGuard needs Python 3.10 or newer; {sys.executable} is {sys.version.split()[0]}. Say PYTHON=python3.11 make ...")'
+OLDEST := .venv-oldest
+# Python 3.10 if it is installed, directly or with pyenv.
+OLDEST_PYTHON ?= $(shell PYENV_VERSION=3.10 python3.10 -c 'import sys; print(sys.executable)' 2>/dev/null || echo $(PYTHON))
+CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and f"ProcGuard needs Python 3.10 or newer; {sys.executable} is {sys.version.split()[0]}. Run PYTHON=python3.11 make ...")'
 # Where this is set, each of the hundreds of processes that the tests start compiles all our modules anew.
 export PYTHONDONTWRITEBYTECODE :=
 
@@ -17,6 +20,35 @@ demo: $(READY)
 
 test: $(READY)
 	$(BIN)/python -m pytest -q -n logical --dist worksteal
+
+.PHONY: test-fast test-oldest
+
+# The state machines, wire format, configuration, and architecture rules. Needs no PyTorch, browser, or Slurm.
+test-fast: $(READY)
+	$(BIN)/python -m pytest -q -n logical --dist worksteal \
+		tests/test_house.py tests/test_env.py tests/test_exit_codes.py tests/wire tests/config \
+		tests/*/test_core*.py tests/*/*/test_core*.py tests/*/*/test_session*.py tests/*/*/test_rules*.py \
+		tests/lighthouse/incidents tests/lighthouse/rendezvous tests/client/step \
+		tests/guard/recovery/test_handler.py tests/guard/recovery/test_state.py
+
+# The tests that exercise third-party packages, with each package at its declared lower bound.
+# torchft needs a newer PyTorch, so .ci/run tests its lower bound instead.
+test-oldest: $(OLDEST)/.ready
+	PATH="$(abspath $(OLDEST))/bin:$$PATH" python -m pytest -q -n logical --dist worksteal \
+		tests/wire tests/transport tests/config tests/cli tests/demo/test_view.py tests/demo/test_train_digits.py \
+		tests/web/routes tests/web/test_metrics.py tests/web/test_api_*.py tests/lighthouse/test_page_process.py \
+		tests/adapters/torch tests/adapters/lightning tests/adapters/transformers \
+		tests/adapters/torchelastic/test_store.py tests/adapters/test_framework_internals.py \
+		tests/deploy/test_manifests.py tests/compatibility/test_released_examples.py
+
+$(OLDEST)/.ready: pyproject.toml .ci/oldest.py
+	@echo "Setting up $(OLDEST) with $$($(OLDEST_PYTHON) -V). The first run downloads about 3 GB for PyTorch."
+	$(OLDEST_PYTHON) -m venv --clear $(OLDEST)
+	$(OLDEST)/bin/python -m pip install --quiet --disable-pip-version-check uv tomli
+	$(OLDEST)/bin/python .ci/oldest.py web demo torch lightning transformers test > $(OLDEST)/pins.txt
+	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) --constraint $(OLDEST)/pins.txt \
+		--build-constraint $(OLDEST)/pins.txt --editable '.[lightning,transformers,test]'
+	touch $@
 
 check: lint test
 
@@ -44,7 +76,7 @@ format: $(READY)
 	$(BIN)/ruff check --fix .
 
 clean:
-	rm -rf $(VENV) $(PEERS) build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis *.egg-info
+	rm -rf $(VENV) $(PEERS) $(OLDEST) build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis *.egg-info
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
 # Stale when the dependencies change. The interpreter is checked first, because pip says it less clearly.

@@ -21,8 +21,13 @@ FRAMEWORKS = {
     "lightning": "lightning",
     "transformers": "transformers",
 }
-SUPERSEDED = {"b3093b4": r"Manager\(quorum_timeout=.*|TrainerSettings\(\w+@\d+\)"}
-"""Facts that release 25e89d7 contradicts. The later release takes precedence."""
+SUPERSEDED = {
+    # Release 25e89d7 changed these, and the later release takes precedence.
+    "b3093b4": r"Manager\(quorum_timeout=.*|TrainerSettings\(\w+@\d+\)",
+    # This default let an agent report success while other nodes were still running.
+    "25e89d7": r"\w+\(exit_barrier_timeout=300\.0\)",
+}
+"""Released facts that were changed on purpose."""
 
 
 @pytest.mark.filterwarnings("ignore")  # raised by the frameworks on import
