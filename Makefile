@@ -62,6 +62,12 @@ chaos: $(READY)
 	$(BIN)/python -m fuzz.codec
 	$(BIN)/python -m fuzz.live
 
+# The process group contract, with killed peers. The NCCL cases need three GPUs and are skipped without them.
+.PHONY: test-gpu
+test-gpu: $(READY)
+	$(BIN)/python -c 'import torch'
+	$(BIN)/python -m pytest -q tests/adapters/torch/test_contract.py
+
 # The pictures in docs/img, of real processes: two minutes. Needs chromium and pngquant.
 screenshots: $(READY)
 	$(BIN)/python -m tests.web.screenshots

@@ -54,7 +54,7 @@ HOUSE = {
     "adapters.communication": Room(f"{NOUNS} system transport config"),
     "adapters.collective": Room(f"{NOUNS} system", "numpy"),
     "adapters.torch": Room(
-        "errors adapters.collective client.manager client.checkpoint.shards", "torch numpy msgspec"
+        "errors adapters.collective system client.manager client.checkpoint", "torch numpy msgspec"
     ),
     "adapters.lightning": Room("errors adapters.torch", "lightning torch"),
     "adapters.torchelastic": Room("errors wire client.rendezvous", "torch"),

@@ -172,8 +172,12 @@ class Manager(Replica):
             options.max_retries,
             learns_progress=options.progress_timeout == "auto",
             may_differ=names_of_keys(may_differ),
+            authenticates=options.keys is not None,
         )
-        host = hostname or local_address_toward(options.lighthouse.host, options.lighthouse.port)
+        host = hostname or getattr(pg, "given_host", None)
+        host = host or local_address_toward(
+            options.lighthouse.host, options.lighthouse.port, options.connect_timeout.total_seconds()
+        )
         transport = checkpoint_transport or HTTPTransport(options.timeout)
         try:
             super().__init__(

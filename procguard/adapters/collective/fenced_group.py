@@ -15,7 +15,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cached_property
 from typing import Any, Generic, Protocol, TypeVar
@@ -36,6 +36,7 @@ class Place:
     quorum_id: int
     rank: int
     handles: tuple[str, ...]
+    secret: bytes = field(default=b"", repr=False)
 
     @property
     def world_size(self) -> int:
@@ -114,7 +115,9 @@ class FencedGroup(ABC, Generic[Q]):
 
     def __init__(self, timeout: timedelta | None, host: str | None) -> None:
         self._timeout_s = None if timeout is None else seconds(timeout)
-        self.advertise("127.0.0.1" if host is None else host)
+        FencedGroup.advertise(self, "127.0.0.1" if host is None else host)
+        self.given_host = None if host is None else self._host
+        """The ``host`` argument, which a Manager advertises in place of the address that it detects."""
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._quorum: Q | None = None

@@ -36,10 +36,12 @@ from procguard.adapters.collective.fenced_group import (
     seconds,
 )
 from procguard.adapters.collective.io_thread import IoThread, RingQuorum
-from procguard.adapters.collective.links import RingPlace, open_listener, split_handle
+from procguard.adapters.collective.links import RingPlace, own, split_handle
 from procguard.adapters.collective.ring import Announcement, Payload, new_pool
 from procguard.errors import CollectiveAborted, UsageError
+from procguard.system.data_ports import bind_address, listen
 
+BACKLOG = 128
 SHUTDOWN_TIMEOUT_S = 5.0  # the I/O thread ends within a millisecond, unless the resolver holds it
 
 RingWork = GroupWork[RingQuorum]
@@ -58,9 +60,27 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
     def __init__(self, timeout: timedelta | None = None, host: str | None = None, port: int = 0) -> None:
         super().__init__(timeout, host)
         self._pool = new_pool()
-        listener = open_listener(port)
-        self._port: int = listener.getsockname()[1]
+        self._secret = b""
+        self._given_port, self._port = port, 0
+        self._listen(bind_address(host))
+
+    def _listen(self, address: str) -> None:
+        listener = own(listen(address, self._given_port, BACKLOG, preferred=self._port))
+        self._bound, self._port = address, listener.getsockname()[1]
         self._io = IoThread(listener, lambda: self._quorum)
+
+    def advertise(self, host: str) -> None:
+        """Set the host that ``handle()`` names. If it is loopback, listen on that address only."""
+        super().advertise(host)
+        if bind_address(host) != self._bound and not (self._is_shut_down or self._is_inherited()):
+            if self._quorum is not None:
+                self.abort(self._quorum.place.quorum_id)
+            self._close()
+            self._listen(bind_address(host))
+
+    def authenticate(self, secret: bytes) -> None:
+        """Require peers to prove that they know ``secret`` in the next ``configure``."""
+        self._secret = secret
 
     def handle(self) -> str:
         """``host:port`` (``[host]:port`` for IPv6), for the peers' ``configure``."""
@@ -75,7 +95,7 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         """
         check_place(handles, rank, quorum_id, split_handle)
         timeout_s = seconds(timeout)
-        quorum = self._install(RingPlace(quorum_id, rank, tuple(handles)), timeout_s)
+        quorum = self._install(RingPlace(quorum_id, rank, tuple(handles), self._secret), timeout_s)
         self._io.wake()
         self._await(quorum.forming.future, quorum, "configure", timeout_s)
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import hmac
 import socket
 import struct
 from enum import IntEnum
@@ -23,7 +24,8 @@ from procguard.system import after_fork
 VERSION = 1
 _MAGIC = b"PGRING\r\n"
 _GREETING = struct.Struct("!8sHHqii")  # magic, version, kind, quorum id, rank, world size
-_BACKLOG = 128
+_SIGNED = 0x8000  # in the kind: an HMAC-SHA256 of the greeting follows it
+_PROOF_BYTES = 32
 
 
 class RingPlace(Place):
@@ -70,20 +72,6 @@ def close_link(sock: socket.socket) -> None:
     sock.close()
 
 
-def open_listener(port: int) -> socket.socket:
-    """A listening socket on all addresses, of IPv6 and IPv4 where the machine has both."""
-    if socket.has_dualstack_ipv6():
-        try:
-            family = socket.AF_INET6
-            return own(socket.create_server(("", port), family=family, backlog=_BACKLOG, dualstack_ipv6=True))
-        except OSError:
-            pass  # IPv6 is compiled in but switched off; if it was the port, the next line says so
-    try:
-        return own(socket.create_server(("", port), backlog=_BACKLOG))
-    except OSError as error:
-        raise UsageError(f"cannot listen on port {port} ({error.strerror}); choose another, or 0") from error
-
-
 class Kind(IntEnum):
     HELLO = 1
     WELCOME = 2
@@ -101,7 +89,9 @@ class Greeting(NamedTuple):
 def greet(sock: socket.socket, kind: Kind, place: Place) -> None:
     """Send a greeting; one always fits into the empty send buffer of a new connection."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.send(_GREETING.pack(_MAGIC, VERSION, kind, place.quorum_id, place.rank, place.world_size))
+    flag = _SIGNED if place.secret and kind is not Kind.REFUSE else 0
+    text = _GREETING.pack(_MAGIC, VERSION, kind | flag, place.quorum_id, place.rank, place.world_size)
+    sock.send(text + hmac.digest(place.secret, text, "sha256") if flag else text)
 
 
 class GreetingReader:
@@ -109,11 +99,17 @@ class GreetingReader:
 
     def __init__(self) -> None:
         self._heard = bytearray()
+        self._size = _GREETING.size
+
+    def proves(self, secret: bytes) -> bool:
+        """Return whether the greeting was signed with ``secret``. Without a secret, every greeting passes."""
+        text, proof = self._heard[: _GREETING.size], self._heard[_GREETING.size :]
+        return not secret or hmac.compare_digest(proof, hmac.digest(secret, text, "sha256"))
 
     def read(self, sock: socket.socket) -> Greeting | None:
         """The greeting once it is complete. ``ProtocolError``: it is none; ``OSError``: the peer closed."""
         try:
-            piece = sock.recv(_GREETING.size - len(self._heard))
+            piece = sock.recv(self._size - len(self._heard))
         except BlockingIOError:
             return None
         if not piece:
@@ -121,6 +117,10 @@ class GreetingReader:
         self._heard += piece
         if not _MAGIC.startswith(self._heard[: len(_MAGIC)]):
             raise ProtocolError("not a ProcGuard process group")
-        if len(self._heard) < _GREETING.size:
+        if len(self._heard) < self._size:
             return None
-        return Greeting(*_GREETING.unpack(self._heard)[1:])
+        greeting = Greeting(*_GREETING.unpack_from(self._heard)[1:])
+        if greeting.kind & _SIGNED and self._size == _GREETING.size:
+            self._size += _PROOF_BYTES
+            return self.read(sock)
+        return greeting._replace(kind=greeting.kind & ~_SIGNED)

@@ -6,7 +6,7 @@ from a slow peer. A connection that ends without an answer is made again.
 
 The listening port is open to anything: HTTP clients, port scans, connections that never say a word. None
 of them may block or break a rendezvous: no socket blocks, whoever does not greet in time is dropped, the
-connections are bounded. There is no authentication: as with Gloo and NCCL, the network is trusted.
+connections are bounded. In a job with keys, both sides sign their greeting with the quorum's secret.
 
 All of it belongs to one I/O thread, which waits in ``Rendezvous.poll`` only (and in the resolver, if a
 handle holds a name). Deadlines are the caller's: it ends a rendezvous with ``Rendezvous.end``.
@@ -115,6 +115,8 @@ class _OutgoingConnection:
             return self._try_again(ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens"))
         if answer != (VERSION, Kind.WELCOME, place.quorum_id, place.successor, place.world_size):
             raise self._failed(f"{self._name} refused: that quorum is over there, or has other ranks")
+        if not self._reader.proves(place.secret):
+            raise self._failed(f"{self._name} failed authentication")
         self.is_answered = True
         self._selector.modify(sock, selectors.EVENT_READ, self._lost)
 
@@ -240,6 +242,7 @@ class _Acceptor:
             return
         awaited = (VERSION, Kind.HELLO, place.quorum_id, place.predecessor, place.world_size)
         is_predecessor = self._is_open and self.predecessor is None and greeting == awaited
+        is_predecessor = is_predecessor and connection.reader.proves(place.secret)
         try:
             greet(connection.sock, Kind.WELCOME if is_predecessor else Kind.REFUSE, place)
         except OSError:

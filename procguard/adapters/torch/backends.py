@@ -1,4 +1,4 @@
-"""Gloo and NCCL as ``quorum`` uses them: begin an all-reduce, have its end told.
+"""The Gloo backend, and the helpers that it shares with the NCCL backend.
 
 Nothing here waits inside torch for an operation to end; ``completion`` says why, and does the waiting.
 """
@@ -6,6 +6,7 @@ Nothing here waits inside torch for an operation to end; ``completion`` says why
 from __future__ import annotations
 
 import os
+import socket
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -17,10 +18,10 @@ import torch
 import torch.distributed as dist
 
 from procguard.adapters.collective.fenced_group import Place
-from procguard.adapters.torch.completion import CompletionWatcher, Ended, Operation, hurry, polled
+from procguard.adapters.torch.completion import CompletionWatcher, Ended, Operation, hurry
 from procguard.adapters.torch.payload import Payload
 from procguard.adapters.torch.quorum import Begun, first_line
-from procguard.errors import CollectiveTimeout
+from procguard.errors import CollectiveTimeout, ConfigError
 
 DTYPES = (
     torch.float32,
@@ -33,8 +34,6 @@ DTYPES = (
     torch.int64,
 )
 """That Gloo and NCCL can both sum."""
-WATCHDOG_DELAY = timedelta(days=365)
-"""Before torch's own watchdog finds that an operation takes too long; here a timeout ends a quorum."""
 
 
 class GlooBackend:
@@ -43,18 +42,21 @@ class GlooBackend:
     def __init__(self, store: dist.Store, place: Place, timeout_s: float, host: str) -> None:
         options = dist.ProcessGroupGloo._Options()
         options._timeout = timedelta(seconds=timeout_s)
-        options._devices = [_gloo_device(host)]
+        options._devices = _gloo_devices(host)
         self._place = place
         self._timeout_s = timeout_s
         self._gloo = dist.ProcessGroupGloo(store, place.rank, place.world_size, options)
         self._watcher = CompletionWatcher("procguard-gloo")
+
+    def connect(self) -> None:
+        """Gloo connects in its constructor."""
 
     def allreduce(self, payload: Payload, ended: Ended) -> Begun:
         with self._watcher.launching():
             return self._launch(payload, ended)
 
     def _launch(self, payload: Payload, ended: Ended) -> Begun:
-        works = [self._gloo.allreduce([flat], _options(payload.op)) for flat in payload.flats]
+        works = [self._gloo.allreduce([flat], allreduce_options(payload.op)) for flat in payload.flats]
         futures = [work.get_future() for work in works]
         problem = partial(_gloo_problem, futures, self._place, self._timeout_s)
         has_ended = partial(_all_done, payload.flats, futures)
@@ -67,52 +69,6 @@ class GlooBackend:
 
     def _abort(self) -> None:
         """There is no way to end it; this method only holds the backend until it has ended."""
-
-
-class NcclBackend:
-    """NCCL among CUDA devices, each rank with the current one. ``abort`` ends kernels that are running."""
-
-    def __init__(self, store: dist.Store, place: Place, timeout_s: float, device: torch.device) -> None:
-        os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0")  # else its watchdog ends the process
-        options = dist.ProcessGroupNCCL.Options()
-        options._timeout = WATCHDOG_DELAY
-        self._place = place
-        self._timeout_s = timeout_s
-        self._device = device
-        with torch.cuda.device(device):
-            self._nccl = dist.ProcessGroupNCCL(store, place.rank, place.world_size, options)
-            self._nccl.eager_connect_single_device(device)  # here, where nobody waits for a lock meanwhile
-            self._stream = torch.cuda.Stream(device)
-        self._watcher = CompletionWatcher("procguard-nccl")
-
-    def allreduce(self, payload: Payload, ended: Ended) -> Begun:
-        with self._watcher.launching():
-            return self._launch(payload, ended)
-
-    def _launch(self, payload: Payload, ended: Ended) -> Begun:
-        with torch.cuda.device(self._device):
-            works = [self._nccl.allreduce([flat], _options(payload.op)) for flat in payload.flats]
-            with torch.cuda.stream(self._stream):
-                for work in works:
-                    work.wait()  # queues a wait on our stream, does not block
-                event = torch.cuda.Event()
-                event.record()
-        is_free = partial(_has_run, payload.flats, event)
-        deadline = time.monotonic() + self._timeout_s
-        problem = partial(_nccl_problem, event, self._place, self._timeout_s)
-
-        def has_ended() -> bool:
-            return is_free() or time.monotonic() > deadline
-
-        self._watcher.add(Operation(has_ended, problem, ended, is_free, partial(polled, has_ended)))
-        return Begun(order=partial(_wait_in_stream, event, self._device))
-
-    def close(self) -> None:
-        self._watcher.close(self._nccl.abort)
-
-
-def _wait_in_stream(event: torch.cuda.Event, device: torch.device) -> None:
-    torch.cuda.current_stream(device).wait_event(event)
 
 
 def _all_done(flats: Sequence[torch.Tensor], futures: Sequence[torch.futures.Future[Any]]) -> bool:
@@ -140,33 +96,34 @@ def _gloo_problem(
             future.value()
         except Exception as error:  # noqa: BLE001  # Gloo's; the quorum ends with it
             if "Timed out" in str(error):
-                return _too_long(place, timeout_s)
+                return timeout_error(place, timeout_s)
             return RuntimeError(first_line(error))
     return None
 
 
-def _has_run(flats: Sequence[torch.Tensor], event: torch.cuda.Event) -> bool:
-    """Whether the kernels have; keeps their tensors until then."""
-    return bool(event.query())
-
-
-def _nccl_problem(event: torch.cuda.Event, place: Place, timeout_s: float) -> Exception | None:
-    return None if event.query() else _too_long(place, timeout_s)
-
-
-def _too_long(place: Place, timeout_s: float) -> CollectiveTimeout:
+def timeout_error(place: Place, timeout_s: float) -> CollectiveTimeout:
     return CollectiveTimeout(f"allreduce of {place} took longer than {timeout_s:g} s", place.quorum_id)
 
 
-def _options(op: Any) -> dist.AllreduceOptions:
+def allreduce_options(op: Any) -> dist.AllreduceOptions:
     options = dist.AllreduceOptions()
     options.reduceOp = op
     return options
 
 
-def _gloo_device(host: str) -> Any:
-    """The network card at which the peers reach this machine, unless GLOO_SOCKET_IFNAME names another."""
-    if not os.environ.get("GLOO_SOCKET_IFNAME"):
-        with suppress(RuntimeError):  # a name that only the others know, as behind NAT
-            return dist.ProcessGroupGloo.create_device(hostname=host)
-    return dist.ProcessGroupGloo.create_default_device()
+def check_gloo_interfaces() -> list[str]:
+    """Return the interfaces in GLOO_SOCKET_IFNAME. Raises ``ConfigError`` for one that does not exist."""
+    names = [name.strip() for name in os.environ.get("GLOO_SOCKET_IFNAME", "").split(",") if name.strip()]
+    for name in names:
+        if name.partition(":")[0] not in (known := [each for _, each in socket.if_nameindex()]):
+            raise ConfigError(f"GLOO_SOCKET_IFNAME names {name!r}, which does not exist; use one of {known}")
+    return names
+
+
+def _gloo_devices(host: str) -> list[Any]:
+    """Use the interfaces in GLOO_SOCKET_IFNAME, as torch does, or else that of the advertised address."""
+    if names := check_gloo_interfaces():
+        return [dist.ProcessGroupGloo.create_device(interface=name) for name in names]
+    with suppress(RuntimeError):  # a name that only the others know, as behind NAT
+        return [dist.ProcessGroupGloo.create_device(hostname=host)]
+    return [dist.ProcessGroupGloo.create_default_device()]

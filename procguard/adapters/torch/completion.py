@@ -55,12 +55,12 @@ class Operation(NamedTuple):
 class CompletionWatcher:
     """One thread that looks after the operations of one backend, in the order in which they began."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, on_start: Callable[[], None] = lambda: None) -> None:
         self._begun: queue.SimpleQueue[Operation | None] = queue.SimpleQueue()
         self._is_closed = False
         self._launching = threading.Lock()
         self._abort: Callable[[], None] = _nothing
-        threading.Thread(target=self._run, name=name, daemon=True).start()
+        threading.Thread(target=self._run, args=(on_start,), name=name, daemon=True).start()
 
     @contextmanager
     def launching(self) -> Iterator[None]:
@@ -81,9 +81,11 @@ class CompletionWatcher:
         self._is_closed = True
         self._begun.put(None)
 
-    def _run(self) -> None:
+    def _run(self, on_start: Callable[[], None]) -> None:
+        on_start()
         left: list[Operation] = []
         while (operation := self._begun.get()) is not None:
+            left = [each for each in left if not each.is_free()]
             if self._is_closed or not self._await(operation) or not operation.is_free():
                 left.append(operation)
             del operation  # and its tensors, before the next one comes

@@ -35,9 +35,10 @@ from procguard.adapters.collective.fenced_group import (
 from procguard.adapters.collective.group import RingProcessGroup
 from procguard.adapters.collective.links import split_handle
 from procguard.adapters.collective.ring import Announcement
-from procguard.adapters.torch.backends import DTYPES, GlooBackend, NcclBackend
+from procguard.adapters.torch.backends import DTYPES, GlooBackend, check_gloo_interfaces
 from procguard.adapters.torch.completion import interpreter_exit
 from procguard.adapters.torch.futures import torch_future
+from procguard.adapters.torch.nccl import NcclBackend
 from procguard.adapters.torch.payload import Payload, new_pool
 from procguard.adapters.torch.quorum import Backend, Begun, TorchQuorum, first_line
 from procguard.adapters.torch.store import await_ranks, missing, sync_stores
@@ -89,11 +90,12 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
     device_type: str
     """Of the tensors that it reduces, in torch's words."""
+    _stages_cuda = False
 
     def __init__(self, timeout: timedelta | None = None, host: str | None = None) -> None:
         super().__init__(timeout, host)
         self._pool = new_pool()
-        self._ring = RingProcessGroup(timeout)
+        self._ring = RingProcessGroup(host=host)
         self._at_exit = partial(_shut_down, weakref.ref(self))
         interpreter_exit.register(self._at_exit)
 
@@ -112,14 +114,22 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             ranks=ranks,
             pool=self._pool,
             in_place=in_place,
+            stages_cuda=self._stages_cuda,
         )
 
     # --- the protocol -------------------------------------------------------------------------------
 
     def handle(self) -> str:
         """``host:port`` (``[host]:port`` for IPv6), for the peers' ``configure``."""
-        self._ring.advertise(self._host)
         return self._ring.handle()
+
+    def advertise(self, host: str) -> None:
+        self._ring.advertise(host)
+        super().advertise(host)
+
+    def authenticate(self, secret: bytes) -> None:
+        """Require peers to prove that they know ``secret`` in the next ``configure``."""
+        self._ring.authenticate(secret)
 
     def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
         """Connect to the peers of a new quorum, ending what is left of the old one.
@@ -203,12 +213,15 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     def _form(self, quorum: TorchQuorum, timeout: timedelta) -> None:
         """Bring the ranks together, and their stores while torch connects them."""
         place, store = quorum.place, dist.HashStore()
-        await_ranks(self._ring, place, 2 * timeout)  # who waits for it gives up first
+        # The ring outlasts both configure and the collectives, so that their own timeouts are reported.
+        await_ranks(self._ring, place, 2 * max(timeout, timedelta(seconds=quorum.timeout_s)))
         store.set_timeout(timeout)
         connected = threading.Event()
 
         def connect() -> None:
-            quorum.attach(self._backend(store, place, quorum.timeout_s))
+            backend = self._backend(store, place, quorum.timeout_s)
+            quorum.attach(backend)
+            backend.connect()
             connected.set()
 
         self._start(quorum, connect)
@@ -237,6 +250,11 @@ class ProcessGroupGloo(TorchProcessGroup):
     """All-reduce of tensors in host memory, with Gloo over TCP."""
 
     device_type = "cpu"
+    _stages_cuda = True
+
+    def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
+        check_gloo_interfaces()  # here, because an error while connecting would only fail the step
+        super().configure(handles, rank, quorum_id, timeout)
 
     def _backend(self, store: dist.Store, place: Place, timeout_s: float) -> Backend:
         return GlooBackend(store, place, timeout_s, self._host)
@@ -257,6 +275,11 @@ class ProcessGroupNCCL(TorchProcessGroup):
             raise UsageError(
                 f"ProcessGroupNCCL needs a PyTorch built with NCCL and a CUDA device, and PyTorch "
                 f"{torch.__version__} here lacks one; use ProcessGroupGloo on CPUs"
+            )
+        if not hasattr(dist.ProcessGroupNCCL, "abort"):
+            raise UsageError(
+                f"PyTorch {torch.__version__} cannot abort NCCL collectives; upgrade to PyTorch 2.6 or later, "
+                "or use ProcessGroupGloo"
             )
         super().__init__(timeout, host)
         self._device = torch.device("cuda", torch.cuda.current_device())

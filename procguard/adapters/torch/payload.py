@@ -14,6 +14,7 @@ import torch
 from torch.distributed import ReduceOp
 
 from procguard.adapters.collective.fenced_group import BufferPool
+from procguard.client.checkpoint.device import finish_writes
 from procguard.errors import UsageError
 
 OPS = {"sum": ReduceOp.SUM, "avg": ReduceOp.SUM, "max": ReduceOp.MAX, "min": ReduceOp.MIN}
@@ -37,6 +38,7 @@ class Payload:
 
     Args:
         in_place: a tensor that is the only one of its dtype and device, and contiguous, is not copied.
+        stages_cuda: accept CUDA tensors and reduce copies of them in host memory.
 
     Raises:
         UsageError: one of ``buffers`` is no dense tensor of a dtype in ``dtypes`` on a ``device_type``, or
@@ -53,11 +55,12 @@ class Payload:
         ranks: int,
         pool: BufferPool[torch.Tensor],
         in_place: bool = False,
+        stages_cuda: bool = False,
     ) -> None:
         if op not in OPS:
             raise UsageError(f"op {op!r} is not known; use one of {', '.join(OPS)}")
         for place, buffer in enumerate(buffers):
-            _check(place, buffer, device_type, dtypes)
+            _check(place, buffer, device_type, dtypes, stages_cuda)
         self._buffers = list(buffers)
         self._divisor = ranks if op == "avg" else 1
         self._pool = pool
@@ -65,12 +68,14 @@ class Payload:
         groups: dict[Kind, list[torch.Tensor]] = {}
         for buffer in buffers:
             if buffer.numel():
-                groups.setdefault(Kind(buffer.dtype, buffer.device), []).append(buffer.detach())
+                device = torch.device("cpu") if stages_cuda else buffer.device
+                groups.setdefault(Kind(buffer.dtype, device), []).append(buffer.detach())
         self.flats: list[torch.Tensor] = []
         self._copied: list[tuple[Kind, list[torch.Tensor], torch.Tensor]] = []
         with torch.no_grad():
             for kind, tensors in groups.items():
-                if in_place and len(tensors) == 1 and tensors[0].is_contiguous():
+                is_staged = stages_cuda and tensors[0].is_cuda
+                if in_place and not is_staged and len(tensors) == 1 and tensors[0].is_contiguous():
                     self.flats.append(tensors[0].view(-1))
                 else:
                     self.flats.append(self._copy(kind, tensors))
@@ -82,7 +87,7 @@ class Payload:
 
     def _copy(self, kind: Kind, tensors: list[torch.Tensor]) -> torch.Tensor:
         flat = self._pool.take(kind, sum(tensor.numel() for tensor in tensors))
-        torch.cat([tensor.reshape(-1) for tensor in tensors], out=flat)
+        torch.cat([tensor.reshape(-1).to(kind.device) for tensor in tensors], out=flat)
         self._copied.append((kind, tensors, flat))
         return flat
 
@@ -94,8 +99,8 @@ class Payload:
             for _, tensors, flat in self._copied:
                 for target, part in zip(tensors, flat.split([t.numel() for t in tensors]), strict=True):
                     target.copy_(part.view(target.shape))
-            for device in {kind.device for kind, _, _ in self._copied if kind.device.type == "cuda"}:
-                torch.cuda.current_stream(device).synchronize()  # who is told may read in any stream
+        if not self.is_in_place:
+            finish_writes(self._buffers)
         for kind, _, flat in self._copied:
             self._pool.give_back(kind, flat.numel(), flat)
         return self._buffers
@@ -114,13 +119,15 @@ def _flat_tensor(kind: Hashable, size: int) -> torch.Tensor:
     return torch.empty(size, dtype=kind.dtype, device=kind.device)
 
 
-def _check(place: int, buffer: Any, device_type: str, dtypes: Sequence[torch.dtype]) -> None:
+def _check(
+    place: int, buffer: Any, device_type: str, dtypes: Sequence[torch.dtype], stages_cuda: bool
+) -> None:
     what = f"buffer {place}"
     if not isinstance(buffer, torch.Tensor):
         raise UsageError(f"{what} is a {type(buffer).__name__}; pass torch tensors")
     if buffer.layout is not torch.strided:
         raise UsageError(f"{what} has layout {buffer.layout}; pass dense tensors")
-    if buffer.device.type != device_type:
+    if buffer.device.type != device_type and not (stages_cuda and buffer.is_cuda):
         raise UsageError(
             f"{what} is on {buffer.device}, and this process group reduces on {device_type}; move it there, "
             "or use ProcessGroupGloo for cpu and ProcessGroupNCCL for cuda"

@@ -34,6 +34,10 @@ class Begun(NamedTuple):
 class Backend(Protocol):
     """The connections of one quorum."""
 
+    def connect(self) -> None:
+        """Finish connecting. Blocks; ``close`` may be called meanwhile."""
+        ...
+
     def allreduce(self, payload: Payload, ended: Ended) -> Begun:
         """Begin to reduce the payload's flat tensors in place; say how that ended, on another thread."""
         ...
@@ -147,4 +151,6 @@ class TorchQuorum:
 def first_line(error: BaseException) -> str:
     """What went wrong, without torch's stack, the paths of its sources, and its advice."""
     text = (str(error).strip().splitlines() or [type(error).__name__])[0].partition(" This is typically ")[0]
+    if reason := str(error).partition("Last error:")[2].strip():  # NCCL's own explanation
+        text += f": {reason.splitlines()[0]}"
     return re.sub(r"^\[[^\]]*\.(cpp|cc|h|hpp):[0-9]+\] *", "", text)

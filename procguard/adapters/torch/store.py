@@ -24,6 +24,7 @@ from torch.distributed import Store
 from procguard.adapters.collective.fenced_group import Place
 from procguard.adapters.collective.group import RingProcessGroup
 from procguard.adapters.collective.links import Kind, greet, split_handle
+from procguard.adapters.torch.backends import check_gloo_interfaces
 
 ANSWER_TIMEOUT_S = 0.5
 POLL_S_MIN, POLL_S_MAX = 0.0005, 0.01
@@ -73,7 +74,11 @@ def _gather(ring: RingProcessGroup, place: Place, text: bytes) -> list[bytes]:
 def _keys(store: Store, rank: int) -> list[str]:
     if hasattr(store, "list_keys"):
         return list(store.list_keys())
-    known = (f"0/rank_{rank}", f"0/{rank}", "0")  # of Gloo, Gloo and NCCL in torch before 2.10 or so
+    devices = range(max(1, len(check_gloo_interfaces())))  # older stores cannot list their keys
+    known = [
+        "0",
+        *(f"{device}/{name}" for device in devices for name in (f"rank_{rank}", rank)),
+    ]  # NCCL, Gloo
     return [key for key in known if store.check([key])]
 
 

@@ -89,4 +89,5 @@ def become_member(
         hostname=None,
         keys=endpoint.keys,
     )
-    return join(options, local_address_toward(endpoint.address.host, endpoint.address.port), observer)
+    host = local_address_toward(endpoint.address.host, endpoint.address.port, connect_timeout_s)
+    return join(options, host, observer)

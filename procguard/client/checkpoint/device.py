@@ -10,7 +10,7 @@ Without CUDA all of this does nothing. PyTorch is never imported here.
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache
 from typing import Any
@@ -45,6 +45,12 @@ def current_stream() -> Any:
     """Of this thread and its device; None without CUDA."""
     cuda = _cuda()
     return None if cuda is None else cuda.current_stream()
+
+
+def finish_writes(buffers: Sequence[Any]) -> None:
+    """Wait for this thread's writes to CUDA tensors, so that other threads can read them on any stream."""
+    for device in {buffer.device for buffer in buffers if getattr(buffer, "is_cuda", False)}:
+        _cuda().current_stream(device).synchronize()
 
 
 def in_stream(stream: Any) -> AbstractContextManager[Any]:

@@ -29,7 +29,7 @@ from socketserver import ThreadingTCPServer
 from typing import Any
 
 from procguard.client.checkpoint.stream import Encoded
-from procguard.errors import UsageError
+from procguard.system.data_ports import listen
 from procguard.system.servers import PromptRequests
 
 PATH_PREFIX = "/checkpoint/"
@@ -64,7 +64,8 @@ class Refusal:
 class CheckpointSource:
     """A port on which one state at a time can be fetched. All methods from any thread."""
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, address: str = "") -> None:
+        self.address = address
         self._changed = threading.Condition()
         self._tokens: deque[str] = deque(maxlen=TOKEN_COUNT_MAX)
         self._published: Publication | None = None
@@ -72,7 +73,7 @@ class CheckpointSource:
         self._aborted: tuple[str, ...] = ()
         """Tokens of rounds that are over: who comes with one waits for nothing, however late."""
         self._closed = False
-        self._server = _Server(self, port)
+        self._server = _Server(self, listen(address, port, CONNECTION_COUNT_MAX))
         self._accepting = threading.Thread(
             target=self._server.serve_forever, name="procguard-checkpoint", daemon=True
         )
@@ -164,25 +165,13 @@ class _Server(ThreadingTCPServer):
     """Not http.server's own: that one asks the DNS for its name when it starts."""
 
     daemon_threads = True
-    allow_reuse_address = True
-    request_queue_size = CONNECTION_COUNT_MAX
 
-    def __init__(self, source: CheckpointSource, port: int) -> None:
-        dual_stack = socket.has_dualstack_ipv6()
-        self.address_family = socket.AF_INET6 if dual_stack else socket.AF_INET
+    def __init__(self, source: CheckpointSource, listener: socket.socket) -> None:
         self.source = source
         self.connections: set[socket.socket] = set()
-        try:
-            super().__init__(("::" if dual_stack else "0.0.0.0", port), _Exchange)
-        except (OSError, OverflowError) as error:
-            raise UsageError(
-                f"cannot serve checkpoints on port {port}: {error}; give another port, or 0 for any free one"
-            ) from error
-
-    def server_bind(self) -> None:
-        if self.address_family == socket.AF_INET6:
-            self.socket.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 0)
-        super().server_bind()
+        super().__init__(listener.getsockname(), _Exchange, bind_and_activate=False)
+        self.socket.close()
+        self.socket = listener
 
     def process_request(self, request: Any, client_address: Any) -> None:
         if len(self.connections) >= CONNECTION_COUNT_MAX:

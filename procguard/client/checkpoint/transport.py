@@ -30,6 +30,7 @@ from procguard.client.checkpoint.fetch import CheckpointFetch
 from procguard.client.checkpoint.server import PATH_PREFIX, CheckpointSource, Publication
 from procguard.client.checkpoint.stream import encode
 from procguard.errors import CheckpointError, UsageError
+from procguard.system.data_ports import bind_address
 
 
 class CheckpointTransport(Protocol):
@@ -81,7 +82,8 @@ class HTTPTransport:
         self._fetches: set[CheckpointFetch] = set()
         self._aborted = False
         self._closed = False
-        self._source = CheckpointSource(port)
+        self._port = port
+        self._source = CheckpointSource(port, bind_address(host))
         _transports.add(self)
 
     def metadata(self) -> str:
@@ -94,6 +96,9 @@ class HTTPTransport:
     def advertise(self, host: str) -> None:
         if not self._host_is_given:
             self._host = host
+            if bind_address(host) != self._source.address and not self._closed:
+                self._source.close()
+                self._source = CheckpointSource(self._port, bind_address(host))
 
     def check(self, state_dict: Any) -> None:
         """Raise what ``send_checkpoint`` would raise of this state."""

@@ -12,6 +12,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from math import inf
 from typing import NoReturn
 
@@ -301,16 +302,25 @@ def _probe(host: str, port: int) -> str:
         return f"{os.strerror(error.errno or 0)}; check PROCGUARD_LIGHTHOUSE"
 
 
-def local_address_toward(host: str, port: int) -> str:
-    """The address of this machine from which ``host`` is reached; sends nothing.
+def local_address_toward(host: str, port: int, timeout_s: float = 0.0) -> str:
+    """Return the local address that routes to ``host``, without sending anything.
 
-    Falls back to loopback when there is no way there.
+    Raises:
+        LighthouseUnreachable: the name did not resolve, or had no route, for ``timeout_s``.
     """
-    try:
-        family, kind, protocol, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
-        with socket.socket(family, kind, protocol) as probe:
-            probe.connect(address)
-            name: str = probe.getsockname()[0]
-            return name
-    except OSError:
-        return "127.0.0.1"
+    deadline = time.monotonic() + timeout_s
+    while True:
+        problem = "no route"
+        try:
+            for family, kind, protocol, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM):
+                with suppress(OSError), socket.socket(family, kind, protocol) as probe:
+                    probe.connect(address)
+                    return str(probe.getsockname()[0])
+        except OSError as error:
+            problem = str(error)
+        if time.monotonic() >= deadline:
+            raise LighthouseUnreachable(
+                f"cannot reach the lighthouse at {host}:{port} after {timeout_s:g} s ({problem}); check the "
+                "host name and the network"
+            )
+        time.sleep(0.1)

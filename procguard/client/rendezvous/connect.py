@@ -63,7 +63,7 @@ def connect(
         raise UsageError(f"{where_set}: {error}") from None
     name = process_name(os.getpid())
     endpoint = Endpoint(at, f"{at} (from {where_set})", _keys(environ, name))
-    address = address or local_address_toward(at.host, at.port)
+    address = address or local_address_toward(at.host, at.port, connect_timeout_s)
     identity = Identity(job_id, name, min_replicas=0, progress_timeout_s=0.0)
 
     def join(observer: FailureObserver) -> Membership:

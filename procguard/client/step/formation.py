@@ -9,6 +9,7 @@ one by one: they vote the step down together, so that all keep to the same round
 from __future__ import annotations
 
 import logging
+import secrets
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -20,6 +21,7 @@ from procguard.client.checkpoint.device import QueuedWork
 from procguard.client.checkpoint.transport import CheckpointTransport
 from procguard.client.membership.membership import Membership
 from procguard.client.step.abort import FencedAbort
+from procguard.client.step.description import Description, all_check_steps, difference, secret_of
 from procguard.client.step.heal_plan import RecoveryPlan, recovery_plan
 from procguard.client.step.process_group import ProcessGroup, Work
 from procguard.client.step.stop import StopAgreement
@@ -34,7 +36,7 @@ from procguard.errors import (
     UnsupportedState,
     UsageError,
 )
-from procguard.wire.divergence import StateSum, parted, with_sum
+from procguard.wire.divergence import StateSum, with_sum
 from procguard.wire.messages import (
     BROKEN_QUORUM,
     Divergence,
@@ -51,10 +53,6 @@ _log = logging.getLogger(__name__)
 STALL_SHARE = 0.5
 """Of the timeout: so long one side of a transfer may be silent. Peers wait for who heals in a collective that
 lasts one timeout, so the rest of it is theirs, to finish the step without the newcomer."""
-
-CHECKS_STEPS = b"\n"
-"""Ends the description of a replica whose process group can check step numbers. Releases without the check
-ignore an empty line, and every lighthouse forwards it."""
 
 _FORMED: Future[None] = Future()
 """Of rounds that need not ask."""
@@ -184,7 +182,10 @@ class Formation:
         state: TrainState,
         stop: StopAgreement,
         diverged: Callable[[Divergence | None], None] = lambda divergence: None,
+        authenticates: bool = False,
     ) -> None:
+        self._authenticate = getattr(pg, "authenticate", None) if authenticates else None
+        self._nonce = ""
         self._membership = membership
         self._pg = pg
         self._transport = transport
@@ -222,8 +223,7 @@ class Formation:
 
     def description(self) -> bytes:
         """Return what this replica tells its peers about its model, data and process group."""
-        suffix = CHECKS_STEPS if getattr(self._pg, "checks_steps", False) else b""
-        return "\n".join(self.alike).encode() + suffix
+        return Description(self.alike, getattr(self._pg, "checks_steps", False), self._nonce).encode()
 
     def run(self, this: Round) -> None:
         """Form the quorum of this round. Raises what only the caller can mend, such as QuorumTimeout."""
@@ -294,6 +294,7 @@ class Formation:
         timeout_s = this.timeout.total_seconds()
         self._rounds += 1
         this.number = self._rounds
+        self._nonce = secrets.token_hex(16) if self._authenticate else ""
         for attempt in range(self._quorum_retries + 1):
             try:
                 asks, goes_on = self._participant(this, broken), this.goes_on and not broken
@@ -330,6 +331,10 @@ class Formation:
         quorum_id = quorum.quorum_id.packed
         if quorum_id != self._configured and self._are_alike(this, quorum, plan):
             handles = [participant.ranks[self._rank].handle for participant in quorum.participants]
+            if self._authenticate is not None:
+                self._authenticate(secret := secret_of(quorum, self._rank))
+                if not secret:
+                    _log.warning("Collectives are not authenticated: a replica runs an older ProcGuard")
             try:
                 self._pg.configure(handles, plan.replica_rank, quorum_id, self._timeout)
             except CollectiveAborted as error:
@@ -339,7 +344,7 @@ class Formation:
                 this.fail(error)
             else:
                 self._configured = quorum_id
-                self.checks_steps = all(parted(p.data)[0].endswith(CHECKS_STEPS) for p in quorum.participants)
+                self.checks_steps = all_check_steps(quorum)
         this.plan, this.behind = plan, plan.is_behind
         self._last = this.quorum = quorum  # before ``error`` is read: who reports one reads this after that
         return True
@@ -348,9 +353,9 @@ class Formation:
         """Whether all train the same. Who differs from those that are up to date has to go; the others lose
         this step, for a collective of different sizes can end the process (Gloo's does)."""
         example, ours = (quorum.participants[rank] for rank in (plan.up_to_date[0], plan.replica_rank))
-        if difference := _difference(ours, example):
-            raise UsageError(f"{difference}; start all replicas with the same model, data and settings")
-        different = next(filter(None, (_difference(each, example) for each in quorum.participants)), "")
+        if found := difference(ours, example):
+            raise UsageError(f"{found}; start all replicas with the same model, data and settings")
+        different = next(filter(None, (difference(each, example) for each in quorum.participants)), "")
         if different:
             this.fail(CollectiveError(different, quorum.quorum_id.packed))
         return not different
@@ -423,13 +428,3 @@ class Formation:
             _log.warning("Healing from %s failed, the next step tries again: %s", source.replica_id, error)
         else:
             _log.info("Fetched the state of step %d from %s", plan.step, source.replica_id)
-
-
-def _difference(one: Participant, other: Participant) -> str:
-    """What the two say differently; who has not said something yet does not differ in it."""
-    lines = [parted(each.data)[0].split(b"\n") for each in (one, other)]
-    for ours, theirs in zip(*lines, strict=False):
-        if ours and theirs and ours != theirs:
-            ours_text, theirs_text = ours.decode(errors="replace"), theirs.decode(errors="replace")
-            return f"replica {one.replica_id} trains {ours_text}, replica {other.replica_id} {theirs_text}"
-    return ""

@@ -19,6 +19,7 @@ from enum import Enum
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
+from procguard.client.checkpoint.device import finish_writes
 from procguard.client.checkpoint.transport import CheckpointTransport
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
@@ -91,6 +92,8 @@ class StepOptions(NamedTuple):
     learns_progress: bool = False
     """``progress_timeout`` is "auto"."""
     may_differ: tuple[str, ...] = ()
+    authenticates: bool = False
+    """The connection to the lighthouse is encrypted, so a quorum can carry a secret."""
 
 
 class Replica:
@@ -133,7 +136,7 @@ class Replica:
         self._round: Round | None = None
         self._steps_begun = 0
         self._closed = False
-        pg.advertise(host)
+        pg.advertise(getattr(pg, "given_host", None) or host)
         transport.advertise(host)
         self._abort = FencedAbort(
             replica_id,
@@ -160,6 +163,7 @@ class Replica:
             quorum_retries=options.quorum_retries,
             state=self._state,
             stop=self._stop,
+            authenticates=options.authenticates,
             diverged=self._state_check.tell,
         )
         self._quorum_thread = start_worker("procguard-quorum")
@@ -287,7 +291,7 @@ class Replica:
             work,
             buffers,
             timeout=self._options.timeout,
-            finish=partial(scaled, many, divisor) if divisor > 1 else None,
+            finish=partial(_divide, many, divisor) if divisor > 1 else None,
             on_error=partial(self._fail, this),
             waiting=partial(self._phases.during, Phase.COLLECTIVE),
             convert=self._convert_future,
@@ -779,3 +783,8 @@ class Replica:
     def _bound_progress(self, timeout_s: float) -> None:
         """Not at once: the train loop holds a lock."""
         self._membership.call_later(0.0, partial(self._membership.bound_progress, timeout_s))
+
+
+def _divide(buffers: Sequence[Any], divisor: int) -> None:
+    scaled(buffers, divisor)
+    finish_writes(buffers)

@@ -14,6 +14,7 @@ from contextlib import suppress
 import zmq
 
 from procguard.errors import UsageError
+from procguard.system.data_ports import candidate_ports
 from procguard.transport.base import Frame
 from procguard.transport.zmq.authenticator import Authenticator
 from procguard.transport.zmq.keys import MemberKeys
@@ -74,6 +75,13 @@ class ZmqRankServer:
         self._address = endpoint(host, port).removeprefix("tcp://")
 
     def _listen(self, host: str, bind: str | None, port: int) -> int:
+        *others, last = candidate_ports(port)
+        for candidate in others:
+            with suppress(UsageError):
+                return self._bind(host, bind, candidate)
+        return self._bind(host, bind, last)
+
+    def _bind(self, host: str, bind: str | None, port: int) -> int:
         if bind is not None:
             return bind_socket(self._router, bind, port, ADVICE)
         try:

@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import time
+from datetime import timedelta
 from pathlib import Path
 
 import torch
@@ -26,6 +27,7 @@ from procguard.adapters.torch import (
     Manager,
     Optimizer,
     ProcessGroupGloo,
+    ProcessGroupNCCL,
     prepare,
 )
 from procguard.errors import UsageError
@@ -246,6 +248,39 @@ def rank_by_rank(variant):
     result = weights(net)
     manager.shutdown()
     return result
+
+
+def killed_peer(backend, moment):
+    """Of three replicas the last is killed. Return the averages of the committed steps."""
+    device = torch.device("cpu" if backend == "gloo" else f"cuda:{replica() if backend == 'nccl' else 0}")
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+    group = ProcessGroupNCCL() if backend == "nccl" else ProcessGroupGloo()
+
+    def die(*_):
+        os.kill(os.getpid(), signal.SIGKILL)
+
+    if replica() == 2 and moment == "connect":
+        group._backend = die
+    manager = Manager(group, len, dict, 2, use_async_quorum=False, timeout=timedelta(minutes=10))
+    Path(f"joined {replica()}").touch()
+    for each in range(3):
+        await_file(f"joined {each}")
+    averages = []
+    while manager.current_step() < 4:
+        manager.start_quorum()
+        loss, bucket = (torch.full((size,), float(replica()), device=device) for size in (1, 1 << 20))
+        if replica() == 2 and moment == "first collective":
+            time.sleep(0.2)  # lets the others enter it
+            die()
+        manager.allreduce(loss)
+        if replica() == 2 and manager.current_step() == 2:
+            die()
+        manager.allreduce(bucket, "sum", on_lost=lambda: None).synchronize()
+        if manager.should_commit():
+            averages.append([loss.item(), *(bucket / manager.num_participants()).unique().tolist()])
+    manager.shutdown()
+    return averages
 
 
 def main(args):

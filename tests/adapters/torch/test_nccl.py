@@ -1,209 +1,191 @@
-"""The NCCL backend before a stand-in for NCCL and for CUDA: what it asks of them, in which order, and when it
-tells of an end. That NCCL itself does as asked only a machine with CUDA devices can show."""
+"""The NCCL backend against a stand-in. Only ``make test-gpu`` on real devices tests NCCL itself."""
 
 from __future__ import annotations
 
+import os
 import threading
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import closing
 from datetime import timedelta
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
-from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout
+from procguard.errors import (
+    CollectiveAborted,
+    CollectiveError,
+    CollectiveMismatch,
+    CollectiveTimeout,
+    UsageError,
+)
+from procguard.wire.messages import Phase
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
-from procguard.adapters.collective.fenced_group import Place, Task  # noqa: E402
-from procguard.adapters.torch import DistributedDataParallel  # noqa: E402
-from procguard.adapters.torch import backends as torch_backends  # noqa: E402
-from procguard.adapters.torch.backends import DTYPES, NcclBackend  # noqa: E402
-from procguard.adapters.torch.group import TorchProcessGroup  # noqa: E402
-from procguard.adapters.torch.payload import Payload, new_pool  # noqa: E402
-from procguard.adapters.torch.quorum import TorchQuorum  # noqa: E402
-from tests.adapters.ranks import DEADLINE_S, LONG, until  # noqa: E402
+from procguard.adapters.torch import DistributedDataParallel, ProcessGroupGloo, ProcessGroupNCCL  # noqa: E402
+from tests.adapters.ranks import DEADLINE_S, LONG, GroupRanks, until  # noqa: E402
+from tests.adapters.torch.nccl_stand_in import Communicator, Cuda, CudaTensor, Fabric, Stream  # noqa: E402
 from tests.replicas import World  # noqa: E402
 
-PLACE = Place(7, 0, ("a", "b"))
+DEVICE = 3
 
 
-class Device:
-    """A CUDA device with one kernel: it adds what the peer has, once the peer is there."""
+def full(value, size=2):
+    return torch.full((size,), float(value)).as_subclass(CudaTensor)
 
-    def __init__(self) -> None:
-        self.asked: list[Any] = []
-        self.has_run = False
-        self.refuses: Exception | None = None
-        self.abort_error: Exception | None = None
 
-    def library(self) -> Any:
-        device = self
+def nccl_threads():
+    return [thread for thread in threading.enumerate() if thread.name.startswith("procguard-nccl")]
 
-        class ProcessGroupNCCL:
-            Options = SimpleNamespace
 
-            def __init__(self, store: Any, rank: int, world_size: int, options: Any) -> None:
-                device.asked.append(("connect", rank, world_size, options._timeout))
+class Ranks(GroupRanks):
+    def make(self, timeout):
+        return ProcessGroupNCCL(timeout)
 
-            def eager_connect_single_device(self, where: Any) -> None:
-                device.asked.append(("eagerly", str(where)))
-
-            def allreduce(self, tensors: list[Any], options: Any) -> Any:
-                if device.refuses is not None:
-                    raise device.refuses
-                device.flats = tensors
-                return SimpleNamespace(wait=lambda: device.asked.append("queued"))
-
-            def abort(self) -> None:
-                device.asked.append("abort")
-                device.has_run = True  # an aborted kernel is over
-                if device.abort_error is not None:
-                    raise device.abort_error
-
-        return ProcessGroupNCCL
-
-    def run(self) -> None:
-        for flat in self.flats:
-            flat.add_(1.0)
-        self.has_run = True
-
-    def event(self) -> Any:
-        return SimpleNamespace(record=lambda: self.asked.append("record"), query=lambda: self.has_run)
-
-    def current_stream(self, where: Any) -> Any:
-        return SimpleNamespace(wait_event=lambda event: self.asked.append("the current stream waits"))
+    def full(self, size, value):
+        return full(value, size)
 
 
 @pytest.fixture
-def device(monkeypatch: pytest.MonkeyPatch) -> Device:
-    device = Device()
-    monkeypatch.setattr(torch_backends.dist, "ProcessGroupNCCL", device.library(), raising=False)
-    cuda = SimpleNamespace(
-        device=lambda where: nullcontext(),
-        Stream=lambda where: "ours",
-        stream=lambda which: nullcontext(device.asked.append(("on", which))),
-        Event=device.event,
-        current_stream=device.current_stream,
-        is_initialized=lambda: False,  # for whoever reads a state
-    )
-    monkeypatch.setattr(torch_backends.torch, "cuda", cuda)
-    return device
-
-
-def quorum_on(timeout_s: float = DEADLINE_S) -> TorchQuorum:
-    quorum = TorchQuorum(PLACE, timeout_s)
-    quorum.adopt(NcclBackend(None, PLACE, timeout_s, torch.device("cuda", 0)))
-    return quorum
-
-
-def begun(quorum: TorchQuorum, *tensors: Any) -> Task:
-    payload = Payload(tensors, "sum", device_type="cpu", dtypes=DTYPES, ranks=2, pool=new_pool())
-    task = Task(payload)
-    quorum.submit(task)
-    return task
-
-
-def test_the_ranks_connect_before_the_first_collective_and_without_a_watchdog(device: Device) -> None:
-    quorum = quorum_on()
-    assert device.asked == [("connect", 0, 2, timedelta(days=365)), ("eagerly", "cuda:0")]
-    quorum.end(CollectiveAborted("the end", 7))
-
-
-def test_it_is_done_when_the_kernels_have_run_not_when_they_are_queued(device: Device) -> None:
-    quorum, gradient = quorum_on(), torch.ones(3)
-    task = begun(quorum, gradient)
-    assert device.asked[2:] == [("on", "ours"), "queued", "record"]
-    assert not task.future.done()
-    device.run()
-    task.future.result(DEADLINE_S)
-    assert gradient.tolist() == [2.0] * 3
-    quorum.end(CollectiveAborted("the end", 7))
-
-
-def test_an_abort_frees_the_waiter_and_then_ends_the_kernels(device: Device) -> None:
-    quorum, gradient = quorum_on(), torch.ones(3)
-    task = begun(quorum, gradient)
-    quorum.end(CollectiveAborted("a peer is over", 7))
-    with pytest.raises(CollectiveAborted, match="a peer is over"):
-        task.future.result(0)
-    until(lambda: "abort" in device.asked)
-    device.run()  # whatever the kernel still does
-    assert gradient.tolist() == [1.0] * 3
-
-
-def test_a_collective_that_takes_too_long_ends_the_quorum(device: Device) -> None:
-    expect_the_end(quorum_on(0.01), device, CollectiveTimeout, "took longer than 0.01 s")
-
-
-def test_one_that_nccl_refuses_does_too(device: Device) -> None:
-    device.refuses = RuntimeError("no memory")
-    expect_the_end(quorum_on(), device, CollectiveError, "no memory")
-
-
-def expect_the_end(quorum: TorchQuorum, device: Device, kind: type[Exception], text: str) -> None:
-    gradient = torch.ones(3)
-    for _ in range(2):
-        with pytest.raises(kind, match=text):
-            begun(quorum, gradient).future.result(DEADLINE_S)
-    until(lambda: "abort" in device.asked)
-    assert gradient.tolist() == [1.0] * 3
-
-
-def test_an_abort_that_fails_harms_nobody(device: Device) -> None:
-    device.abort_error = RuntimeError("unhandled cuda error")
-    quorum_on().end(CollectiveAborted("the end", 7))
-    until(lambda: "abort" in device.asked)
-    until(lambda: not [each for each in threading.enumerate() if each.name == "procguard-nccl"])
-
-
-class OnDevice(TorchProcessGroup):
-    """A group of two ranks, of which the other one is in the stand-in."""
-
-    device_type = "cpu"
-    checks_steps = False
-
-    def _form(self, quorum: TorchQuorum, timeout_s: float) -> None:
-        quorum.adopt(self._backend(None, quorum.place, quorum.timeout_s))
-
-    def _backend(self, store: Any, place: Place, timeout_s: float) -> NcclBackend:
-        return NcclBackend(store, place, timeout_s, torch.device("cuda", 0))
+def fabric(monkeypatch):
+    fabric = Fabric()
+    monkeypatch.setattr(Communicator, "fabric", fabric)
+    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", Communicator, raising=False)
+    monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: True)
+    monkeypatch.setattr(torch, "cuda", Cuda(Stream()))
+    monkeypatch.setattr(ProcessGroupNCCL, "device_type", "cpu")
+    monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")  # as torchrun does
+    monkeypatch.setenv("TORCH_NCCL_NONBLOCKING_TIMEOUT", "60")
+    torch.cuda.index = DEVICE
+    yield fabric
+    fabric.released.set()
+    until(lambda: not nccl_threads())
+    assert fabric.devices <= {DEVICE}, "every thread that calls NCCL selects the device first"
 
 
 @pytest.fixture
-def training(device: Device) -> Iterator[tuple[World, Any, Any]]:
-    """A replica whose backward pass has returned, with its reduction still in the device's queue."""
-    world = World([OnDevice(LONG), OnDevice(LONG)])
-    layer = torch.nn.Linear(2, 1, bias=False)
-    parallel = DistributedDataParallel(world.replicas[0], layer)
-    world.gather(steps=2)
-    world.replicas[0].start_quorum()
-    parallel(torch.ones(1, 2)).sum().backward()
-    assert device.asked[-1] == "the current stream waits"
-    assert not device.has_run, "the host did not wait"
-    yield world, parallel, layer
-    world.close()
+def ranks(fabric):
+    with Ranks() as ranks:
+        yield ranks
 
 
-def test_backward_leaves_the_waiting_to_the_stream_and_should_commit_to_the_host(
-    device: Device, training: tuple[World, Any, Any]
-) -> None:
-    world, _, layer = training
+@pytest.fixture
+def world(fabric):
+    with closing(World([ProcessGroupNCCL(LONG) for _ in range(2)])) as world:
+        world.gather()
+        for replica in world.replicas:
+            replica.start_quorum()
+        yield world
+
+
+def test_a_collective_completes_when_its_kernel_has_run(fabric, ranks):
+    values = [full(1), full(2)]
+    works = [group.allreduce([each]) for group, each in zip(ranks.connected(2), values, strict=True)]
+    assert not works[0].get_future().done()
+    fabric.run(0)
+    assert works[0].wait() and values[0].tolist() == [3, 3]
+
+
+def test_abort_during_connect(fabric, ranks):
+    fabric.stalls, groups = "connect", ranks.add(2)
+    handles = [group.handle() for group in groups]
+    configuring = [ranks.start(group.configure, handles, rank, 1, LONG) for rank, group in enumerate(groups)]
+    until(lambda: len(fabric.ranks) == 2 and fabric.is_stalled.is_set())
+    groups[0].abort(1)
+    assert isinstance(configuring[0].exception(DEADLINE_S), CollectiveAborted)
+    assert fabric.ranks[0].aborted.wait(DEADLINE_S) and not fabric.ranks[0].blocking
+
+
+@pytest.mark.parametrize("stalls", ["initialization", "first collective"])
+def test_abort_frees_a_thread_that_is_launching(fabric, ranks, stalls):
+    fabric.stalls, (group, _) = stalls, ranks.connected(2)
+    trainer = ranks.start(lambda: group.allreduce([full(1)]).wait())
+    assert fabric.is_stalled.wait(DEADLINE_S)
+    group.abort(1)
+    assert isinstance(trainer.exception(DEADLINE_S / 2), CollectiveAborted)
+    fabric.released.set()
+    assert fabric.ranks[0].aborted.wait(DEADLINE_S)
+
+
+@pytest.mark.parametrize("stalls", [None, "first collective"])
+def test_a_timeout_aborts_the_communicator(fabric, ranks, stalls):
+    fabric.stalls, (group, _), values = stalls, ranks.connected(2, timeout=timedelta(seconds=0.05)), full(1)
+    assert isinstance(group.allreduce([values]).get_future().exception(DEADLINE_S), CollectiveTimeout)
+    assert fabric.ranks[0].aborted.wait(DEADLINE_S) and values.tolist() == [1, 1]
+
+
+def test_a_network_error_fails_the_collective_and_not_the_process(fabric, ranks):
+    work = ranks.connected(2)[0].allreduce([full(1)])
+    fabric.break_network(0, RuntimeError("NCCL error\nLast error:\nConnection closed by remote peer"))
+    with pytest.raises(CollectiveError, match="remote peer"):
+        work.wait()
+    assert not fabric.process_killed
+    assert Communicator(None, 2, 3, Communicator.Options()).has_watchdog, "the user's groups stay protected"
+    assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "1"
+
+
+def test_connect_errors_keep_nccls_reason(fabric, ranks):
+    fabric.connect_error = RuntimeError("NCCL error\nncclInvalidUsage\nLast error:\nDuplicate GPU detected")
+    groups = ranks.add(2)
+    handles = [group.handle() for group in groups]
+    errors = ranks.outcomes(lambda rank, group: group.configure(handles, rank, 1, LONG), groups)
+    assert "Duplicate GPU" in str(errors)
+
+
+def test_torch_without_abort_is_rejected(fabric, monkeypatch):
+    monkeypatch.delattr(Communicator, "abort")
+    with pytest.raises(UsageError, match=r"2\.6"):
+        ProcessGroupNCCL()
+
+
+def test_an_average_is_delivered_while_the_training_stream_waits_for_a_later_collective(fabric, world):
+    losses = [full(1), full(2)]
+    works = [replica.allreduce(loss) for replica, loss in zip(world.replicas, losses, strict=True)]
+    world.replicas[0].allreduce(full(1), "sum", on_lost=lambda: None).synchronize()
+    fabric.run(0)
+    assert works[0].result(DEADLINE_S / 2).tolist() == [1.5, 1.5]
+    assert torch.cuda.default.kernels and not torch.cuda.default.synchronized_by
+    results = world.groups[0]._quorum._backend._results
+    assert results.synchronized_by == ["procguard-nccl"] * 2, "after the copy, and after the division"
+
+
+def test_a_finished_kernel_does_not_commit_if_a_peer_aborted(fabric, world):
+    works = [replica.allreduce(full(1)) for replica in world.replicas]
+    fabric.skip(0)
+    assert works[0].result(DEADLINE_S).tolist() == [0.5, 0.5], "wrong, and without any error"
     with ThreadPoolExecutor(1) as thread:
-        verdict = thread.submit(world.replicas[0].should_commit)
-        assert not verdict.done()
-        device.run()
-        assert verdict.result(DEADLINE_S)
-    assert layer.weight.grad.tolist() == [[1.5, 1.5]], "half of ours, and what the peer has"
+        commits = thread.submit(world.replicas[0].should_commit)
+        world.memberships[0].wait_until_shown(Phase.COLLECTIVE)
+        world.replicas[1].report_error(RuntimeError("aborted"))
+        assert commits.result(DEADLINE_S) is False
 
 
-def test_gradients_leave_a_reduction_that_was_given_up_before_the_train_loop_hears_of_it(
-    device: Device, training: tuple[World, Any, Any]
-) -> None:
-    world, _, layer = training
-    world.groups[0].abort(world.groups[0]._quorum.place.quorum_id)
-    assert not world.replicas[0].should_commit()
-    device.run()  # whatever the kernel still does
-    assert layer.weight.grad.tolist() == [[0.0, 0.0]]
+def test_collectives_of_different_steps_abort(fabric, ranks):
+    works = [group.allreduce([full(1)], step=step) for step, group in enumerate(ranks.connected(2))]
+    assert all(isinstance(work.get_future().exception(DEADLINE_S), CollectiveMismatch) for work in works)
+
+
+@pytest.mark.parametrize("aborts", [False, True])
+def test_backward_does_not_block_the_host(fabric, world, aborts):
+    layers = [torch.nn.Linear(1, 1, bias=False) for _ in range(2)]
+    wrappers = [*map(DistributedDataParallel, world.replicas, layers)]
+    for rank, wrapper in enumerate(wrappers):
+        wrapper(torch.full((1,), rank + 1.0)).backward()
+    assert torch.cuda.default.kernels and not any(k.finished.is_set() for k in torch.cuda.default.kernels)
+    if aborts:
+        world.replicas[0].report_error(RuntimeError("aborted"))
+        assert not world.replicas[0].should_commit()
+    fabric.run(0)
+    if not aborts:
+        assert world.all_do(lambda rank, replica: replica.should_commit()) == [True, True]
+    assert layers[0].weight.grad.item() == (0.0 if aborts else 1.5)
+
+
+def test_gloo_reduces_cuda_tensors_through_host_copies(fabric, ranks):
+    class OnDevice(CudaTensor):
+        device = torch.device("cuda", DEVICE)
+
+    ranks.make = ProcessGroupGloo
+    values = [full(value).as_subclass(OnDevice) for value in (1, 2)]
+    works = [g.allreduce([each], in_place=True) for g, each in zip(ranks.connected(2), values, strict=True)]
+    assert all(work.wait() for work in works) and values[0].tolist() == [3, 3]
+    assert len(torch.cuda.default.synchronized_by) == 2, "each result was copied back to the device"

@@ -356,4 +356,5 @@ def test_a_name_that_is_none_is_said_to_be_none() -> None:
 
 def test_the_way_to_a_host_begins_at_an_address_of_ours() -> None:
     assert local_address_toward("127.0.0.1", 29510) == "127.0.0.1"
-    assert local_address_toward("no-such-host.invalid", 29510) == "127.0.0.1"
+    with pytest.raises(LighthouseUnreachable, match="no-such-host"):
+        local_address_toward("no-such-host.invalid", 29510)

@@ -1,0 +1,59 @@
+"""What a replica tells the other members of a quorum in ``Participant.data``.
+
+The lighthouse forwards this text without reading it. Release 25e89d7 compares it line by line, ignoring empty
+lines and lines that it does not have itself. Additions therefore come after empty lines, at the end.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from procguard.wire.divergence import parted
+from procguard.wire.messages import Participant, Quorum
+
+_NONCE = b"\n" * 32 + b"\x02"
+_CHECKS_STEPS = b"\n"
+
+
+class Description(NamedTuple):
+    """The decoded text."""
+
+    lines: Sequence[str]
+    """From ``require_alike``."""
+    checks_steps: bool = False
+    nonce: str = ""
+    """This replica's contribution to the quorum's secret. Only sent over an encrypted connection."""
+
+    def encode(self) -> bytes:
+        nonce = _NONCE + self.nonce.encode() if self.nonce else b""
+        return "\n".join(self.lines).encode() + nonce + (_CHECKS_STEPS if self.checks_steps else b"")
+
+    @classmethod
+    def of(cls, participant: Participant) -> Description:
+        text = parted(participant.data)[0]
+        lines, _, nonce = text.removesuffix(_CHECKS_STEPS).partition(_NONCE)
+        checks_steps = text.endswith(_CHECKS_STEPS)
+        return cls(lines.decode(errors="replace").split("\n"), checks_steps, nonce.decode(errors="replace"))
+
+
+def difference(one: Participant, other: Participant) -> str:
+    """Describe the first line in which two replicas differ, ignoring lines that only one has."""
+    for ours, theirs in zip(Description.of(one).lines, Description.of(other).lines, strict=False):
+        if ours and theirs and ours != theirs:
+            return f"replica {one.replica_id} trains {ours}, replica {other.replica_id} {theirs}"
+    return ""
+
+
+def all_check_steps(quorum: Quorum) -> bool:
+    """Return whether every member can check step numbers in collectives."""
+    return all(Description.of(each).checks_steps for each in quorum.participants)
+
+
+def secret_of(quorum: Quorum, group_rank: int) -> bytes:
+    """Return a key that only the members of this quorum know; empty if a member cannot authenticate."""
+    nonces = [Description.of(each).nonce for each in quorum.participants]
+    if not all(nonces):
+        return b""
+    return hashlib.sha256(f"{quorum.quorum_id.packed} {group_rank} {' '.join(nonces)}".encode()).digest()

@@ -1,0 +1,204 @@
+"""Addresses, ports and authentication of the connections between replicas."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+import uuid
+from contextlib import ExitStack, closing
+from urllib.parse import urlsplit
+
+import numpy as np
+import psutil
+import pytest
+
+from benchmarks.fleet import lighthouse
+from procguard.adapters.collective import RingProcessGroup
+from procguard.adapters.collective.links import GreetingReader, Kind, RingPlace, greet
+from procguard.client import Manager
+from procguard.client.checkpoint.transport import HTTPTransport
+from procguard.client.membership.lighthouse_client import local_address_toward
+from procguard.client.step.description import Description, secret_of
+from procguard.errors import CollectiveError, ConfigError, UsageError
+from procguard.transport.zmq.rank_server import ZmqRankServer
+from tests.adapters.ranks import DEADLINE_S, LONG, assert_works
+from tests.adapters.ring_ranks import Ranks, call_port, port_of
+from tests.client.fakes import participant, quorum
+from tests.keys import Keys
+
+
+def listening_on(port):
+    connections = psutil.net_connections("tcp")
+    return {c.laddr.ip for c in connections if c.status == "LISTEN" and c.laddr.port == port}
+
+
+def test_a_failed_lookup_is_retried(monkeypatch):
+    answers = [socket.getaddrinfo("127.0.0.1", 1, type=socket.SOCK_DGRAM), None]
+
+    def lookup(*args, **kwargs):
+        if (answer := answers.pop()) is None:
+            raise socket.gaierror(socket.EAI_AGAIN, "try again")
+        return answer
+
+    monkeypatch.setattr(socket, "getaddrinfo", lookup)
+    assert local_address_toward("lighthouse", 1, DEADLINE_S) == "127.0.0.1" and not answers
+
+
+def test_data_ports_come_from_the_range(monkeypatch):
+    monkeypatch.setenv("PROCGUARD_PORT_RANGE", "19700-19799")
+    with Ranks() as ranks, closing(ZmqRankServer("127.0.0.1")) as server, ExitStack() as stack:
+        stack.callback((transport := HTTPTransport(LONG)).shutdown)
+        ports = {
+            port_of(ranks.add(1)[0].handle()),
+            port_of(server.address),
+            urlsplit(transport.metadata()).port,
+        }
+        assert len(ports) == 3 and ports <= set(range(19700, 19800))
+        monkeypatch.setenv("PROCGUARD_PORT_RANGE", f"{min(ports)}-{min(ports)}")
+        with pytest.raises(UsageError, match="PROCGUARD_PORT_RANGE"):
+            RingProcessGroup()
+
+
+@pytest.mark.parametrize("text", ["29600", "9-1", "0-5", "1-70000", "a-b"])
+def test_an_invalid_port_range_is_rejected(monkeypatch, text):
+    monkeypatch.setenv("PROCGUARD_PORT_RANGE", text)
+    with pytest.raises(ConfigError, match=text):
+        RingProcessGroup()
+
+
+@pytest.mark.parametrize("secret", [b"", b"of another quorum"])
+def test_a_connection_without_the_secret_is_refused_and_does_no_harm(secret):
+    with Ranks() as ranks:
+        groups = ranks.add(2)
+        handles = tuple(group.handle() for group in groups)
+        for group in groups:
+            group.authenticate(b"secret")
+        first = ranks.start(groups[0].configure, handles, 0, 1, LONG)
+        with call_port(handles[0]) as outsider:
+            greet(outsider, Kind.HELLO, RingPlace(1, 1, handles, secret))
+            assert GreetingReader().read(outsider).kind == Kind.REFUSE
+        groups[1].configure(handles, 1, 1, LONG)
+        first.result(DEADLINE_S)
+        assert_works(ranks, groups)
+
+
+def test_a_successor_without_the_secret_is_refused():
+    with Ranks() as ranks, socket.create_server(("127.0.0.1", 0)) as server:
+        (group,) = ranks.add(1)
+        group.authenticate(b"secret")
+        handles = (group.handle(), f"127.0.0.1:{server.getsockname()[1]}")
+        configuring = ranks.start(group.configure, handles, 0, 1, LONG)
+        with server.accept()[0] as connection:
+            greet(connection, Kind.WELCOME, RingPlace(1, 1, handles))
+            with pytest.raises(CollectiveError, match="authentication"):
+                configuring.result(DEADLINE_S)
+
+
+def test_a_quorum_with_an_older_member_has_no_secret():
+    current = participant("a", data=Description(["model"], True, "ab").encode())
+    assert Description.of(current) == (["model"], True, "ab")
+    assert secret_of(quorum(1, current), 0) and not secret_of(quorum(1, current, participant("b")), 0)
+
+
+def test_a_job_with_keys_uses_a_new_secret_per_quorum_and_binds_the_advertised_loopback(
+    tmp_path, monkeypatch
+):
+    keys, secrets = Keys(tmp_path / "keys"), []
+    monkeypatch.setenv("PROCGUARD_KEYS", str(keys.directory))
+    with lighthouse(f"--keys={keys.directory}") as address, ExitStack() as stack:
+        groups, managers = [RingProcessGroup(), RingProcessGroup(host="127.0.0.7")], []
+        for group, name, host in zip(groups, "ab", ("127.0.0.1", "127.0.0.7"), strict=True):
+            manager = Manager(
+                group,
+                len,
+                dict,
+                2,
+                lighthouse_addr=address.replace("localhost", "127.0.0.1"),
+                replica_id=name,
+            )
+            stack.callback(manager.shutdown)
+            managers.append(manager)
+            assert group.handle().startswith(host)
+            assert (
+                listening_on(port_of(group.handle()))
+                == listening_on(manager._transport._source.port)
+                == {host}
+            )
+        for _ in range(2):
+            for manager in managers:
+                manager.start_quorum()
+            for work in [manager.allreduce(np.ones(1)) for manager in managers]:
+                work.wait()
+            assert [manager.errored() for manager in managers] == [None, None]
+            secrets += {group._quorum.place.secret for group in groups}
+            for manager in managers:
+                manager.report_error(RuntimeError("forces a new quorum"))
+                manager.should_commit()
+    assert len(secrets) == len(set(secrets)) == 2 and all(secrets)
+
+
+def test_an_unknown_gloo_interface_is_rejected(monkeypatch):
+    pytest.importorskip("torch")
+    from procguard.adapters.torch import ProcessGroupGloo
+
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo,missing0")
+    group = ProcessGroupGloo()
+    with pytest.raises(ConfigError, match="missing0"):
+        group.configure([group.handle()], 0, 1, LONG)
+    group.shutdown()
+
+
+RANK = """
+import json, os, sys, psutil, torch
+from datetime import timedelta
+from procguard.adapters.torch import ProcessGroupGloo
+
+rank, carried = int(sys.argv[1]), []
+for case, (net, interface) in enumerate([(0, ""), (1, ""), (0, "net1")]):
+    os.environ.update(GLOO_SOCKET_IFNAME=interface, PROCGUARD_PORT_RANGE=f"{2000 + case}-{2000 + case}")
+    group = ProcessGroupGloo(host=f"10.9.{net}.{rank + 1}")
+    print(flush=True), input()
+    before = psutil.net_io_counters(pernic=True)
+    group.configure([f"10.9.{net}.{each}:{2000 + case}" for each in (1, 2)], rank, 1, timedelta(seconds=60))
+    group.allreduce([torch.ones(1 << 20)]).wait()
+    after = psutil.net_io_counters(pernic=True)
+    carried.append([name for name in after if after[name].bytes_recv - before[name].bytes_recv > 1 << 20])
+print(json.dumps(carried), flush=True), input()
+"""
+
+
+def test_gradients_use_the_selected_interface_of_two():
+    pytest.importorskip("torch")
+    hosts = [f"procguard-{uuid.uuid4().hex[:8]}" for _ in range(2)]
+
+    def ip(command, check=True):
+        return subprocess.run(["ip", *command.split()], check=check, capture_output=True).returncode
+
+    with ExitStack() as stack:
+        for host in hosts:
+            if os.geteuid() or not shutil.which("ip") or ip(f"netns add {host}", check=False):
+                pytest.skip("network namespaces require root and iproute2")
+            stack.callback(ip, f"netns delete {host}")
+        for net in range(2):
+            ip(f"-n {hosts[0]} link add net{net} type veth peer name net{net} netns {hosts[1]}")
+            for rank, host in enumerate(hosts):
+                ip(f"-n {host} address add 10.9.{net}.{rank + 1}/24 dev net{net}")
+                ip(f"-n {host} link set net{net} up")
+        ranks = []
+        for rank, host in enumerate(hosts):
+            command = ["ip", "netns", "exec", host, sys.executable, "-c", RANK, str(rank)]
+            ranks.append(
+                stack.enter_context(
+                    subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+                )
+            )
+            stack.callback(ranks[-1].kill)
+        for _ in range(4):  # a barrier before each case, and the result
+            lines = [rank.stdout.readline() for rank in ranks]
+            for rank in ranks:
+                rank.stdin.write(b"\n")
+    assert [json.loads(line) for line in lines] == [[["net0"], ["net1"], ["net1"]]] * 2
