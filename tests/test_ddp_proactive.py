@@ -141,7 +141,7 @@ def test_the_survivors_go_on(jobs: dict[tuple[str, bool], Job], how: str, is_pro
         assert committed == sorted(set(committed)) and committed[-1] == STEPS
         gave_up = not all(step["committed"] for step in steps)
         # Who is told before its collective has begun loses no step.
-        assert gave_up or is_proactive or "asking for a quorum again" in survivor.log.read_text(), job.tail()
+        assert gave_up or is_proactive or "requesting a new quorum" in survivor.log.read_text(), job.tail()
         losses = [step["loss"] for step in steps if step["committed"]]
         assert sum(losses[-5:]) / 5 < losses[0] - 0.2, losses
     assert len(weights) == 1, job.tail()

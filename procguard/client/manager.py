@@ -1,4 +1,4 @@
-"""``Manager``: fault tolerance in the train loop. One quorum, one collective, one decision a step.
+"""``Manager``: fault tolerance for a training loop.
 
 ::
 
@@ -6,13 +6,13 @@
     while manager.current_step() < STEPS:
         manager.start_quorum()                   # overlaps with the forward pass
         gradients = compute()
-        manager.allreduce(gradients).wait()      # never raises, ends at once when a peer dies
+        manager.allreduce(gradients).wait()      # returns immediately if a peer fails
         if manager.should_commit():
             optimizer_step(gradients)
     manager.shutdown()
 
-Names, order and defaults are torchft's. How a step goes is in ``replica``; here it is wired: the lighthouse
-over ZeroMQ, the listener in a process of its own, checkpoints over HTTP.
+The constructor accepts torchft's arguments. ``replica`` implements the step; this module connects it to the
+lighthouse, the listener process and the checkpoint transport.
 """
 
 from __future__ import annotations
@@ -46,51 +46,59 @@ meanwhile, or the lighthouse be started anew."""
 
 
 class Manager(Replica):
-    """One replica's fault tolerance.
+    """Coordinates one rank of a replica with the rest of the job.
 
-    Construction joins the lighthouse. Make it in the main thread: the kernel then tells of this process's
-    death within a millisecond, whatever its size. From then on a process that one of ProcGuard's errors ends
-    exits with a status of ``procguard.exit_codes``.
+    The constructor joins the lighthouse. Call it from the main thread, so that a crash of this process is
+    detected before the kernel has freed its memory. Afterward, an uncaught ProcGuard error exits the process
+    with a code from ``procguard.exit_codes``.
 
     Args:
-        pg: the process group that reduces across replicas; configured anew for each quorum.
-        load_state_dict, state_dict: take over and give out the train loop's state. Allowed in it: None, bool,
-            int, float, str, bytes, list, tuple, dict with str or int keys, arrays and tensors.
-        min_replica_size: fewer replicas than this commit no step.
-        use_async_quorum: let the quorum form while the forward pass runs; a healing replica then contributes
-            nothing to the step in which it heals.
-        timeout: for collectives, configuration and healing: longer than the state takes to be fetched, since
-            the others wait in a collective meanwhile.
-        quorum_timeout: for a quorum to form. The log says what it waits for.
-        connect_timeout: for the lighthouse to answer at first.
-        rank, world_size: of this process in its replica group; None: RANK and WORLD_SIZE, or 0 of 1.
-        init_sync: before the first step all take over the state of one replica.
-        max_retries: how many steps in a row may fail to commit before ``should_commit`` raises; None: any.
-        quorum_retries: how often a quorum that timed out is asked for again.
-        store_addr, store_port, port: of torchft's signature; not needed here, nor is PROCGUARD_MANAGER_PORT:
-            rank 0 serves its group on a free port, which the others hear of from the lighthouse.
-        hostname: the address peers reach this machine at; None: the one it reaches the lighthouse from.
-        heartbeat_interval: accepted for torchft's sake; the lighthouse gives the interval to all.
-        checkpoint_transport: None: ``HTTPTransport``.
-        job_id: jobs on one lighthouse never see each other.
-        proactive_recovery: None: PROCGUARD_PROACTIVE_RECOVERY, or True. False spawns no listening process,
-            and no notice aborts anything: a survivor waits for its collective's own error or timeout.
-        progress_timeout: declare this replica failed when it computes for longer without a sign of progress;
-            "auto": for ten times as long as it usually does, learned while it trains, and 30 s at least.
-        check_state_every: compare the replicas' states, to the last bit, each time so many steps have been
-            committed; 0: never. Give all replicas the same. It reads once what ``state_dict`` returns.
-        on_divergence: "report": tell of those that differ (``divergences``, the log, ``procguard status``);
-            "heal": they also take over the state of the majority, where there is one.
-        may_differ: keys of the state whose values are each replica's own, such as ``["rng", "loader"]``;
-            batch norm's statistics are never compared.
-        stop_signals: such as ``["SIGTERM", "SIGUSR1"]``: each asks for a stop instead of ending this process.
-            Then ``should_stop`` says to all ranks after which step they end.
-        stop_scope: what stops at such a signal: "group", this replica, or "job", all replicas. The same holds
-            for the moment that PROCGUARD_STOP_AT names, as ``procguard-run --from-slurm`` sets it.
+        pg: the process group that reduces across replicas. It is reconfigured for each quorum.
+        load_state_dict: loads a peer's training state.
+        state_dict: returns the training state, which may contain None, bool, int, float, str, bytes, lists,
+            tuples, dicts with str or int keys, arrays, tensors and DTensors. It may be called whenever a
+            quorum is requested, so return references rather than copies, and do not call collectives.
+        min_replica_size: minimum number of replicas required to commit a step.
+        use_async_quorum: form the quorum during the forward pass. A replica then contributes no gradients to
+            the step in which it heals.
+        timeout: for collectives, reconfiguration and healing. It must exceed the time to transfer the state,
+            because peers wait in a collective meanwhile.
+        quorum_timeout: for a quorum to form. The log shows which replicas are missing.
+        connect_timeout: for the first response from the lighthouse.
+        rank: rank within the replica. Default: ``RANK``, or 0.
+        world_size: number of ranks in the replica. Default: ``WORLD_SIZE``, or 1.
+        world_size_mode: whether replicas beyond ``min_replica_size`` contribute or are spares.
+        lighthouse_addr: ``host:port``. Default: ``PROCGUARD_LIGHTHOUSE``.
+        replica_id: name of the replica. Default: ``REPLICA_ID``, ``REPLICA_GROUP_ID``, or a generated name.
+        init_sync: copy one replica's state to all others in the first step.
+        max_retries: consecutive failed steps allowed before ``should_commit`` raises. None means no limit.
+        quorum_retries: number of retries after a quorum request times out.
+        store_addr, store_port, port, heartbeat_interval: accepted for compatibility with torchft and ignored,
+            as is ``PROCGUARD_MANAGER_PORT``.
+        hostname: the address at which peers reach this machine. Default: the process group's ``host``, or the
+            local address that routes to the lighthouse.
+        checkpoint_transport: transfers state for healing. Default: ``HTTPTransport``.
+        job_id: separates jobs that share a lighthouse.
+        proactive_recovery: start a listener process and abort collectives on failure notifications. If False,
+            survivors wait for the collective's own error or timeout. Default:
+            ``PROCGUARD_PROACTIVE_RECOVERY``, or True.
+        progress_timeout: mark this replica as failed if it computes for this long without progress. "auto"
+            uses ten times the usual duration, and at least 30 seconds.
+        check_state_every: compare checksums of the replicas' states every N committed steps; 0 disables the
+            check. Use the same value on all replicas.
+        on_divergence: "report" shows diverged replicas in ``divergences()``, the log and ``procguard
+            status``. With "heal" they also load the majority's state, if there is a majority.
+        may_differ: keys of the state that are specific to each replica, such as ``["rng", "loader"]``. They
+            are neither compared nor overwritten by healing. Batch norm statistics are never compared.
+        stop_signals: signals that request a graceful stop instead of terminating the process, such as
+            ``["SIGTERM", "SIGUSR1"]``. See ``should_stop``.
+        stop_scope: "group" stops this replica, and "job" stops all replicas. Applies to ``stop_signals`` and
+            to the deadline in ``PROCGUARD_STOP_AT``.
 
     Raises:
-        UsageError: an argument or a variable cannot work.
-        LighthouseUnreachable, LighthouseRejected: it could not join within ``connect_timeout``.
+        UsageError: an argument or environment variable is invalid.
+        LighthouseUnreachable: the lighthouse did not respond within ``connect_timeout``.
+        LighthouseRejected: the lighthouse rejected this replica.
     """
 
     def __init__(
@@ -131,8 +139,8 @@ class Manager(Replica):
         if not callable(getattr(pg, "advertise", None)):
             kind = f"{type(pg).__module__}.{type(pg).__qualname__}"
             raise UsageError(
-                f"pg is a {kind}, which this Manager cannot configure; take ProcessGroupGloo or "
-                "ProcessGroupNCCL of procguard.adapters.torch"
+                f"pg is a {kind}, which this Manager cannot configure; use ProcessGroupGloo or "
+                "ProcessGroupNCCL from procguard.adapters.torch"
             )
         options = ManagerOptions.resolve(
             lighthouse_addr=lighthouse_addr,
@@ -153,7 +161,7 @@ class Manager(Replica):
         )
         if not isinstance(world_size_mode, WorldSizeMode):
             known = " or ".join(map(str, WorldSizeMode))
-            raise UsageError(f"world_size_mode is {world_size_mode!r}; give {known}")
+            raise UsageError(f"world_size_mode is {world_size_mode!r}; use {known}")
         state_check = StateCheck(
             options.check_state_every,
             heals=heals_divergence(on_divergence),
@@ -197,14 +205,14 @@ class Manager(Replica):
         where = f"at replica {options.replica_id}"
         self._stop_signals.install(lambda name: self._stop.want(scope, f"{name} {where}"))
         self._stop_timer = stop_timer(
-            options.stop_at, partial(self._stop.want, scope, "the job's time is nearly over")
+            options.stop_at, partial(self._stop.want, scope, "the job is approaching its time limit")
         )
 
     def shutdown(self, wait: bool = True) -> None:
-        """Leave the job in good order: the others go on without waiting for this replica.
+        """Leave the job gracefully. The other replicas continue without waiting.
 
         Args:
-            wait: let transfers that heal others finish first.
+            wait: first let peers finish healing from this replica.
         """
         super().shutdown(wait)
         self._stop_signals.close()

@@ -77,7 +77,7 @@ class ManagerOptions:
         rank, world_size = _group(group_rank, group_world_size, found)
         proactive = proactive_recovery if proactive_recovery is not None else found.proactive_recovery
         if proactive not in (True, False, None):
-            raise UsageError(f"proactive_recovery is {proactive!r}; give True, False or None")
+            raise UsageError(f"proactive_recovery is {proactive!r}; use True, False or None")
         progress = found.progress_timeout if found.progress_timeout is not None else progress_timeout
         if progress is not None and progress != "auto":
             progress = positive("progress_timeout", progress)
@@ -154,8 +154,8 @@ def _group_run(found: TrainerSettings) -> str:
         parts.append(f"{found.master_addr}:{found.master_port}")
     if not parts:
         raise UsageError(
-            "a replica group of several ranks needs a name for its run, alike on all ranks: torchrun sets "
-            "one; by hand set MASTER_ADDR and MASTER_PORT"
+            "a replica group of several ranks needs a run ID that all ranks share; launch it with "
+            "torchrun, or set MASTER_ADDR and MASTER_PORT"
         )
     return " ".join(parts)
 
@@ -168,7 +168,8 @@ def _replica_id(found: TrainerSettings, world_size: int) -> str:
     if world_size > 1:
         raise UsageError(
             f"this process is one of {world_size} ranks of a replica group without a name; set "
-            "REPLICA_GROUP_ID (or REPLICA_ID) alike on all its ranks, or pass replica_id"
+            "REPLICA_GROUP_ID (or REPLICA_ID) to the same value on all its ranks, or pass "
+            "replica_id"
         )
     return process_name(os.getpid())
 
@@ -186,7 +187,7 @@ def heals_divergence(value: object) -> bool:
     """What ``on_divergence`` says. Raises ``UsageError``."""
     if value not in ("report", "heal"):
         raise UsageError(
-            f'on_divergence is {value!r}; give "report" or "heal" (a function that is to be told goes into '
+            f'on_divergence is {value!r}; use "report" or "heal" (register callbacks with '
             "manager.on_divergence(...))"
         )
     return value == "heal"
@@ -196,7 +197,7 @@ def names_of_keys(value: Collection[str]) -> tuple[str, ...]:
     """What ``may_differ`` says. Raises ``UsageError``."""
     if isinstance(value, str) or not all(isinstance(name, str) and name for name in value):
         raise UsageError(
-            f'may_differ is {value!r}; give a list of keys of the state, such as ["rng", "loader"]'
+            f'may_differ is {value!r}; use a list of keys of the state, such as ["rng", "loader"]'
         )
     return tuple(value)
 
@@ -207,17 +208,17 @@ def _host(value: str) -> str:
     try:
         parse_address(f"[{text}]" if ":" in text and not text.startswith("[") else text)
     except UsageError:
-        raise UsageError(f"hostname is {text!r}; give a name or an address of this machine") from None
+        raise UsageError(f"hostname is {text!r}; use a name or an address of this machine") from None
     return text
 
 
 def _text(what: str, value: object) -> str:
     if not isinstance(value, str):
-        raise UsageError(f"{what} is {value!r}; give text, such as {str(value)!r}")
+        raise UsageError(f"{what} is {value!r}; use a string, such as {str(value)!r}")
     return value
 
 
 def _count(what: str, value: object, least: int = 0) -> int:
     if type(value) is not int or value < least:
-        raise UsageError(f"{what} is {value!r}; give a whole number, {least} or more")
+        raise UsageError(f"{what} is {value!r}; use an integer, {least} or more")
     return value

@@ -121,7 +121,7 @@ def test_the_folder_gives_it_out_and_nothing_else() -> None:
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        ({"state_dict": dict}, "give both or neither"),
+        ({"state_dict": dict}, "load_state_dict"),
         ({"min_replica_size": 0}, "min_replica_size is 0"),
         ({"lighthouse_addr": None}, "no lighthouse address"),
     ],

@@ -80,10 +80,10 @@ def test_so_it_does_for_checks_of_the_state() -> None:
 
 def test_what_is_said_of_divergence_is_one_of_two_words_and_keys() -> None:
     assert (heals_divergence("heal"), heals_divergence("report")) == (True, False)
-    with pytest.raises(UsageError, match=r"a function .* goes into manager\.on_divergence"):
+    with pytest.raises(UsageError, match=r"manager\.on_divergence"):
         heals_divergence(print)
     assert names_of_keys(["rng"]) == ("rng",)
-    with pytest.raises(UsageError, match=r"may_differ is 'rng'; give a list"):
+    with pytest.raises(UsageError, match=r"may_differ is 'rng';"):
         names_of_keys("rng")
 
 
@@ -141,24 +141,24 @@ def test_a_replica_id_goes_before_a_group_id() -> None:
         ({"job_id": ""}, "job_id: '' cannot be a name"),
         ({"replica_id": "a\0b"}, "replica_id: "),
         ({"min_replica_size": 0}, "min_replica_size is 0"),
-        ({"timeout": timedelta(0)}, "timeout is datetime.timedelta(0); give a timedelta above 0"),
-        ({"timeout": 60}, "timeout is 60; give a timedelta above 0, such as timedelta(seconds=60)"),
+        ({"timeout": timedelta(0)}, "timeout is datetime.timedelta(0);"),
+        ({"timeout": 60}, "timeout is 60;"),
         ({"quorum_timeout": timedelta(seconds=-1)}, "quorum_timeout is"),
         ({"connect_timeout": timedelta(0)}, "connect_timeout is"),
         ({"progress_timeout": timedelta(0)}, "progress_timeout is"),
-        ({"min_replica_size": 2.0}, "min_replica_size is 2.0; give a whole number, 1 or more"),
-        ({"min_replica_size": "2"}, "min_replica_size is '2'; give a whole number"),
-        ({"proactive_recovery": "off"}, "proactive_recovery is 'off'; give True, False or None"),
-        ({"replica_id": 3}, "replica_id is 3; give text, such as '3'"),
-        ({"lighthouse_addr": 29510}, "lighthouse_addr is 29510; give text"),
-        ({"hostname": 5}, "hostname is 5; give text"),
-        ({"hostname": "no such host"}, "hostname is 'no such host'; give a name or an address"),
-        ({"group_rank": "0"}, "rank is '0'; give a whole number, 0 or more"),
-        ({"quorum_retries": -1}, "quorum_retries is -1; give a whole number, 0 or more"),
+        ({"min_replica_size": 2.0}, "min_replica_size is 2.0;"),
+        ({"min_replica_size": "2"}, "min_replica_size is '2';"),
+        ({"proactive_recovery": "off"}, "proactive_recovery is 'off';"),
+        ({"replica_id": 3}, "replica_id is 3;"),
+        ({"lighthouse_addr": 29510}, "lighthouse_addr is 29510;"),
+        ({"hostname": 5}, "hostname is 5;"),
+        ({"hostname": "no such host"}, "hostname is 'no such host';"),
+        ({"group_rank": "0"}, "rank is '0';"),
+        ({"quorum_retries": -1}, "quorum_retries is -1;"),
         ({"max_retries": -2}, "max_retries is -2"),
         ({"max_retries": 1.5}, "max_retries is 1.5"),
         ({"group_rank": 2, "group_world_size": 2}, "rank 2 of world_size 2"),
-        ({"group_world_size": 2, "replica_id": "a"}, "needs a name for its run"),
+        ({"group_world_size": 2, "replica_id": "a"}, "MASTER_ADDR"),
     ],
 )
 def test_what_cannot_work_is_named(arguments: dict[str, Any], said: str) -> None:

@@ -146,13 +146,13 @@ class FencedGroup(ABC, Generic[Q]):
     # --- the protocol -------------------------------------------------------------------------------
 
     def advertise(self, host: str) -> None:
-        """Set the host that ``handle()`` names; the first one, 127.0.0.1, reaches this machine only."""
+        """Set the host that ``handle()`` returns. The default, 127.0.0.1, is only reachable locally."""
         if not host:
             raise UsageError("the host to advertise is empty; pass a name or address the peers can reach")
         self._host = host.removeprefix("[").removesuffix("]")
 
     def abort(self, quorum_id: int) -> None:
-        """End everything of that quorum, now or yet to come, and nothing of any other. From any thread."""
+        """Abort all current and future operations of one quorum. Thread-safe."""
         if self._is_inherited():
             return
         with self._lock:
@@ -166,12 +166,12 @@ class FencedGroup(ABC, Generic[Q]):
             quorum.end(CollectiveAborted(f"{quorum.place} was aborted", quorum_id))
 
     def errored(self) -> Exception | None:
-        """What ended the present quorum, if anything did; None again after the next ``configure``."""
+        """Return the error that ended the current quorum, or None. ``configure`` resets it."""
         quorum = self._quorum
         return None if quorum is None else quorum.error
 
     def shutdown(self) -> None:
-        """Abort what is in flight, and let go of everything. Once is enough."""
+        """Abort pending operations and release all resources. Safe to call repeatedly."""
         if self._is_inherited():
             return
         with self._lock:
@@ -190,7 +190,7 @@ class FencedGroup(ABC, Generic[Q]):
         quorum_id = place.quorum_id
         with self._lock:
             if self._is_shut_down:
-                raise UsageError("this process group was shut down; make a new one")
+                raise UsageError("this process group was shut down; create a new one")
             previous = self._quorum
             if previous is not None and quorum_id <= previous.place.quorum_id:
                 raise _not_later(previous, place)
@@ -199,7 +199,7 @@ class FencedGroup(ABC, Generic[Q]):
             is_aborted = quorum_id in self._aborted or quorum_id <= self._aborted_up_to
             self._aborted = {aborted for aborted in self._aborted if aborted > quorum_id}
         if previous is not None:
-            reason = f"{previous.place} ended: {place} took its place"
+            reason = f"{previous.place} ended: {place} replaced it"
             previous.end(CollectiveAborted(reason, previous.place.quorum_id))
         if is_aborted:
             quorum.end(CollectiveAborted(f"{place} was aborted", quorum_id))
@@ -224,7 +224,7 @@ class FencedGroup(ABC, Generic[Q]):
 
     def _check_not_inherited(self) -> None:
         if self._is_inherited():
-            raise UsageError("this process group belongs to the parent process; make one after the fork")
+            raise UsageError("this process group belongs to the parent process; create one after the fork")
 
 
 def fresh(error: CollectiveError) -> CollectiveError:
@@ -259,10 +259,10 @@ def seconds(timeout: timedelta) -> float:
 def _not_later(previous: GroupQuorum, place: Place) -> Exception:
     """Why an id that is not greater than the present one cannot be configured."""
     if place.quorum_id < previous.place.quorum_id:
-        return CollectiveAborted(f"{place} is over: {previous.place} took its place", place.quorum_id)
+        return CollectiveAborted(f"{place} has ended: {previous.place} replaced it", place.quorum_id)
     if previous.error is not None:
         return type(previous.error)(f"{place} has ended: {previous.error}", place.quorum_id)
-    return UsageError(f"{place} is configured already; each quorum needs an id of its own")
+    return UsageError(f"{place} is already configured; each quorum needs a unique id")
 
 
 class BufferPool(Generic[M]):

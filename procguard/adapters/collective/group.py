@@ -49,12 +49,14 @@ RingWork = GroupWork[RingQuorum]
 
 
 class RingProcessGroup(FencedGroup[RingQuorum]):
-    """All-reduce of numpy arrays (float16/32/64, int32/64) in a TCP ring that any thread can abort.
+    """Abortable all-reduce of NumPy arrays (float16/32/64, int32/64) over a TCP ring.
 
-    ``timeout`` bounds each collective, None: as ``configure`` is bounded, so that a Manager's own ``timeout``
-    holds for both; ``host`` is the name or address at which the peers reach this machine (see ``advertise``);
-    ``port`` is listened to on all addresses, 0 takes a free one. Quorum ids grow, and each is configured
-    once. In a forked child the group is inert.
+    Quorum IDs must increase, and each is configured once. A forked child cannot use the group.
+
+    Args:
+        timeout: for each collective. Default: the Manager's ``timeout``.
+        host: the address at which peers reach this rank.
+        port: the port to listen on. 0 selects a free one, within ``PROCGUARD_PORT_RANGE`` if that is set.
     """
 
     def __init__(self, timeout: timedelta | None = None, host: str | None = None, port: int = 0) -> None:
@@ -87,11 +89,12 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         return f"[{self._host}]:{self._port}" if ":" in self._host else f"{self._host}:{self._port}"
 
     def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
-        """Form the ring of a new quorum, ending what is left of the old one.
+        """Connect to both neighbors in a new quorum, aborting the previous one.
 
-        Returns when both neighbours have confirmed. Raises ``CollectiveAborted`` if this quorum is aborted,
-        before or meanwhile, or a later one is configured; ``CollectiveTimeout`` if a neighbour does not
-        answer in ``timeout``; ``CollectiveError`` if it refuses, leaves, or nobody listens there.
+        Raises:
+            CollectiveAborted: this quorum was aborted or replaced.
+            CollectiveTimeout: a neighbor did not respond within ``timeout``.
+            CollectiveError: a neighbor rejected or closed the connection.
         """
         check_place(handles, rank, quorum_id, split_handle)
         timeout_s = seconds(timeout)
@@ -108,14 +111,15 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
         quorum_id: int | None = None,
         step: int | None = None,
     ) -> RingWork:
-        """Reduce ``buffers`` elementwise over all ranks (sum, avg, max, min), in place on success.
+        """Start reducing ``buffers`` elementwise with ``op`` (sum, avg, max or min).
 
-        Returns at once; the collectives of a quorum run in the order of these calls, which must be the same
-        on all ranks, as must the shapes and dtypes. The buffers are read here and written only on success.
-        All ranks get the same bits. Sums are made in the buffers' own dtype, also those of ``avg``, which
-        rounds integers down. ``UsageError`` for what cannot be reduced; all else is told by the work.
-        ``in_place`` changes nothing here: the ring always works on a copy. With a ``quorum_id`` it is
-        ``CollectiveAborted`` if that is not the present quorum any more.
+        All ranks must make the same calls, with the same ``step``, in the same order. They get bitwise
+        identical results. Sums use the arrays' dtype, and ``avg`` rounds integers down. The arrays are
+        written only on success, regardless of ``in_place``.
+
+        Raises:
+            UsageError: an operand is unsupported. Communication errors surface in the returned work.
+            CollectiveAborted: ``quorum_id`` was given and is not the current quorum.
         """
         self._check_not_inherited()
         return self._submit(Task(Payload(buffers, op, self._pool, step)), quorum_id)
@@ -134,9 +138,9 @@ class RingProcessGroup(FencedGroup[RingQuorum]):
     def _submit(self, task: Task, quorum_id: int | None) -> RingWork:
         quorum = self._quorum
         if quorum is None:
-            raise UsageError("allreduce before configure(): there is nobody to reduce with yet")
+            raise UsageError("allreduce before configure(); configure the process group first")
         if quorum_id not in (None, quorum.place.quorum_id):
-            raise CollectiveAborted(f"{quorum.place} took the place of the quorum before", quorum_id)
+            raise CollectiveAborted(f"{quorum.place} replaced the previous quorum", quorum_id)
         quorum.submit(task)
         return RingWork(self, quorum, task.future)
 

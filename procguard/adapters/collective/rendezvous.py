@@ -114,7 +114,7 @@ class _OutgoingConnection:
         if answer.kind == Kind.HELLO:  # TCP connected this port to itself: nobody listens there
             return self._try_again(ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens"))
         if answer != (VERSION, Kind.WELCOME, place.quorum_id, place.successor, place.world_size):
-            raise self._failed(f"{self._name} refused: that quorum is over there, or has other ranks")
+            raise self._failed(f"{self._name} refused: its quorum has ended or has different ranks")
         if not self._reader.proves(place.secret):
             raise self._failed(f"{self._name} failed authentication")
         self.is_answered = True
@@ -134,7 +134,7 @@ class _OutgoingConnection:
         elif self._refused_since is None:
             self._refused_since = now
         elif now - self._refused_since > REFUSED_GRACE_S:
-            raise self._failed(f"{self._name} refuses connections: its process has ended or shut down")
+            raise self._failed(f"{self._name} refuses connections: its process has exited or shut down")
 
     def _failed(self, reason: str) -> CollectiveError:
         return CollectiveError(f"{self.place}: {reason}", self.place.quorum_id)

@@ -258,8 +258,8 @@ class Ring:
 
     def _lost(self, rank: int) -> CollectiveError:
         message = (
-            f"{self._operation()}: {self._place.name(rank)} closed its connection: "
-            "its process died, or it aborted or failed itself"
+            f"{self._operation()}: {self._place.name(rank)} closed its connection: its process "
+            "exited, or it aborted the collective"
         )
         return CollectiveError(message, self._place.quorum_id)
 
@@ -291,7 +291,7 @@ def _divide(segment: NDArray[Any], ranks: int) -> None:
 def _describe(frame: bytes) -> str:
     magic, digest, sequence, part, step, op, dtype, size = _FRAME.unpack(frame)
     if magic != _MAGIC or op >= len(OPS) or dtype > len(DTYPES):
-        return "bytes that are no operation"
+        return "an invalid frame"
     tag, sequence = divmod(sequence, _STEP_UNIT)
     unit = DTYPES[dtype].name if dtype < len(DTYPES) else "elements"
     when = f" in training step {tag - 1}" if tag else ""

@@ -1,20 +1,7 @@
-"""ProcGuard for PyTorch: what a train loop of torch needs, by one import.
+"""Fault-tolerant training with PyTorch.
 
-::
-
-    from procguard.adapters.torch import DistributedDataParallel, Manager, Optimizer, ProcessGroupGloo
-
-    manager = Manager(pg=ProcessGroupGloo(), load_state_dict=load, state_dict=save, min_replica_size=1)
-    model = DistributedDataParallel(manager, model)
-    optimizer = Optimizer(manager, torch.optim.AdamW(model.parameters()))
-    for images, labels in batches:
-        optimizer.zero_grad()                                   # asks who is alive
-        cross_entropy(model(images), labels).backward()         # averages; ends at once if a peer dies
-        optimizer.step()                                        # on all replicas, or on none
-
-The ``Manager`` is the one of ``procguard.client``: with a process group of this module its works give out
-futures of ``torch.futures``. Nothing else of ProcGuard imports torch, which the extra ``procguard[torch]``
-installs.
+``prepare`` sets up a model, optimizer and data loader in one call. It is built from the other classes in this
+package, which you can also combine yourself. Requires the ``torch`` extra.
 """
 
 from __future__ import annotations

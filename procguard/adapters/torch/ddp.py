@@ -42,29 +42,26 @@ _wrappers: WeakKeyDictionary[Any, WeakValueDictionary[int, DistributedDataParall
 
 
 class DistributedDataParallel(nn.Module):
-    """Wraps a model: after ``backward`` its gradients are the average over all replicas that contribute.
+    """Averages each rank's gradients with the same rank of the other replicas during ``backward``.
 
-    Start each step with ``Manager.start_quorum``, or ``zero_grad`` of ProcGuard's ``Optimizer``, before
-    ``backward``. All replicas need the same model. A parameter that a backward pass did not reach counts as
-    a gradient of zeros, unless it is frozen. The running statistics of batch norms are averaged, too, as
-    ``Optimizer.step`` sees to, so that all replicas evaluate alike. Other buffers are each replica's own;
-    healing carries them over.
+    It does not average across the ranks of one replica, which may hold different parts of a model. Use
+    ``prepare`` for that. A trainable parameter that a backward pass does not reach gets a zero gradient.
+    ``Optimizer.step`` also averages batch norm statistics; other buffers stay local and are copied only by
+    healing.
 
-    Layers may be frozen and unfrozen on the way, on all replicas before the same step. To unfreeze those that
-    were frozen at first takes a ``Manager(use_async_quorum=False)``. All replicas wrap the model with the
-    same layers frozen, also where they resume. Parameters that the model is given later are not averaged:
-    wrap it anew.
+    Wrap the model with the same layers frozen on all replicas, including after a resume. Layers may later be
+    frozen or unfrozen before the same step everywhere. Unfreezing a layer that was initially frozen requires
+    ``use_async_quorum=False``. After adding parameters, wrap the model again.
 
-    The gradients are views of buckets that live as long as this object: beside the parameters it needs their
-    size once more, and no more in any step.
+    Gradients are views of the communication buckets, so no second copy is kept.
 
     Args:
-        manager: the ``Manager`` of this replica.
-        module: the model, whole, on this replica's device.
-        bucket_cap_mb: size of what is reduced at once, in MiB.
+        manager: this rank's ``Manager``.
+        module: the model, on its device, with any other parallelism already applied.
+        bucket_cap_mb: bucket size in MiB.
 
     Raises:
-        UsageError: there is nothing to train in it, or a parameter is wrapped already.
+        UsageError: the model has no trainable parameter, or a parameter is already wrapped.
     """
 
     _tracks_use = False
@@ -72,7 +69,7 @@ class DistributedDataParallel(nn.Module):
     def __init__(self, manager: Reduces, module: nn.Module, bucket_cap_mb: float = BUCKET_CAP_MB) -> None:
         super().__init__()
         if not bucket_cap_mb > 0:
-            raise UsageError(f"bucket_cap_mb is {bucket_cap_mb!r}; give a size in MiB above 0")
+            raise UsageError(f"bucket_cap_mb is {bucket_cap_mb!r}; use a size in MiB above 0")
         self.module = module
         self._manager = manager
         self._bucket_cap_bytes = bucket_cap_mb * MEBIBYTE
@@ -111,7 +108,7 @@ class DistributedDataParallel(nn.Module):
         _wrappers_of(manager)[id(self)] = self
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
-        """The model's own."""
+        """Call the wrapped module."""
         # Within a backward pass this is a checkpoint that computes its activations again.
         if not torch.compiler.is_compiling() and current_backward() == NO_BACKWARD:
             self._before_forward()
@@ -119,7 +116,7 @@ class DistributedDataParallel(nn.Module):
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        """Within it gradients are only accumulated; the first ``backward`` after it reduces their sum."""
+        """Accumulate gradients in a ``with`` block. The first ``backward`` after it averages the sum."""
         before, self._is_synchronizing = self._is_synchronizing, False
         try:
             with ExitStack() as stack:
@@ -130,10 +127,10 @@ class DistributedDataParallel(nn.Module):
             self._is_synchronizing = before
 
     def reduce_gradients(self) -> None:
-        """Average the gradients as they are, in the place of a ``backward`` that is left out.
+        """Average the current gradients in place of a skipped ``backward``.
 
-        The others wait for this replica's gradients in each step. What earlier passes within ``no_sync`` have
-        accumulated counts; where there is nothing, zeros do.
+        Peers wait for this replica's gradients in every step. Gradients accumulated under ``no_sync`` are
+        included, and missing ones count as zeros.
         """
         if any(wrapper.process_group.size() > 1 for wrapper in self._torch_wrappers):
             raise UsageError(
@@ -144,7 +141,7 @@ class DistributedDataParallel(nn.Module):
         self._finish()
 
     def step_counted(self) -> None:
-        """The step has been committed: take over what was averaged beside the gradients, if they were."""
+        """Apply the averaged batch norm statistics after a commit. ``Optimizer.step`` calls this."""
         if self.has_reduced():
             self._statistics.apply()
         if self._gave_frozen:
@@ -153,17 +150,16 @@ class DistributedDataParallel(nn.Module):
                     parameter.grad = None
 
     def has_reduced(self) -> bool:
-        """Whether the gradients of this step are averaged."""
+        """Return whether this step's gradients have been averaged."""
         return self._reduced_in == self._manager.steps_begun()
 
     def trained(self) -> bytes:
-        """Which parameters require a gradient now."""
+        """Return each parameter's ``requires_grad`` as one byte."""
         known = [reference() for reference in self._known]
         return bytes(parameter is not None and parameter.requires_grad for parameter in known)
 
     def train_those(self, trained: bytes) -> None:
-        """As another replica does. Who heals at the end of a step has gradients for all by then, and an
-        optimizer would change what the others have frozen."""
+        """Apply the result of a peer's ``trained()``, and drop the gradients of frozen parameters."""
         for reference, is_trained in zip(self._known, trained, strict=True):
             if (parameter := reference()) is not None:
                 parameter.requires_grad_(bool(is_trained))
@@ -246,8 +242,9 @@ class DistributedDataParallel(nn.Module):
             raise UsageError(f"{type(self.module).__name__} has no parameter that requires a gradient")
         if any(wrapper_of(parameter) is not None for parameter in self._reduced):
             raise UsageError(
-                f"a parameter of this {type(self.module).__name__} is in another DistributedDataParallel, "
-                "and would be averaged twice; wrap one module that holds all, or delete the other one first"
+                f"a parameter of this {type(self.module).__name__} is in another "
+                "DistributedDataParallel, and would be averaged twice; wrap one module that contains "
+                "both, or delete the other wrapper first"
             )
         for parameter in self._reduced:
             _owners[parameter] = weakref.ref(self)
@@ -262,8 +259,9 @@ class DistributedDataParallel(nn.Module):
             return
         if self._manager.use_async_quorum:
             raise UsageError(
-                "a layer is trained that was frozen when the model was wrapped, and a replica that heals "
-                "has to know of it before its backward pass; make the Manager with use_async_quorum=False"
+                "a layer that was frozen when the model was wrapped now requires gradients, which a "
+                "healing replica must know before its backward pass; create the Manager with "
+                "use_async_quorum=False"
             )
         for parameter in changed:
             if parameter.requires_grad:

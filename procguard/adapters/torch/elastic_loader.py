@@ -23,7 +23,7 @@ COPIED = (
 
 
 class ElasticLoader:
-    """Gives each sample of an epoch to exactly one committed step, whatever replicas come, go and heal.
+    """Assigns each sample of an epoch to exactly one committed step as replicas join and leave.
 
     ::
 
@@ -33,17 +33,17 @@ class ElasticLoader:
                 optimizer.zero_grad()
                 ...
 
-    Taking a batch begins the step, if none is under way. After a step that did not commit its samples come
-    again, shared out anew. The workers live as long as this object, or until a batch cannot be read.
+    Taking a batch starts a step if none is in progress. The samples of a failed step are redistributed.
+    Workers persist across epochs and restart after an error.
 
     Args:
-        manager: the ``Manager`` of this replica.
-        loader: its dataset, batch size, workers and so on are used, and whether it shuffles. All batches
-            are full, whatever ``drop_last``: an epoch's last one goes on with the next one's first samples.
+        manager: this rank's ``Manager``.
+        loader: supplies the dataset, batch size, shuffling and worker settings. ``drop_last`` is ignored: the
+            last batch of an epoch is filled with samples from the next.
         seed, batches_per_step, group_rank, group_world_size: see ``ElasticSampler``.
 
     Raises:
-        UsageError: the loader has an order or batches of its own; while iterating, see ``ElasticSampler``.
+        UsageError: the loader has a custom sampler or an iterable dataset.
     """
 
     def __init__(
@@ -75,21 +75,21 @@ class ElasticLoader:
 
     @property
     def dataset(self) -> Any:
-        """That of the given loader."""
+        """The dataset of the wrapped loader."""
         return self._loader.dataset
 
     @property
     def epoch(self) -> int:
-        """Epochs of which each sample was in a committed step."""
+        """The number of epochs whose samples have all been committed."""
         return self.sampler.epoch
 
     def __iter__(self) -> Iterator[Any]:
-        """The batches of this process until the epoch is over."""
+        """Yield this rank's batches until the end of the epoch."""
         for place in self.sampler.places():
             yield self._read(place)
 
     def take(self) -> Any:
-        """The next batch of this process, whether the epoch is over or not."""
+        """Return this rank's next batch, continuing into the next epoch if necessary."""
         return self._read(self.sampler.take())
 
     def _read(self, wanted: Place) -> Any:
@@ -112,23 +112,25 @@ class ElasticLoader:
 def _batches_of(loader: DataLoader[Any]) -> Any:
     """How it makes batches, if that is in one of the two usual ways."""
     if not isinstance(loader, DataLoader):
-        raise UsageError(f"the training data come from a {type(loader).__name__}; give a DataLoader")
+        raise UsageError(f"the training data loader is a {type(loader).__name__}; use a DataLoader")
     if isinstance(loader.dataset, IterableDataset):
         raise UsageError(
-            f"{type(loader.dataset).__name__} is an IterableDataset, which cannot be asked for a certain "
-            "sample; give a dataset with __getitem__ and __len__"
+            f"{type(loader.dataset).__name__} is an IterableDataset, which does not support "
+            "indexing; use a dataset with __getitem__ and __len__"
         )
     batches = loader.batch_sampler
     if type(batches) is not BatchSampler:
         kind = type(batches).__name__
-        raise UsageError(f"the DataLoader has batches of its own ({kind}); give it a batch_size instead")
+        raise UsageError(
+            f"ElasticLoader does not support custom batch samplers (got {kind}); set batch_size instead"
+        )
     sampler = batches.sampler
     draws = isinstance(sampler, RandomSampler) and (
         sampler.replacement or sampler.num_samples != len(loader.dataset)
     )
     if draws or not isinstance(sampler, (RandomSampler, SequentialSampler)):
         raise UsageError(
-            f"the DataLoader has a {type(sampler).__name__} of its own, whose choice would be lost; leave "
-            "sampler out, and say shuffle=True or False"
+            f"ElasticLoader does not support custom samplers (got {type(sampler).__name__}); remove "
+            "the sampler argument and set shuffle=True or False"
         )
     return batches

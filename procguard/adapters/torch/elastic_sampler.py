@@ -43,32 +43,23 @@ class Steps(Protocol):
 
 
 class ElasticSampler(Sampler[list[int]]):
-    """Gives lists of indices, as the ``batch_sampler`` of a ``DataLoader`` without workers, or to a loop.
+    """Yields the sample indices of this rank's batches.
 
-    A loader with workers reads ahead: ``ElasticLoader`` is for that, and stands on this.
-
-    ::
-
-        sampler = ElasticSampler(manager, dataset, batch_size=32)
-        while sampler.epoch < EPOCHS:
-            for images, labels in DataLoader(dataset, batch_sampler=sampler):
-                optimizer.zero_grad()
-                ...
-
-    The position in the data is the Manager's count of committed batches. It heals with the Manager, and is in
-    its ``state_dict``.
+    Use it directly, or as the ``batch_sampler`` of a ``DataLoader`` without workers. With workers, use
+    ``ElasticLoader``. The position in the data is part of ``Manager.state_dict()`` and heals with it.
 
     Args:
-        manager: the ``Manager`` of this replica.
-        dataset: all samples; the same on all replicas.
-        batch_size: samples of one batch of one process.
-        shuffle: give each epoch an order of its own, by ``seed``.
-        batches_per_step: how many batches each step takes, when gradients are accumulated.
-        group_rank, group_world_size: of this process in its replica group; None: RANK and WORLD_SIZE, or 0
-            of 1.
+        manager: this rank's ``Manager``.
+        dataset: the whole dataset, identical on all replicas.
+        batch_size: samples per batch on one rank.
+        shuffle: reshuffle every epoch.
+        seed: seed for shuffling.
+        batches_per_step: number of batches accumulated per step.
+        group_rank: data-parallel rank within the replica. Default: ``RANK``, or 0.
+        group_world_size: number of data-parallel ranks in the replica. Default: ``WORLD_SIZE``, or 1.
 
     Raises:
-        UsageError: an argument cannot work; while iterating, also a loop that leaves batches out.
+        UsageError: an argument is invalid, or the training loop skips batches.
     """
 
     def __init__(
@@ -99,12 +90,12 @@ class ElasticSampler(Sampler[list[int]]):
 
     @property
     def epoch(self) -> int:
-        """Epochs of which each sample was in a committed step."""
+        """The number of epochs whose samples have all been committed."""
         return self.order.epochs_before(self.manager.batches_committed())
 
     @property
     def has_all_batches(self) -> bool:
-        """Whether the last step was given all of its ``batches_per_step``."""
+        """Whether the latest step has taken all of its ``batches_per_step``."""
         return self._taken == self.order.batches_per_step
 
     def __iter__(self) -> Iterator[list[int]]:
@@ -112,8 +103,11 @@ class ElasticSampler(Sampler[list[int]]):
             yield self.order.samples(place)
 
     def places(self) -> Iterator[Place]:
-        """The batches of this process until the epoch is over. A replica that heals goes on in the epoch of
-        the others; where it heals at the end of a step it may begin that one twice."""
+        """Yield the positions of this rank's batches until the end of the epoch.
+
+        A replica that heals continues in its peers' epoch. If it heals at the end of a step, it may enter
+        that epoch twice.
+        """
         epoch = self.epoch
         while self._is_serving_step() or self.epoch == epoch:
             place = self.take()
@@ -121,11 +115,11 @@ class ElasticSampler(Sampler[list[int]]):
             yield place
 
     def take(self) -> Place:
-        """The next batch of this process. Begins a step, and waits for its quorum, where none is under way.
+        """Return the position of the next batch, starting a step if none is in progress.
 
         Raises:
-            UsageError: batches of the last step were left out, or this step has had all of its own.
-            what ``Manager.wait_quorum`` raises.
+            UsageError: the previous step skipped batches, or this step already has all of its batches.
+            QuorumTimeout: no quorum formed in time.
         """
         manager, parts = self.manager, self.order.batches_per_step
         if not manager.is_in_step():
@@ -136,8 +130,8 @@ class ElasticSampler(Sampler[list[int]]):
         elif self._taken == parts:
             raise UsageError(
                 f"this step has had its {parts} batches (batches_per_step) and has not ended. If a "
-                "DataLoader with workers reads ahead, wrap it in ElasticLoader; if the step was given up, "
-                "begin another with manager.start_quorum()"
+                "DataLoader with workers reads ahead, wrap it in ElasticLoader; if the step was "
+                "abandoned, start another with manager.start_quorum()"
             )
         self._taken += 1
         return self._place._replace(part=self._taken - 1)
@@ -154,7 +148,7 @@ class ElasticSampler(Sampler[list[int]]):
             number = self._committed_before
         elif not manager.is_participating():
             manager.report_error(
-                ProcGuardError("this replica could not heal, and its samples would be left out")
+                ProcGuardError("this replica could not heal, and its samples would be skipped")
             )
         self._step, self._taken, self._place = manager.steps_begun(), 0, Place(number)
 
@@ -162,22 +156,26 @@ class ElasticSampler(Sampler[list[int]]):
         manager, parts = self.manager, self.order.batches_per_step
         if self._step and manager.steps_begun() != self._step:
             raise UsageError(
-                "a step was begun after its batch was taken, or without one. Taking a batch begins the step; "
-                "else call manager.start_quorum() before it. Optimizer.zero_grad() may come after it"
+                "a step was started after its batch was taken, or without a batch. Taking a batch "
+                "starts the step; otherwise call manager.start_quorum() before it. "
+                "Optimizer.zero_grad() may come after it"
             )
         if self._taken < parts and manager.batches_committed() > self._committed_before:
             raise UsageError(
-                f"the last step took {self._taken} of its {parts} batches (batches_per_step); the others "
-                "would be left out of this epoch. To give a step up, after an error in a batch for instance, "
-                "call manager.report_error(error) and then optimizer.step()"
+                f"the last step took {self._taken} of its {parts} batches (batches_per_step); the "
+                "others would be skipped in this epoch. To abandon a step, for example after an error "
+                "in a batch, call manager.report_error(error) and then optimizer.step()"
             )
 
 
 def _check(order: BatchOrder) -> None:
     for name in ("dataset_size", "batch_size", "batches_per_step", "group_world_size"):
         if getattr(order, name) < 1:
-            raise UsageError(f"{name} is {getattr(order, name)}; it has to be 1 at least")
+            raise UsageError(f"{name} is {getattr(order, name)}; it must be at least 1")
     if not 0 <= order.group_rank < order.group_world_size:
-        raise UsageError(f"group_rank {order.group_rank} of group_world_size {order.group_world_size}")
+        raise UsageError(
+            f"group_rank {order.group_rank} of group_world_size {order.group_world_size} is out of "
+            "range; ranks start at 0"
+        )
     if not 0 <= order.seed <= SEED_MAX:
-        raise UsageError(f"seed is {order.seed}; give one from 0 to {SEED_MAX}")
+        raise UsageError(f"seed is {order.seed}; use a value from 0 to {SEED_MAX}")

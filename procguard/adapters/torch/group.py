@@ -132,11 +132,12 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         self._ring.authenticate(secret)
 
     def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
-        """Connect to the peers of a new quorum, ending what is left of the old one.
+        """Connect to the members of a new quorum, aborting the previous one.
 
-        Raises ``CollectiveAborted`` if this quorum is aborted, before or meanwhile, or a later one is
-        configured; ``CollectiveTimeout`` if a peer does not come in ``timeout``; ``CollectiveError`` if the
-        peers cannot be reached.
+        Raises:
+            CollectiveAborted: this quorum was aborted or replaced.
+            CollectiveTimeout: a peer did not connect within ``timeout``.
+            CollectiveError: a peer is unreachable.
         """
         check_place(handles, rank, quorum_id, split_handle)
         place, timeout_s = Place(quorum_id, rank, tuple(handles)), seconds(timeout)
@@ -154,18 +155,19 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     def allreduce(
         self, buffers: Sequence[Any], op: str = "sum", *, in_place: bool = False, step: int | None = None
     ) -> TorchWork:
-        """Reduce ``buffers`` elementwise over all ranks (sum, avg, max, min), in place on success.
+        """Start reducing ``buffers`` elementwise with ``op`` (sum, avg, max or min).
 
-        Returns at once. All ranks make these calls in the same order, with the same shapes and dtypes. The
-        tensors are read here and written only on success. Sums are made in the tensors' own dtype, also
-        those of ``avg``, which rounds integers down. ``UsageError`` for what cannot be reduced; all else is
-        told by the work. ``in_place`` does without a copy: after a failure the tensors are of no use, and
-        may be written to for a while.
+        All ranks must make the same calls in the same order, which is verified if they pass ``step``. Sums
+        use the tensors' dtype, and ``avg`` rounds integers down. Unsupported operands raise ``UsageError``;
+        other errors surface in the returned work.
+
+        The tensors are written only on success. ``in_place`` avoids the copy, but a failed operation may then
+        keep writing to them.
         """
         self._check_not_inherited()
         quorum = self._quorum
         if quorum is None or not quorum.forming.future.done():
-            raise UsageError("allreduce before configure(): there is nobody to reduce with yet")
+            raise UsageError("allreduce before configure(); configure the process group first")
         payload = self._payload(buffers, op, quorum.place.world_size, in_place)
         task, is_in_place = Task(payload), payload.is_in_place
         if step is None or quorum.place.world_size == 1:
@@ -175,7 +177,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         return TorchWork(self, quorum, task.future, begun if is_in_place else begun._replace(order=None))
 
     def foreign_future(self, future: Future[Any], value: Any) -> torch.futures.Future[Any]:
-        """The same as torch's users know it; see ``procguard.client.step.process_group``."""
+        """Convert a ``concurrent.futures`` future to a torch future."""
         return torch_future(future, value)
 
     # --- inside -------------------------------------------------------------------------------------
@@ -247,7 +249,12 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
 
 class ProcessGroupGloo(TorchProcessGroup):
-    """All-reduce of tensors in host memory, with Gloo over TCP."""
+    """Abortable all-reduce with Gloo. CUDA tensors are copied through host memory.
+
+    Args:
+        timeout: for each collective. Default: the Manager's ``timeout``.
+        host: the address at which peers reach this rank. ``GLOO_SOCKET_IFNAME`` overrides it for gradients.
+    """
 
     device_type = "cpu"
     _stages_cuda = True
@@ -261,11 +268,14 @@ class ProcessGroupGloo(TorchProcessGroup):
 
 
 class ProcessGroupNCCL(TorchProcessGroup):
-    """All-reduce of tensors on CUDA devices, with NCCL. Each rank uses the device that is current when the
-    group is made.
+    """Abortable all-reduce with NCCL on the current CUDA device. Not yet tested on hardware.
+
+    Args:
+        timeout: for each collective. Default: the Manager's ``timeout``.
+        host: the address at which peers reach this rank to connect.
 
     Raises:
-        UsageError: this PyTorch has no NCCL, or there is no CUDA device.
+        UsageError: there is no CUDA device, or PyTorch lacks NCCL or cannot abort it.
     """
 
     device_type = "cuda"
@@ -278,7 +288,7 @@ class ProcessGroupNCCL(TorchProcessGroup):
             )
         if not hasattr(dist.ProcessGroupNCCL, "abort"):
             raise UsageError(
-                f"PyTorch {torch.__version__} cannot abort NCCL collectives; upgrade to PyTorch 2.6 or later, "
+                f"PyTorch {torch.__version__} cannot abort NCCL collectives; upgrade to 2.6 or later, "
                 "or use ProcessGroupGloo"
             )
         super().__init__(timeout, host)

@@ -1,11 +1,7 @@
-"""``Optimizer``: the train loop's two calls to the Manager, in the places where a loop calls its optimizer.
+"""``Optimizer``: starts a step in ``zero_grad`` and commits it in ``step``.
 
-``zero_grad`` begins a step, ``step`` ends it: the wrapped optimizer changes the weights only if the step
-counts on all replicas. It is an ``Optimizer`` of torch's, so that schedulers of the learning rate accept it;
-what it does not do itself is the wrapped one's.
-
-A schedule of the learning rate moves with the steps that count, so it belongs here. ``current_step()`` is no
-measure for it: that moves when a replica heals, too, which brings another replica's schedule with it.
+It subclasses torch's ``Optimizer`` so that learning rate schedulers accept it, and forwards everything else
+to the wrapped optimizer.
 """
 
 from __future__ import annotations
@@ -49,29 +45,23 @@ class Schedule(Protocol):
 
 
 class Optimizer(torch.optim.Optimizer):
-    """Wraps an optimizer, and the schedule of its learning rate if there is one.
+    """Applies an optimizer, and optionally a scheduler, only in steps that commit.
 
     ::
 
         adamw = torch.optim.AdamW(model.parameters())
         optimizer = Optimizer(manager, adamw, CosineAnnealingLR(adamw, T_max=STEPS))
-        optimizer.zero_grad()            # asks for a quorum, which forms while the forward pass runs
+        optimizer.zero_grad()            # starts the step; it may also come last in the loop
         loss(model(batch)).backward()
-        optimizer.step()                 # applied on all replicas, or on none
+        optimizer.step()                 # returns whether the step committed
 
-    Under AMP it goes into ``GradScaler.step`` as any optimizer does. A step whose gradients overflowed
-    counts, and leaves the weights as they are; all replicas find the same, for they share the gradients.
-    That takes a ``Manager(use_async_quorum=False)``: a replica that heals has to have the others' scale
-    before its backward pass.
+    ``GradScaler.step`` accepts this optimizer if the Manager has ``use_async_quorum=False``. A step whose
+    gradients overflowed commits and leaves the weights unchanged on all replicas.
 
-    ``scheduler`` is stepped once for each step that counts, and a replica that heals takes over the others':
-    it need not be in the Manager's ``state_dict``. In checkpoints on disk you save it yourself.
+    ``scheduler`` advances once per committed step and is included in healing. Save it in your checkpoints.
 
-    A step has one ``Optimizer``. Where two of torch's belong together, as Muon and AdamW do, wrap one, and
-    step the other one when ``step`` returns True.
-
-    Raises, in ``step``, what ``Manager.should_commit`` raises, and UsageError where a
-    ``DistributedDataParallel`` has not averaged the gradients.
+    Use one ``Optimizer`` per step. With two torch optimizers, such as Muon and AdamW, wrap one and step the
+    other when ``step`` returns True.
     """
 
     _step_supports_amp_scaling = True
@@ -91,23 +81,23 @@ class Optimizer(torch.optim.Optimizer):
             _let_heal(manager, scheduler)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
-        """Begin a step, unless ``ElasticLoader`` has just done so for its batch."""
+        """Clear the gradients and start a step, unless ``ElasticLoader`` has just started one."""
         was_initializing, self._is_initializing = self._is_initializing, False
         if not was_initializing:
             self._begin_step()
         self.optim.zero_grad(set_to_none)
 
     def step(self, closure: Any = None) -> bool:
-        """End the step: change the weights if it counts. Returns whether it does."""
+        """Update the weights if the step commits, and return whether it did.
+
+        Raises the errors of ``Manager.should_commit``, and ``UsageError`` if the gradients were not averaged.
+        """
         if closure is not None:
-            raise UsageError(
-                "an optimizer whose closure computes the gradients again cannot be shared between replicas; "
-                "call step() without one"
-            )
+            raise UsageError("optimizer closures are not supported; call step() without one")
         if "found_inf" in self.__dict__ and getattr(self.manager, "use_async_quorum", False):
             raise UsageError(
-                "with a GradScaler a replica that heals needs the others' scale before its backward pass; "
-                "make the Manager with use_async_quorum=False"
+                "with a GradScaler, a healing replica needs its peers' scale before its backward pass; "
+                "create the Manager with use_async_quorum=False"
             )
         if self._is_state_initialization():
             self._is_initializing = True
@@ -115,9 +105,8 @@ class Optimizer(torch.optim.Optimizer):
             return False
         if not self.manager.is_in_step():
             raise UsageError(
-                "there is no step to end. zero_grad() begins one, and a step has one Optimizer: where two "
-                "torch optimizers belong together, give it one of them, and step the other one yourself when "
-                "optimizer.step() returns True"
+                "no step is in progress; zero_grad() starts one. To use two torch optimizers, wrap "
+                "only one, and step the other one yourself when optimizer.step() returns True"
             )
         if (problem := self._problem()) and self.manager.errored() is None:
             self.manager.report_error(UsageError(problem))
@@ -210,13 +199,16 @@ def _check_schedule(scheduler: Any) -> None:
     kind = type(scheduler).__name__
     for name in ("step", "state_dict", "load_state_dict"):
         if not callable(getattr(scheduler, name, None)):
-            raise UsageError(f"scheduler is a {kind} without {name}(); give one of torch.optim.lr_scheduler")
+            raise UsageError(
+                f"scheduler is a {kind} without {name}(); use a scheduler from torch.optim.lr_scheduler"
+            )
     wanted = [p.name for p in inspect.signature(scheduler.step).parameters.values() if _is_required(p)]
     if wanted:
         raise UsageError(
-            f"{kind}.step wants {wanted[0]!r}, which Optimizer does not know. Leave scheduler out, and keep "
-            "it in the Manager's state_dict. Step it yourself when optimizer.step() returns True, with a "
-            "value that all replicas share, such as a loss that manager.allreduce has averaged before"
+            f"{kind}.step requires {wanted[0]!r}, which Optimizer cannot supply. Omit scheduler and "
+            "include it in the Manager's state_dict. Step it yourself when optimizer.step() "
+            "returns True, with a value that all replicas share, such as a loss that "
+            "manager.allreduce has averaged before"
         )
 
 

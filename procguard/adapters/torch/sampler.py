@@ -18,18 +18,18 @@ from procguard.errors import UsageError
 
 
 class DistributedSampler(TorchSampler):
-    """A sampler over the shares of all ranks of all replica groups.
+    """Splits a dataset statically over all ranks of all replica groups.
 
     Args:
-        dataset: all samples; the same on all ranks.
-        replica_rank: which replica group this is, from 0: REPLICA_GROUP_ID.
-        num_replica_groups: the greatest number of groups: NUM_REPLICA_GROUPS.
-        group_rank: of this process within its group; None: RANK, or 0.
-        num_replicas: ranks of a group; None: WORLD_SIZE, or 1.
+        dataset: the whole dataset, identical on all ranks.
+        replica_rank: index of this replica group (``REPLICA_GROUP_ID``).
+        num_replica_groups: maximum number of groups (``NUM_REPLICA_GROUPS``).
+        group_rank: rank within the group. Default: ``RANK``, or 0.
+        num_replicas: number of ranks per group. Default: ``WORLD_SIZE``, or 1.
         kwargs: torch's ``shuffle``, ``seed`` and ``drop_last``.
 
     Raises:
-        UsageError: ranks that are not below their count.
+        UsageError: a rank is out of range.
     """
 
     def __init__(
@@ -61,4 +61,6 @@ def _group(rank: int | None, size: int | None) -> tuple[int, int]:
 
 def _check(what: str, rank: int, counted: str, count: int) -> None:
     if not 0 <= rank < count:
-        raise UsageError(f"{what} {rank} of {counted} {count}: ranks count from 0 and are below their count")
+        raise UsageError(
+            f"{what} {rank} of {counted} {count}: a rank must be at least 0 and less than the number of ranks"
+        )

@@ -166,7 +166,7 @@ def is_there(path: Path) -> bool:
 def warn_of_nothing_saved(where: Any) -> None:
     """After a training no replica hears of another's death."""
     _log.warning(
-        "This replica does not write %s: the first of those that finished the training does. Should that one "
-        "have died since, take the last checkpoint",
+        "This replica does not write %s: the first replica that finished training does. If "
+        "that replica has failed since, use the last checkpoint",
         where,
     )

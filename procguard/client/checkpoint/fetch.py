@@ -118,7 +118,7 @@ class CheckpointFetch:
                 reason = response.read(REASON_BYTES_MAX).decode(errors="replace")
                 raise CheckpointError(f"{response.status}: {reason}")
             if response.length is None:
-                raise CheckpointError("the answer does not say how long it is")
+                raise CheckpointError("the response has no Content-Length")
 
             def read_into(view: memoryview) -> None:
                 received = response.readinto(view)
@@ -146,7 +146,7 @@ def _parse(metadata: str) -> tuple[str, int, str]:
         url = urllib.parse.urlsplit(metadata)
         host, port = url.hostname, url.port
     except ValueError as error:
-        raise CheckpointError(f"the source's checkpoint metadata is no URL: {error}") from None
+        raise CheckpointError(f"the source's checkpoint metadata is not a valid URL: {error}") from None
     if url.scheme != "http" or not host or not port or not url.path.startswith(PATH_PREFIX):
         raise CheckpointError(
             f"the source's checkpoint metadata is not http://host:port{PATH_PREFIX}<token>; "

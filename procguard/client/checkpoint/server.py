@@ -100,7 +100,11 @@ class CheckpointSource:
         with self._changed:
             self._published = None
             if not self._changed.wait_for(lambda: not self._sending, timeout_s):
-                _log.warning("cut %d checkpoint transfers not done in %g s", len(self._sending), timeout_s)
+                _log.warning(
+                    "canceled %d checkpoint transfers that did not finish in %g s",
+                    len(self._sending),
+                    timeout_s,
+                )
                 self._cut()
 
     def abort(self) -> None:
@@ -148,7 +152,7 @@ class CheckpointSource:
     def _verdict(self, token: str, step: int) -> Publication | Refusal | None:
         published = self._published
         if not any(hmac.compare_digest(token.encode(), known.encode()) for known in self._tokens):
-            return Refusal(403, "the token is not of this or the previous round of this source")
+            return Refusal(403, "the token is invalid or has expired")
         if token in self._aborted or self._closed:
             return Refusal(503, "the source aborted")
         if published is not None and published.step != step:
@@ -252,7 +256,7 @@ class _Exchange(PromptRequests):
 
     def send_error(self, code: int, message: str | None = None, explain: str | None = None) -> None:
         """What http.server says of garbage; never a 5xx, for it is the peer's mistake."""
-        self._answer(code if code < 500 else 400, "this is no request that a checkpoint port understands")
+        self._answer(code if code < 500 else 400, "invalid checkpoint request")
 
     def log_message(self, format: str, *args: Any) -> None:
         """Nothing: these lines would hold the token."""

@@ -301,7 +301,7 @@ class _Decoder:
         for key_node, value_node in zip(nodes[::2], nodes[1::2], strict=True):
             key = self.node(key_node, depth)
             if type(key) not in (str, int) or key in seen:
-                raise _malformed("a key that is no str or int, or comes twice")
+                raise _malformed("a duplicate key, or one that is not a str or int")
             seen.add(key)
             yield key, self.node(value_node, depth)
 

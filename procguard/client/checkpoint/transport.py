@@ -34,10 +34,10 @@ from procguard.system.data_ports import bind_address
 
 
 class CheckpointTransport(Protocol):
-    """Carries the state of an up-to-date replica to those that heal from it."""
+    """Transfers the state of an up-to-date replica to healing replicas."""
 
     def metadata(self) -> str:
-        """Begin a round; where, in this round, this replica's state can be fetched."""
+        """Start a round, and return where peers can fetch this replica's state."""
         ...
 
     def advertise(self, host: str) -> None:
@@ -50,7 +50,7 @@ class CheckpointTransport(Protocol):
         ...
 
     def disallow_checkpoint(self) -> None:
-        """Return once nobody reads the state any more; call before changing it."""
+        """Block until no transfer is reading the state. Called before the state changes."""
         ...
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
@@ -58,7 +58,7 @@ class CheckpointTransport(Protocol):
         ...
 
     def abort(self) -> None:
-        """End this round's transfers in both directions, from any thread; returns at once."""
+        """Cancel this round's transfers in both directions. Thread-safe and nonblocking."""
         ...
 
     def shutdown(self, wait: bool = True) -> None:
@@ -69,9 +69,10 @@ class CheckpointTransport(Protocol):
 class HTTPTransport:
     """Serves and fetches state dicts over HTTP.
 
-    ``timeout`` bounds how long ``disallow_checkpoint`` and ``shutdown`` wait for running transfers.
-    ``host`` is the name under which peers reach this machine (default: what ``advertise`` says, and until
-    then the host's own name); ``port`` 0 takes any free one.
+    Args:
+        timeout: how long ``disallow_checkpoint`` and ``shutdown`` wait for running transfers.
+        host: the address at which peers reach this rank. Default: set by the Manager.
+        port: the port to listen on. 0 selects a free one, within ``PROCGUARD_PORT_RANGE`` if that is set.
     """
 
     def __init__(self, timeout: timedelta, host: str | None = None, port: int = 0) -> None:
@@ -101,12 +102,11 @@ class HTTPTransport:
                 self._source = CheckpointSource(self._port, bind_address(host))
 
     def check(self, state_dict: Any) -> None:
-        """Raise what ``send_checkpoint`` would raise of this state."""
+        """Raise ``UnsupportedState`` if the state cannot be sent."""
         encode(state_dict)
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta) -> None:
-        """``timeout`` is how long a receiver may take nothing before its transfer is cut. ``dst_ranks``
-        is not needed: only they were told the token."""
+        """Publish a state for peers that hold the token. Transfers fail after stalling for ``timeout``."""
         publication = Publication(step, encode(state_dict), _seconds(timeout))
         with self._lock:
             self._check_open()
@@ -118,8 +118,7 @@ class HTTPTransport:
         self._source.withdraw(self._timeout_s)
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
-        """``timeout`` is how long the source may send nothing. Arrays and tensors arrive in host memory,
-        contiguous."""
+        """Fetch a state into contiguous host memory. Fails if the source stalls for ``timeout``."""
         fetch = CheckpointFetch(src_rank, metadata, step, _seconds(timeout))
         with self._lock:
             self._check_open()
@@ -167,7 +166,7 @@ class HTTPTransport:
 def _seconds(timeout: timedelta) -> float:
     seconds = timeout.total_seconds()
     if seconds <= 0:
-        raise UsageError(f"a checkpoint timeout of {seconds:g} s; give one above 0")
+        raise UsageError(f"a checkpoint timeout of {seconds:g} s; use a value above 0")
     return seconds
 
 

@@ -121,19 +121,19 @@ class FencedAbort:
     def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         """Our own incarnation is over: whoever goes on, goes on without it. Only the train loop's next step
         joins anew: it may be what has come to a halt."""
-        why = f"our incarnation {incarnation} is over: {cause}"
+        why = f"this replica's incarnation {incarnation} has ended: {cause}"
         outcome = self._judge(Notice(self._replica_id, incarnation, cause, self._own_step()), epoch)
         self._carry_out(outcome, why)
         if outcome.news:
-            _log.warning("This replica was given up: %s", cause)
+            _log.warning("This replica was marked as failed: %s", cause)
 
     def excluded(self, quorum_id: QuorumId) -> None:
         """The others did not wait for us any longer."""
-        _log.warning("The others did not wait for this replica, which was not asking for a quorum")
+        _log.warning("A quorum formed without this replica, which did not request one in time")
         with self._lock:
             current = self._fence.current
         if current is not None and current.quorum_id < quorum_id:
-            self.end(current.quorum_id, "the others did not wait for us")
+            self.end(current.quorum_id, "a quorum formed without this replica")
 
     def regroup(self, regroup: Regroup) -> None:
         """The members of a standing quorum ask again. Who hears too late of it has begun a step to which the
@@ -155,7 +155,7 @@ class FencedAbort:
         with self._lock:
             is_late = self._fence.current is quorum and self._own_step() == step
         if is_late:
-            self.end(quorum.quorum_id, "its other members ask for a quorum again")
+            self.end(quorum.quorum_id, "its other members requested a new quorum")
 
     def _judge(self, notice: Notice, epoch: int) -> Outcome:
         with self._lock:
@@ -174,4 +174,4 @@ class FencedAbort:
             try:
                 callback(notice)
             except BaseException:  # noqa: BLE001  # the user's code, sys.exit() too; the next notice must be told
-                _log.exception("An on_failure callback raised; to end the process, signal its main thread")
+                _log.exception("An on_failure callback raised; to exit the process, signal its main thread")

@@ -236,7 +236,7 @@ class Formation:
                 self._stop_without(this, error)
                 return
             if not self._abort.install(quorum):
-                _log.info("A member of quorum %s is over; asking for a quorum again", quorum.quorum_id)
+                _log.info("A member of quorum %s failed or left; requesting a new quorum", quorum.quorum_id)
             elif self._configure(this, quorum):
                 break
             self._abort.begin_round()
@@ -302,7 +302,7 @@ class Formation:
             except QuorumTimeout as error:
                 if attempt == self._quorum_retries:
                     raise
-                _log.warning("%s; asking again", error)
+                _log.warning("%s; retrying", error)
         raise AssertionError("quorum_retries is not negative")
 
     def _participant(self, this: Round, broken: int) -> Participant:
@@ -338,7 +338,7 @@ class Formation:
             try:
                 self._pg.configure(handles, plan.replica_rank, quorum_id, self._timeout)
             except CollectiveAborted as error:
-                _log.info("%s; asking for a quorum again", error)
+                _log.info("%s; requesting a new quorum", error)
                 return False
             except CollectiveError as error:
                 this.fail(error)
@@ -425,6 +425,6 @@ class Formation:
                     plan.source, where, plan.step, self._timeout * STALL_SHARE
                 )
         except CheckpointError as error:
-            _log.warning("Healing from %s failed, the next step tries again: %s", source.replica_id, error)
+            _log.warning("Healing from %s failed; retrying in the next step: %s", source.replica_id, error)
         else:
             _log.info("Fetched the state of step %d from %s", plan.step, source.replica_id)

@@ -39,7 +39,7 @@ class Work(Protocol):
 
 
 class ProcessGroup(Protocol):
-    """A set of replicas that can reduce buffers together, configured anew for each quorum."""
+    """Reduces buffers across replicas, and is reconfigured for each quorum."""
 
     def handle(self) -> str:
         """Where this rank can be reached, as ``host:port`` or whatever the backend understands."""
@@ -68,7 +68,7 @@ class ProcessGroup(Protocol):
         ...
 
     def abort(self, quorum_id: int) -> None:
-        """End everything of that quorum now, from any thread; returns at once."""
+        """Abort all operations of one quorum. Thread-safe and nonblocking."""
         ...
 
     def errored(self) -> Exception | None:

@@ -62,8 +62,9 @@ class ProgressBound:
         silent_s, timeout_s = self._timeout.silent_s(now), self._timeout.timeout_s
         if timeout_s is not None and silent_s > timeout_s and not self._told_s:
             _log.warning(
-                "No sign of progress for %.0f s; progress_timeout='auto' would have given this trainer up "
-                "after %.0f s, had it seen enough steps. pause_progress() is for what takes long",
+                "No sign of progress for %.0f s; progress_timeout='auto' will mark this trainer as "
+                "failed after %.0f s once it has observed enough steps. Wrap long operations in "
+                "pause_progress()",
                 silent_s,
                 timeout_s,
             )

@@ -70,7 +70,7 @@ LOADS_MAX = 3
 
 
 class WorldSizeMode(Enum):
-    """What a change in the number of replicas does to the batch, as in torchft."""
+    """How the number of replicas affects the global batch, as in torchft."""
 
     DYNAMIC = 0
     """The batch grows and shrinks with the quorum."""
@@ -173,16 +173,17 @@ class Replica:
     def start_quorum(
         self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
     ) -> None:
-        """Begin a step: ask for a quorum of those who are alive, unless the last one stands.
+        """Start a step, reusing the previous quorum if it is still valid.
 
-        With ``use_async_quorum`` it returns at once, and the first collective waits for the quorum; else it
-        returns when the quorum stands and this replica has healed, if it had to. A step that was begun and
-        never came to ``should_commit`` does not count; its quorum is waited for first.
+        With ``use_async_quorum`` this normally returns immediately, and the first collective waits for the
+        quorum. Otherwise it returns once the quorum has formed and this replica has healed. It also waits if
+        the loop assigns state during steps, which later healing would overwrite. A previous step that never
+        reached ``should_commit`` is discarded.
 
         Args:
-            allow_heal: fetch the state from others, or let them fetch it, where one is behind.
-            shrink_only: let no newcomer in.
-            timeout: for this quorum; None: the Manager's ``quorum_timeout``.
+            allow_heal: transfer state to replicas that are behind.
+            shrink_only: admit no new replicas.
+            timeout: for this quorum. Default: the Manager's ``quorum_timeout``.
         """
         self._check_owner()
         limit = positive_or(self._options.quorum_timeout, "timeout", timeout)
@@ -228,12 +229,12 @@ class Replica:
         self._load(self._this_round("finish_healing"))
 
     def wait_quorum(self) -> None:
-        """Return when this step's quorum stands.
+        """Block until this step's quorum has formed.
 
         Raises:
-            QuorumTimeout: there was none in time; the message says what it waited for.
-            LighthouseRejected: another process took this replica's id.
-            UsageError: another thread shut this Manager down meanwhile.
+            QuorumTimeout: no quorum formed in time. The message names what was missing.
+            LighthouseRejected: another process joined with this replica's ID.
+            UsageError: another thread shut down this Manager.
         """
         this = self._last_round("wait_quorum")
         if this.is_known:
@@ -246,21 +247,21 @@ class Replica:
         this.is_known = True
 
     def allreduce(self, buffers: Any, op: Any = "avg", *, on_lost: Callable[[], None] | None = None) -> Work:
-        """Reduce an array or a tensor, or a sequence of them, in place over all that contribute to this step.
+        """Reduce arrays, tensors or DTensors in place across replicas. Thread-safe.
 
-        ``op`` is sum, avg, max or min, or torch's ``ReduceOp`` of that name. ``avg`` divides by the number of
-        contributors; a replica that is healing, or a spare, contributes zeros. From any thread. The work it
-        returns never raises: after a failure, or the Manager's ``timeout``, the buffers are as they were, and
-        ``should_commit`` says False.
+        Spares and healing replicas contribute zeros. The returned work never raises: after a failure or
+        timeout the buffers are unchanged and ``should_commit`` returns False.
 
         Args:
-            on_lost: what makes a copy of the buffers unnecessary. With it the operation may work on the
-                buffers themselves, and when it fails it may go on to write to them for a while. ``on_lost``
-                is then called, by the thread that waits for the work or asks ``should_commit``, and has to
-                put others in their place.
+            buffers: one array or tensor, or a sequence of them. Each rank reduces its shard of a DTensor.
+            op: "sum", "avg", "max", "min", or the matching ``ReduceOp``. "avg" divides by
+                ``num_participants()``.
+            on_lost: avoids copying the buffers. A failed operation may then keep writing to them, so this
+                callback must replace them. It runs on the thread that waits for the work or calls
+                ``should_commit``.
 
         Raises:
-            UsageError: these buffers, or this ``op``, cannot be reduced. The step does not commit.
+            UsageError: the buffers or ``op`` are unsupported. The step does not commit.
         """
         this = self._this_round("allreduce")
         if this.error is not None:
@@ -302,19 +303,21 @@ class Replica:
         return managed
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
-        """Whether this step counts: its collectives are complete and enough replicas took part.
+        """End the step and return whether to apply the optimizer.
 
-        True: apply the optimizer. False: throw the gradients away; the next step asks for a new quorum.
-        A healing replica loads the fetched state here. If that fails its state is void: it counts as one
-        that has never trained, until it has healed from another source.
+        A step commits if its collectives succeeded and enough replicas participated. Otherwise, discard the
+        gradients. A healing replica loads the fetched state here; if that fails, it counts as untrained until
+        it heals from another peer.
 
         Args:
-            timeout: for each collective that is still in flight; None: the Manager's.
+            timeout: for each collective still in flight. Default: the Manager's ``timeout``.
 
         Raises:
-            what ``wait_quorum`` raises, CheckpointError when loading has failed again and again, and
-            ProcGuardError after more than ``max_retries`` failures in a row.
-            ReplicaGroupLost: another rank of this group has ended, or did not vote: end this process too.
+            QuorumTimeout: no quorum formed in time.
+            CheckpointError: loading a peer's state failed repeatedly.
+            UsageError: the training loop would produce a wrong result.
+            ProcGuardError: more than ``max_retries`` consecutive steps failed.
+            ReplicaGroupLost: another rank of this replica exited or did not vote. Exit this process too.
         """
         this = self._this_round("should_commit")
         limit = max(self._options.timeout, positive_or(self._options.timeout, "timeout", timeout))
@@ -349,20 +352,19 @@ class Replica:
     # --- the last step ------------------------------------------------------------------------------
 
     def request_stop(self, scope: Literal["group", "job"] = "group", reason: str = "") -> None:
-        """Ask, from any thread or signal handler, for an end in good order; see ``should_stop``.
+        """Request a graceful stop; see ``should_stop``. Safe in any thread or signal handler.
 
         Args:
-            scope: "group": all ranks of this replica end, the other replicas go on; "job": all replicas end.
-            reason: for whoever reads the logs.
+            scope: "group" stops all ranks of this replica, and "job" stops all replicas.
+            reason: shown in the logs.
         """
         self._stop.want(scope_of(scope), reason)
 
     def should_stop(self) -> bool:
-        """Whether the step that is just over was the last one: save a checkpoint, and call ``shutdown``.
+        """Return whether the step that just ended was the last. If so, save and call ``shutdown``.
 
-        All that stop together read it after the same step, whichever of them was asked to. One that waits for
-        a quorum which might never come stops by itself: that step does not count, and its state is the last
-        committed one.
+        All ranks that stop together see True after the same step. A replica that is waiting for a quorum
+        stops on its own, with the state of the last committed step.
         """
         return self._stop.is_agreed
 
@@ -384,30 +386,29 @@ class Replica:
         return self._round is not None and self._round.has_healed
 
     def batches_committed(self) -> int:
-        """Batches that went into the committed steps, over all replicas."""
+        """Return the number of batches in all committed steps, summed over replicas."""
         return self._state.progress.batches
 
     def batch_number(self) -> int | None:
-        """Which of all batches of the job is this replica's in this step, counted over the committed steps.
+        """Return the job-wide index of this replica's batch in this step. Waits for the quorum.
 
-        From 0. Who takes its data by this number loses no sample and sees none twice, for the count moves
-        with the commits and heals with them. None: the batch does not count, as of a spare, or of one that
-        heals meanwhile. Where ``is_participating`` is False all the same, healing has failed, and a step that
-        commits leaves this batch out. Waits for the quorum.
+        Selecting data by this index neither skips nor repeats samples. Returns None for a spare, or a replica
+        that heals during the step. If an index is returned although ``is_participating`` is False, healing
+        has failed.
         """
         self.wait_quorum()
         me, contributors = self._plan().replica_rank, self._contributors()
         return self.batches_committed() + contributors.index(me) if me in contributors else None
 
     def num_participants(self) -> int:
-        """Replicas that contribute to this step; 0 before the first one. Waits for the quorum."""
+        """Return the number of contributing replicas, or 0 before the first step. Waits for the quorum."""
         if self._round is None:
             return 0
         self.wait_quorum()
         return len(self._contributors())
 
     def participating_rank(self) -> int | None:
-        """This replica's rank among those; None when it contributes nothing. Waits for the quorum."""
+        """Return this replica's rank among the contributors, or None. Waits for the quorum."""
         if self._round is None:
             return None
         self.wait_quorum()
@@ -416,10 +417,9 @@ class Replica:
         return None if this.behind or me not in contributors else contributors.index(me)
 
     def members(self) -> tuple[Participant, ...]:
-        """Who has the state of this step once it is over: all of its quorum but those still to heal.
+        """Return the replicas that will have this step's state. Waits for the quorum.
 
-        By rank, and those that heal in this step last, for that may fail. None before the first step. Waits
-        for the quorum.
+        They are ordered by rank, with replicas that heal in this step last. Empty before the first step.
         """
         if self._round is None:
             return ()
@@ -430,20 +430,20 @@ class Replica:
         return tuple([quorum.participants[rank] for rank in ranks if rank not in plan.waiting])
 
     def is_participating(self) -> bool:
-        """Whether this replica's gradients count in this step. Waits for the quorum."""
+        """Return whether this replica contributes gradients to this step. Waits for the quorum."""
         return self.participating_rank() is not None
 
     def is_in_step(self) -> bool:
-        """Whether a step is under way: after ``start_quorum`` and before the end of ``should_commit``."""
+        """Return whether ``start_quorum`` was called and ``should_commit`` has not finished."""
         return self._round is not None and not self._round.concluded
 
     def steps_begun(self) -> int:
-        """Calls of ``start_quorum`` so far, whether their steps counted or not."""
+        """Return the number of steps started, including those that did not commit."""
         return self._steps_begun
 
     @property
     def use_async_quorum(self) -> bool:
-        """Whether a replica that heals takes over the state at the end of the step, not before it."""
+        """Whether the quorum forms during the forward pass."""
         return self._options.use_async_quorum
 
     def replica_id(self) -> str:
@@ -451,44 +451,43 @@ class Replica:
         return self._replica_id
 
     def listening_pids(self) -> list[int]:
-        """Pids of this replica's listener processes: one, as a rule; none with proactive recovery off."""
+        """Return the PIDs of this rank's listeners: typically one, or none without proactive recovery."""
         return self._membership.listening_pids
 
     def errored(self) -> Exception | None:
-        """What went wrong in this step, if anything did."""
+        """Return the first error of this step, or None."""
         return self._round.error if self._round else None
 
     def failures(self) -> list[Notice]:
-        """Failures and departures of peers heard of so far, oldest first."""
+        """Return the notifications of peer failures and departures, oldest first."""
         return self._abort.failures()
 
     def hears_of_peers(self) -> bool:
-        """Whether a peer's end is told: not without proactive recovery, nor while the lighthouse is away."""
+        """Return whether proactive recovery is on and the lighthouse is reachable."""
         return self._membership.can_stand and not self._membership.lighthouse_is_away
 
     def on_failure(self, callback: Callable[[Notice], None]) -> None:
-        """Call ``callback`` for each failure or departure of a peer, on the failure thread, at once.
+        """Call ``callback`` on a background thread whenever a peer fails or leaves.
 
-        What it raises is logged. It must be quick: the abort of the collective waits for it.
+        It must return quickly, because collectives are aborted afterward. Exceptions are logged.
         """
         self._abort.on_failure(callback)
 
     def divergences(self) -> list[Divergence]:
-        """Replicas found to differ though they should be alike, oldest first; see ``check_state_every``."""
+        """Return the differences that ``check_state_every`` has detected, oldest first."""
         return self._state_check.divergences()
 
     def on_divergence(self, callback: Callable[[Divergence], None]) -> None:
-        """Call ``callback``, on the quorum thread, when replicas are found to differ.
+        """Call ``callback`` on a background thread when replicas have diverged.
 
-        All replicas of the quorum find the same, the odd one too. What it raises is logged.
+        It is called on every replica of the quorum. Exceptions are logged.
         """
         self._state_check.on_divergence(callback)
 
     def report_error(self, error: Exception) -> None:
-        """Say, from any thread, that this step cannot commit here.
+        """Prevent this step from committing, and abort its collectives. Thread-safe.
 
-        Peers that wait for this replica in a collective are freed by the abort. A ``CollectiveError`` of an
-        earlier quorum changes nothing.
+        A ``CollectiveError`` from an earlier quorum is ignored.
         """
         this = self._round
         if this is None:
@@ -499,14 +498,15 @@ class Replica:
         self._fail(this, error)
 
     def wrap_future(self, future: Any, default: Any, timeout: timedelta | None = None) -> Any:
-        """A future that never fails: an error fails the step of this call, and gives ``default``.
+        """Return a future that, on error, fails the current step and resolves to ``default``.
 
         ``should_commit`` waits for it, as for a collective.
 
         Args:
-            future: of ``concurrent.futures`` or, with a process group of torch, of ``torch.futures``; the
-                result is of the same kind.
-            timeout: longer than this is an error too; None: the Manager's.
+            future: a ``concurrent.futures`` future or, with a torch process group, a ``torch.futures`` one.
+                The result has the same type.
+            default: the value after an error.
+            timeout: exceeding it is also an error. Default: the Manager's ``timeout``.
         """
         this = self._round
         wrapped = WrappedFuture(
@@ -526,15 +526,15 @@ class Replica:
     def register_state_dict_fn(
         self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
     ) -> None:
-        """Add a part of the state that healing carries over."""
+        """Register additional state for healing under ``key``."""
         self._state.register(key, load_state_dict, state_dict)
 
     def set_state_dict_fns(
         self, load_state_dict: Callable[[Any], None] | None, state_dict: Callable[[], Any] | None
     ) -> None:
-        """Set the main part; both None where the parts are registered one by one."""
+        """Replace the state functions passed to the constructor. Does nothing if both are None."""
         if (load_state_dict is None) != (state_dict is None):
-            raise UsageError("load_state_dict and state_dict go together: give both or neither")
+            raise UsageError("load_state_dict and state_dict are used together: pass both or neither")
         if load_state_dict is not None and state_dict is not None:
             self._state.register(DEFAULT_PART, load_state_dict, state_dict)
 
@@ -547,29 +547,29 @@ class Replica:
         self._commit_checks.append(check)
 
     def disallow_state_dict_read(self) -> None:
-        """Keep the quorum thread from reading the state while the train loop changes it."""
+        """Prevent the state from being read for a peer while the training loop modifies it."""
         self._state.disallow_read()
 
     def allow_state_dict_read(self) -> None:
-        """Let it be read again."""
+        """Undo ``disallow_state_dict_read``."""
         self._state.allow_read()
 
     def state_dict(self) -> dict[str, int]:
-        """The Manager's own state, to be saved in the user's checkpoints beside the model's."""
+        """Return the step and batch counters. Save them in checkpoints along with the model."""
         return self._state.save_progress()
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
-        """Go on from a state of ``state_dict``."""
+        """Restore the counters returned by ``state_dict``."""
         self._state.load_progress(state_dict)
         if self._round is not None:
             self._round.has_committed = False  # so that the next step asks, and this replica heals if it must
         self._phases.progressed()
 
     def require_alike(self, description: str) -> Callable[[], None]:
-        """Have replicas train together only if all of them say the same here, such as the sizes of a model.
+        """Require all replicas to pass the same ``description``, such as a model's shapes.
 
-        Call it in the same order on all. A replica that differs from those that are up to date gets a
-        ``UsageError`` instead of a quorum; the others go on without it. Returns what takes it back.
+        Call it in the same order on all replicas. One that differs from the up-to-date replicas raises
+        ``UsageError``, and the others continue. Returns a function that removes the requirement.
         """
         line = description.replace("\n", " ")
         self._formation.alike.append(line)
@@ -578,13 +578,13 @@ class Replica:
     # --- progress -----------------------------------------------------------------------------------
 
     def report_progress(self) -> None:
-        """A sign of life from inside a long step: restarts ``progress_timeout``."""
+        """Reset ``progress_timeout`` from inside a long step."""
         if not self._is_inherited():
             self._phases.progressed()
 
     @contextmanager
     def pause_progress(self, why: str) -> Iterator[None]:
-        """Within it ``progress_timeout`` does not run: a checkpoint, an evaluation."""
+        """Suspend ``progress_timeout`` in a ``with`` block, such as a checkpoint or an evaluation."""
         if self._is_inherited():
             yield
             return
@@ -665,7 +665,7 @@ class Replica:
     def _this_round(self, what: str) -> Round:
         this = self._last_round(what)
         if this.concluded:
-            raise UsageError(f"{what} belongs to a step, and the last one is over: call start_quorum first")
+            raise UsageError(f"{what} was called outside a step: call start_quorum first")
         return this
 
     def _ask(self, this: Round) -> Future[None]:
@@ -696,7 +696,7 @@ class Replica:
         with self._phases.during(Phase.QUORUM):
             error = last.formed.exception()
         if last.quorum is not None:  # peers may wait for us in its collectives
-            self._abort.end(last.quorum.quorum_id, "the train loop began another step")
+            self._abort.end(last.quorum.quorum_id, "the training loop started another step")
             for work in last.pending:
                 if isinstance(work, ManagedWork):  # has ended with the quorum; who lent its buffers is told
                     work.wait()
@@ -711,7 +711,7 @@ class Replica:
         """All who were in this quorum may have agreed that its step was the last one. Returns whether."""
         is_last = self._stop.step_over(quorum)
         if is_last:
-            why = self._stop.reason or "a stop was asked for"
+            why = self._stop.reason or "a stop was requested"
             _log.info("Step %d was the last one: %s", self._committed_step(), why)
             self._phases.expect_steps(False)
         return is_last

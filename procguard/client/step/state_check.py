@@ -24,7 +24,7 @@ KEPT_MAX = 1_000
 BATCH_NORM = ("running_mean", "running_var", "num_batches_tracked")
 """Each replica has its own, of its own batches."""
 
-HINT = " (if some of the state is each replica's own, name its keys in may_differ)"
+HINT = " (if part of the state is specific to each replica, list its keys in may_differ)"
 
 
 def _host_only(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:

@@ -22,7 +22,7 @@ _NOTHING = (StopScope.NONE, "")
 def scope_of(name: Literal["group", "job"]) -> StopScope:
     """By its name. Raises ``UsageError`` for another one."""
     if name not in _SCOPES:
-        raise UsageError(f"the scope of a stop is {name!r}; give 'group' or 'job'")
+        raise UsageError(f"the stop scope is {name!r}; use 'group' or 'job'")
     return _SCOPES[name]
 
 

@@ -59,7 +59,7 @@ class TrainState:
         """Add or replace a part. Raises ``UsageError`` for what cannot be called."""
         for what, function in (("load_state_dict", load), ("state_dict", save)):
             if not callable(function):
-                raise UsageError(f"{what} of {key!r} is {function!r}; give a function")
+                raise UsageError(f"{what} of {key!r} is {function!r}; use a function")
         self._parts[key] = StateFns(load, save)
 
     def commit(self, quorum_id: int, batches: int) -> None:
@@ -131,7 +131,7 @@ class TrainState:
             raise snapshot
         if not self._reading.acquire(timeout=timeout_s):
             raise CheckpointError(
-                f"the train loop did not allow the state to be read for {timeout_s:g} s; each "
+                f"the training loop did not allow the state to be read for {timeout_s:g} s; each "
                 "disallow_state_dict_read needs its allow_state_dict_read before the next collective"
             )
         try:

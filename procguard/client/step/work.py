@@ -275,14 +275,14 @@ def zeroed(buffers: Sequence[Any]) -> None:
 def a_timedelta(what: str, value: Any) -> timedelta:
     """Raises ``UsageError`` for seconds given as a number, which say no unit."""
     if not isinstance(value, timedelta):
-        raise UsageError(f"{what} is {value!r}; give a timedelta, such as timedelta(seconds=60)")
+        raise UsageError(f"{what} is {value!r}; use a timedelta, such as timedelta(seconds=60)")
     return value
 
 
 def positive(what: str, value: Any) -> timedelta:
     """Raises ``UsageError`` unless it is a ``timedelta`` above 0."""
     if not isinstance(value, timedelta) or value <= timedelta(0):
-        raise UsageError(f"{what} is {value!r}; give a timedelta above 0, such as timedelta(seconds=60)")
+        raise UsageError(f"{what} is {value!r}; use a timedelta above 0, such as timedelta(seconds=60)")
     return value
 
 

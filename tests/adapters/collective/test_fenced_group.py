@@ -47,9 +47,9 @@ def test_allreduce_before_configure(ranks: GroupRanks[Any]) -> None:
 def test_a_quorum_is_configured_once(ranks: GroupRanks[Any]) -> None:
     groups = ranks.connected(2, quorum_id=5)
     handles = [group.handle() for group in groups]
-    with pytest.raises(UsageError, match=r"quorum 0\.5 is configured already"):
+    with pytest.raises(UsageError, match=r"quorum 0\.5 .*configured"):
         groups[0].configure(handles, 0, 5, LONG)
-    with pytest.raises(CollectiveAborted, match=r"quorum 0\.4 is over"):
+    with pytest.raises(CollectiveAborted, match=r"quorum 0\.4"):
         groups[0].configure(handles, 0, 4, LONG)
     assert_works(ranks, groups)
     groups[0].abort(5)

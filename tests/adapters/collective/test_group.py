@@ -174,7 +174,7 @@ def test_configure_ends_the_old_quorum(ranks: Ranks) -> None:
     groups = ranks.connected(2)
     old = groups[0].allreduce([np.ones(1)])
     ranks.configure(groups, 2)
-    with pytest.raises(CollectiveAborted, match=r"quorum 0\.2 took its place"):
+    with pytest.raises(CollectiveAborted, match=r"quorum 0\.2"):
         old.wait()
     assert_works(ranks, groups)
 

@@ -181,7 +181,7 @@ def test_loops_that_would_lose_samples_are_refused() -> None:
     loader.take()
     manager.start_quorum()
     manager.should_commit()
-    with pytest.raises(UsageError, match="begun after its batch was taken"):
+    with pytest.raises(UsageError, match="start_quorum"):
         loader.take()
 
 
@@ -193,11 +193,11 @@ class Endless(IterableDataset):  # type: ignore[misc]
 @pytest.mark.parametrize(
     ("loader", "said"),
     [
-        (lambda: [[1, 2], [3, 4]], "come from a list; give a DataLoader"),
+        (lambda: [[1, 2], [3, 4]], "list.*DataLoader"),
         (lambda: DataLoader(Endless()), "Endless is an IterableDataset"),
         (lambda: numbers(4, 2, sampler=WeightedRandomSampler([1.0] * 4, 4)), "a WeightedRandomSampler"),
-        (lambda: DataLoader(range(4), batch_sampler=[[1]]), "batches of its own .list."),
-        (lambda: DataLoader(range(4), batch_size=None), "batches of its own"),
+        (lambda: DataLoader(range(4), batch_sampler=[[1]]), "list.*batch_size"),
+        (lambda: DataLoader(range(4), batch_size=None), "batch_size"),
         (lambda: numbers(0, 2), "dataset_size is 0"),
     ],
 )

@@ -154,7 +154,7 @@ def test_configure_where_nobody_answers(ranks: Ranks) -> None:
     dead, alive = ranks.add(2)
     handles = [dead.handle(), alive.handle()]
     dead.shutdown()
-    with pytest.raises(CollectiveError, match=r"rank 0 .* its process has ended or shut down"):
+    with pytest.raises(CollectiveError, match=r"rank 0 .* refuses"):
         alive.configure(handles, 1, 1, LONG)
 
 
@@ -198,7 +198,7 @@ def test_after_shutdown(ranks: Ranks) -> None:
     first.shutdown()
     with pytest.raises(CollectiveAborted, match="was shut down"):
         work.wait()
-    with pytest.raises(UsageError, match="make a new one"):
+    with pytest.raises(UsageError, match="shut down"):
         first.configure([first.handle(), second.handle()], 0, 2, LONG)
 
 

@@ -236,8 +236,12 @@ def test_a_torch_module_and_its_optimizer_survive() -> None:
     model(torch.ones(4, 3)).sum().backward()
     optimizer.step()
     arrived = state_of(stream_of({"model": model.state_dict(), "optimizer": optimizer.state_dict()}))
-    model.load_state_dict(arrived["model"])
-    optimizer.load_state_dict(arrived["optimizer"])
+    other = torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.BatchNorm1d(2))
+    adam = torch.optim.Adam(other.parameters())
+    other.load_state_dict(arrived["model"])
+    adam.load_state_dict(arrived["optimizer"])
+    torch.testing.assert_close(other.state_dict(), model.state_dict(), rtol=0, atol=0)
+    torch.testing.assert_close(adam.state_dict()["state"], optimizer.state_dict()["state"], rtol=0, atol=0)
 
 
 def flat(state: Any) -> list[Any]:

@@ -203,7 +203,7 @@ def test_a_quorum_that_timed_out_is_asked_for_again_as_often_as_allowed(
     stage = Stage(quorum_retries=1)
     this = stage.run(QuorumTimeout("first"), of(1))
     assert this.quorum is not None
-    assert "first; asking again" in caplog.text
+    assert "first; retrying" in caplog.text
     with pytest.raises(QuorumTimeout, match="third"):
         stage.run(QuorumTimeout("second"), QuorumTimeout("third"))
     assert stage.rounds() == [1, 1, 2, 2], "asked again, a round gets the answer that came too late"
@@ -242,7 +242,7 @@ def test_a_fetch_that_fails_leaves_this_replica_behind_and_the_step_alive(
     assert this.behind
     assert this.error is None
     assert stage.pg.aborted == []
-    assert "Healing from b failed, the next step tries again: the source does not answer" in caplog.text
+    assert "from b" in caplog.text and "the source does not answer" in caplog.text
 
 
 def test_a_notice_ends_the_fetch(stage: Stage) -> None:

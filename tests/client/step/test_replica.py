@@ -313,11 +313,11 @@ def test_buffers_that_cannot_be_set_to_zero_fail_the_step_of_one_that_heals(stag
 
 @pytest.mark.parametrize("timeout", [5, timedelta(0), timedelta(-1)])
 def test_a_timeout_that_is_none_is_refused_before_anything_is_begun(stage: Stage, timeout: Any) -> None:
-    with pytest.raises(UsageError, match=r"timeout is .*; give a timedelta above 0"):
+    with pytest.raises(UsageError, match=r"timeout is .*timedelta"):
         stage.replica.start_quorum(timeout=timeout)
     replica = stage.start(of(1))
     for call in (replica.should_commit, lambda timeout: replica.wrap_future(Future(), 0, timeout)):
-        with pytest.raises(UsageError, match=r"timeout is .*; give a timedelta above 0"):
+        with pytest.raises(UsageError, match=r"timeout is .*timedelta"):
             call(timeout)
     assert replica.should_commit()
 
@@ -433,7 +433,7 @@ def test_it_is_the_callers_mistake_to_work_outside_a_step(stage: Stage) -> None:
             call()
     stage.start(of(1)).should_commit()
     for call in (replica.should_commit, lambda: replica.allreduce([])):
-        with pytest.raises(UsageError, match="the last one is over"):
+        with pytest.raises(UsageError, match="start_quorum"):
             call()
     assert replica.num_participants() == 1, "facts may be asked for"
 

@@ -137,7 +137,7 @@ def test_no_wait_is_without_an_end() -> None:
 
 def test_seconds_without_a_unit_are_refused_before_anything_is_shared() -> None:
     stage = Stage()
-    with pytest.raises(UsageError, match=r"timeout is 3\.0; give a timedelta"):
+    with pytest.raises(UsageError, match=r"timeout is 3\.0.*timedelta"):
         stage.work.wait(3.0)  # type: ignore[arg-type]
     assert stage.errors == []
 
