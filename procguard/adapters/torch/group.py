@@ -90,6 +90,8 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
 
     device_type: str
     """Of the tensors that it reduces, in torch's words."""
+    confirms_steps = False
+    """Whether the Manager calls ``confirm`` before each commit. Must be the same on all replicas."""
     _stages_cuda = False
 
     def __init__(self, timeout: timedelta | None = None, host: str | None = None) -> None:
@@ -175,6 +177,10 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         else:
             begun = self._submit_checked(quorum, task, _announcement(payload, op, step))
         return TorchWork(self, quorum, task.future, begun if is_in_place else begun._replace(order=None))
+
+    def confirm(self, step: int) -> GroupWork[Any]:
+        """Start a barrier that succeeds only if all ranks completed the same collectives in ``step``."""
+        return self._ring.allreduce([], step=step)
 
     def foreign_future(self, future: Future[Any], value: Any) -> torch.futures.Future[Any]:
         """Convert a ``concurrent.futures`` future to a torch future."""
@@ -279,6 +285,7 @@ class ProcessGroupNCCL(TorchProcessGroup):
     """
 
     device_type = "cuda"
+    confirms_steps = True  # an aborted kernel can skip data and still signal its peers
 
     def __init__(self, timeout: timedelta | None = None, host: str | None = None) -> None:
         if not dist.is_nccl_available() or not torch.cuda.is_available():
@@ -296,13 +303,6 @@ class ProcessGroupNCCL(TorchProcessGroup):
 
     def _backend(self, store: dist.Store, place: Place, timeout_s: float) -> Backend:
         return NcclBackend(store, place, timeout_s, self._device)
-
-    def confirm(self, step: int) -> GroupWork[Any]:
-        """Start a barrier that each rank enters only after all of its collectives in ``step`` succeeded.
-
-        An aborted NCCL kernel can skip data and still signal its peers, so completion alone proves nothing.
-        """
-        return self._ring.allreduce([], step=step)
 
     def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> Begun:
         """Launch from the caller's thread, which keeps the kernel order across communicators deterministic.

@@ -17,7 +17,7 @@ from procguard.adapters.torch.elastic_loader import COPIED, ElasticLoader
 from procguard.adapters.torch.optimizer import Optimizer, Schedule
 from procguard.adapters.torch.parallelism import Parallelism, fsdp_modules, parallelism_of
 from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, foreign_parameter
-from procguard.adapters.torch.trainer_manager import join_for_trainer
+from procguard.adapters.torch.trainer_manager import join_for_trainer, process_group_for
 from procguard.client.checkpoint.shards import is_dtensor, local
 from procguard.client.manager import Manager
 from procguard.errors import UsageError
@@ -87,6 +87,8 @@ def prepare(
     if ranks > 1:
         _broadcast_unsharded(model)
     arguments = DEFAULTS | manager_arguments | {"rank": rank, "world_size": ranks}
+    group = arguments["pg"] = arguments.get("pg") or process_group_for(device)
+    group.confirms_steps = True  # no replica commits while another has gradients left to send
     manager = join_for_trainer(device=device, each_its_own=["model.buffers"], **arguments)
     try:
         manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))

@@ -75,7 +75,9 @@ class PreparedModel(DistributedDataParallel):
             self._manager.start_quorum()
 
     def _is_accumulating(self) -> bool:
-        return super()._is_accumulating() or (self._sampler is not None and not self._sampler.has_all_batches)
+        if self._sampler is not None and not (self._manager.is_in_step() and self._sampler.has_all_batches):
+            return True
+        return super()._is_accumulating()
 
 
 class PreparedOptimizer(Optimizer):

@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from procguard.adapters.torch.group import ProcessGroupGloo, ProcessGroupNCCL
+from procguard.adapters.torch.group import ProcessGroupGloo, ProcessGroupNCCL, TorchProcessGroup
 from procguard.client.manager import Manager
 
 PATIENCE = timedelta(minutes=10)
@@ -54,7 +54,7 @@ def join_for_trainer(
     """
     own: dict[str, Any] = {"timeout": PATIENCE, "use_async_quorum": False}
     manager = Manager(
-        pg=pg or (ProcessGroupNCCL() if device.type == "cuda" else ProcessGroupGloo()),
+        pg=pg or process_group_for(device),
         load_state_dict=load_state_dict,
         state_dict=state_dict,
         min_replica_size=min_replica_size,
@@ -63,6 +63,11 @@ def join_for_trainer(
     )
     manager.exclude_from_state_check(each_its_own)
     return manager
+
+
+def process_group_for(device: torch.device) -> TorchProcessGroup:
+    """Return an NCCL group for a CUDA device, and a Gloo group otherwise."""
+    return ProcessGroupNCCL() if device.type == "cuda" else ProcessGroupGloo()
 
 
 def resume(manager: Manager, saved: dict[str, int]) -> None:

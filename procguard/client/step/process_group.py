@@ -13,8 +13,8 @@ value)``: the same as a future of that kind, which will hold ``value`` or someth
 works then give out these.
 
 A group whose ``checks_steps`` attribute is true takes ``allreduce(..., step=N)`` and fails with
-``CollectiveMismatch`` instead of combining operands of different steps. If a completed collective does not
-prove a correct result, the group also has ``confirm(step)``, whose work must succeed before the step commits.
+``CollectiveMismatch`` instead of combining operands of different steps. If ``confirms_steps`` is true as
+well, the group has ``confirm(step)``, whose work must succeed before the step commits.
 """
 
 from __future__ import annotations

@@ -620,7 +620,7 @@ class Replica:
         except UsageError as error:
             self._fail(this, UsageError(str(error)))
             raise
-        confirm = getattr(self._pg, "confirm", None)
+        confirm = getattr(self._pg, "confirm", None) if getattr(self._pg, "confirms_steps", False) else None
         has_peers = self._formation.checks_steps and self._plan().replica_world_size > 1
         if confirm is not None and has_peers and this.has_reduced and this.error is None:
             try:

@@ -192,6 +192,24 @@ def sometimes_unused():
     return weights(model)
 
 
+def extra_backward():
+    """A compiled model, of which one replica runs backward twice in the second step."""
+    net = Net()
+    sgd, scheduler = optimizer_of(net)
+    loader = DataLoader(range(SAMPLES), 3)
+    manager, model, optimizer, loader = prepare(net, sgd, loader, scheduler, min_replica_size=2)
+    compiled, commits = torch.compile(model, backend="eager", fullgraph=True), []
+    for attempt in range(3):
+        batch = loader.take()
+        for _ in range(2 if attempt == 1 and replica() else 1):
+            loss_of(compiled, batch).backward()
+        model.clip_grad_norm_(MAX_NORM)
+        commits.append(optimizer.step())
+        optimizer.zero_grad()
+    manager.shutdown()
+    return commits, weights(net)
+
+
 def raw_dtensors(dims):
     """Heal a bf16 DTensor and reduce another, with only a Manager."""
     mesh, values = whole_mesh(), torch.arange(15.0).view(5, 3) + 2 * replica()

@@ -88,6 +88,12 @@ def test_a_parameter_that_no_rank_used_is_not_decayed(job):
     assert job.run("sometimes_unused", replicas=2, ranks=2) == [[-0.5, 0.25, 1.0]] * 4
 
 
+def test_a_step_with_an_extra_backward_on_one_replica_commits_on_none(job):
+    for commits, weights in job.run("extra_backward", replicas=2):
+        assert commits == [True, False, True]
+        assert_weights(weights, in_order(2))
+
+
 def test_manager_heals_and_reduces_uneven_dtensors(job):
     assert job.run("raw_dtensors", 2, 2, dims=[0, 0]) == [[list(range(15)), list(range(1, 16))]] * 4
 

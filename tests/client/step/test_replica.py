@@ -624,6 +624,20 @@ def test_async_a_healing_replica_contributes_zeros_and_loads_when_the_step_ends(
     assert replica.batches_committed() == 18
 
 
+def test_a_quorum_that_changes_during_the_step_does_not_read_the_state(stage: Stage) -> None:
+    stage.membership.can_stand = True
+    replica = stage.start(lambda asks: of(1, *alike("b"))(asks)._replace(formation=1))
+    replica.allreduce(np.ones(1))
+    stage.pg.complete()
+    assert replica.should_commit()
+    replica.start_quorum()
+    stage.membership.answer(of(2, *alike("c", step=0)))
+    stage.hear(notice("b", 2))
+    assert replica.num_participants() == 1
+    assert stage.transport.is_aborted and not stage.transport.sent
+    assert replica.should_commit()
+
+
 def test_sync_it_loads_before_the_step_and_contributes() -> None:
     stage = Stage(5, use_async_quorum=False)
     stage.serve("b", 8)

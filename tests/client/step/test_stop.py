@@ -192,5 +192,5 @@ def test_who_has_never_had_a_quorum_has_nothing_to_save() -> None:
 
 
 def test_other_scopes_are_refused() -> None:
-    with pytest.raises(UsageError, match="'all'.*'group' or 'job'"):
+    with pytest.raises(UsageError, match=r"'all'.*'group' or 'job'"):
         stage_of().replica.request_stop("all")  # type: ignore[arg-type]
