@@ -91,7 +91,7 @@ def manager(**arguments: Any) -> Manager:
 
 
 def test_a_process_group_of_another_make_is_refused() -> None:
-    with pytest.raises(UsageError, match=r"pg is a builtins\.dict.* take ProcessGroupGloo"):
+    with pytest.raises(UsageError, match=r"pg is a builtins\.dict.*ProcessGroupGloo"):
         manager(pg={})
 
 

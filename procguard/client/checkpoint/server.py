@@ -29,7 +29,7 @@ from socketserver import ThreadingTCPServer
 from typing import Any
 
 from procguard.client.checkpoint.stream import Encoded
-from procguard.system.data_ports import listen
+from procguard.system.peer_ports import listen
 from procguard.system.servers import PromptRequests
 
 PATH_PREFIX = "/checkpoint/"

@@ -30,7 +30,7 @@ from procguard.client.checkpoint.fetch import CheckpointFetch
 from procguard.client.checkpoint.server import PATH_PREFIX, CheckpointSource, Publication
 from procguard.client.checkpoint.stream import encode
 from procguard.errors import CheckpointError, UsageError
-from procguard.system.data_ports import bind_address
+from procguard.system.peer_ports import bind_address
 
 
 class CheckpointTransport(Protocol):

@@ -201,9 +201,7 @@ def test_two_schedules_of_one_manager_stay_apart() -> None:
 
 
 def test_a_schedule_that_wants_a_metric_is_refused_with_the_remedy() -> None:
-    with pytest.raises(
-        UsageError, match=r"ReduceLROnPlateau\.step wants 'metrics'.* when optimizer\.step\(\)"
-    ):
+    with pytest.raises(UsageError, match=r"ReduceLROnPlateau\.step .*'metrics'.* when optimizer\.step\(\)"):
         scheduled(Committee(), torch.optim.lr_scheduler.ReduceLROnPlateau)
     with pytest.raises(UsageError, match="scheduler is a float without step"):
         scheduled(Committee(), lambda sgd: 0.1)

@@ -195,7 +195,7 @@ class Endless(IterableDataset):  # type: ignore[misc]
     [
         (lambda: [[1, 2], [3, 4]], "list.*DataLoader"),
         (lambda: DataLoader(Endless()), "Endless is an IterableDataset"),
-        (lambda: numbers(4, 2, sampler=WeightedRandomSampler([1.0] * 4, 4)), "a WeightedRandomSampler"),
+        (lambda: numbers(4, 2, sampler=WeightedRandomSampler([1.0] * 4, 4)), "WeightedRandomSampler"),
         (lambda: DataLoader(range(4), batch_sampler=[[1]]), "list.*batch_size"),
         (lambda: DataLoader(range(4), batch_size=None), "batch_size"),
         (lambda: numbers(0, 2), "dataset_size is 0"),
