@@ -1,4 +1,4 @@
-"""The guard's parts by the names that users know: ``from procguard.core import ProcessManager, ...``."""
+"""The guard's components: process management, health monitoring, recovery, and persistent state."""
 
 from __future__ import annotations
 

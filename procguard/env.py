@@ -38,7 +38,7 @@ TIMEOUT_S_MIN = 0.001  # finer than poll() can wait
 TIMEOUT_S_MAX = 1_000_000_000  # thirty years, and well inside a timedelta
 
 ADDRESS_FORMS = (
-    "host:29510, tcp://host:29510, http://host:29510, [v6-address]:29510, or a host alone (port 29510)"
+    "host:29510, tcp://host:29510, http://host:29510, [v6-address]:29510, or a host name (default port 29510)"
 )
 
 _LABEL = r"[a-z0-9_][a-z0-9_-]{0,62}"
@@ -82,7 +82,7 @@ def parse_address(text: str) -> Address:
         address = Address(match["v6"] or match["host"], int(match["port"] or LIGHTHOUSE_PORT))
         if 1 <= address.port <= PORT_MAX and _is_host(address.host):
             return address
-    raise UsageError(f"{_shown(text)} is not an address; write {ADDRESS_FORMS}")
+    raise UsageError(f"{_shown(text)} is not an address; expected {ADDRESS_FORMS}")
 
 
 def _is_host(host: str) -> bool:
@@ -102,7 +102,7 @@ def parse_flag(text: str) -> bool:
         return _FLAGS[text.lower()]
     except KeyError:
         raise UsageError(
-            f"{_shown(text)} is neither on nor off; write 1, true, yes or on, or else 0, false, no or off"
+            f"{_shown(text)} is not a boolean; expected 1, true, yes, on, 0, false, no, or off"
         ) from None
 
 
@@ -112,10 +112,11 @@ def parse_name(text: str) -> str:
     try:
         bytes_count = len(text.encode())
     except UnicodeEncodeError:
-        raise UsageError(f"{_shown(text)} is not UTF-8 text; write a name in UTF-8") from None
+        raise UsageError(f"{_shown(text)} is not UTF-8 text; encode the name as UTF-8") from None
     if "\0" in text or not 1 <= bytes_count <= NAME_BYTES_MAX:
         raise UsageError(
-            f"{_shown(text)} cannot be a name; write 1 to {NAME_BYTES_MAX} bytes of UTF-8, none of them NUL"
+            f"{_shown(text)} is not a valid name; expected 1 to {NAME_BYTES_MAX} bytes of UTF-8 without NUL "
+            "characters"
         )
     return text
 
@@ -135,8 +136,8 @@ def parse_seconds(text: str) -> timedelta:
         seconds = -1.0
     if not TIMEOUT_S_MIN <= seconds <= TIMEOUT_S_MAX:  # false for NaN too
         raise UsageError(
-            f"{_shown(text)} is not a time span; write seconds, such as 60 or 0.5, "
-            f"from {TIMEOUT_S_MIN} to {TIMEOUT_S_MAX}"
+            f"{_shown(text)} is not a valid duration; expected seconds, such as 60 or 0.5, from "
+            f"{TIMEOUT_S_MIN} to {TIMEOUT_S_MAX}"
         )
     return timedelta(seconds=seconds)
 
@@ -156,7 +157,7 @@ def integer_parser(minimum: int, maximum: int | None = None) -> Callable[[str], 
             number = minimum - 1
         if number < minimum or (maximum is not None and number > maximum):
             span = f"of {minimum} or more" if maximum is None else f"from {minimum} to {maximum}"
-            raise UsageError(f"{_shown(text)} is not a whole number {span}")
+            raise UsageError(f"{_shown(text)} is not an integer {span}")
         return number
 
     return parse

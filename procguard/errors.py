@@ -1,35 +1,6 @@
-"""Every exception ProcGuard raises, in one tree.
+"""The exceptions that ProcGuard raises. All derive from ``ProcGuardError``.
 
-::
-
-    ProcGuardError
-    ├── UsageError (ValueError)              the caller's mistake: names the thing, the value, the remedy
-    │   └── ConfigError                      ... in a YAML file or a variable: names the key's path
-    ├── ProtocolError                        a peer's mistake: its frame is dropped and counted
-    ├── StateError                           a state file or directory that cannot be used
-    ├── LighthouseError
-    │   ├── LighthouseUnreachable (ConnectionError)   nobody answered in time
-    │   ├── LighthouseRejected               it answered, and said no
-    │   ├── QuorumTimeout (TimeoutError)     no quorum in time; says what it waited for
-    │   ├── QuorumForgone                    a replica that is to stop waits no longer for a quorum
-    │   ├── RendezvousTimeout (TimeoutError) no round of elastic agents in time; says what it waited for
-    │   └── RendezvousClosed                 the run is over for all its nodes
-    ├── GuardError                           a guard could not, or would not, do what was asked
-    │   ├── GuardUnreachable (ConnectionError)   none runs where one was looked for, or it did not answer
-    │   ├── Conflict                         somebody else has what was asked for, such as a worker id
-    │   └── NotRegistered                    it does not know this launcher, which has to register first
-    ├── AgentError                           the elastic agent's run has not ended well
-    │   ├── ChildFailedError                 workers failed, and no restart was left; carries their failures
-    │   └── SignalException                  the agent was told to end; carries the signal
-    ├── CollectiveError                      a collective operation failed; carries its quorum id
-    │   ├── CollectiveAborted                ... because ``abort(quorum_id)`` was called
-    │   └── CollectiveTimeout (TimeoutError) ... because a peer did not answer in time
-    ├── CheckpointError                      a state dict could not be sent, fetched or trusted
-    │   └── UnsupportedState (TypeError)     ... because of an object in it: names the object's key path
-    └── ReplicaGroupLost                     another rank of one's own replica group died
-
-Which one to raise: what a peer can cause is ``ProtocolError``, what the caller can cause is
-``UsageError``, what only ProcGuard itself can cause is an ``assert``.
+Invalid input from the caller raises ``UsageError``. Invalid data from a peer raises ``ProtocolError``.
 """
 
 from __future__ import annotations
@@ -42,46 +13,48 @@ E = TypeVar("E", bound=BaseException)
 
 
 class ProcGuardError(Exception):
-    """Root of the tree: ``except ProcGuardError`` catches all that ProcGuard raises."""
+    """Base class for all ProcGuard exceptions."""
 
 
 class UsageError(ProcGuardError, ValueError):
-    """The caller passed something that cannot work."""
+    """An argument is invalid, or the requested operation is not supported."""
 
 
 class ConfigError(UsageError):
-    """A configuration file or an environment variable holds something that cannot work."""
+    """A configuration file or environment variable has an invalid value."""
 
 
 class ProtocolError(ProcGuardError):
-    """A frame from a peer that is not a valid message."""
+    """A peer sent an invalid message."""
 
 
 class StateError(ProcGuardError):
-    """A state file or directory that cannot be used; the message names the path and the remedy."""
+    """A state file or directory cannot be read, written, or locked."""
 
 
 class LighthouseError(ProcGuardError):
-    """The lighthouse could not, or would not, do what was asked."""
+    """A request to the lighthouse failed."""
 
 
 class LighthouseUnreachable(LighthouseError, ConnectionError):
-    """No lighthouse answered at the address within the connect timeout."""
+    """The lighthouse did not respond within the connect timeout."""
 
 
 class LighthouseRejected(LighthouseError):
-    """The lighthouse answered and refused, for example because the replica id is in use."""
+    """The lighthouse rejected the request, for example because the replica ID is in use."""
 
 
 class QuorumTimeout(LighthouseError, TimeoutError):
-    """No quorum within the quorum timeout; the message says what the lighthouse was waiting for."""
+    """No quorum formed within the quorum timeout. The message includes the reason."""
 
 
 class QuorumForgone(LighthouseError):
-    """This replica is to stop, and a quorum might come too late; the message says what it waited for.
+    """The replica stopped waiting for a quorum because a stop was requested.
 
-    ``stops``: the ``StopScope`` that is wanted, and ``reason`` why, if an operator wants it. ``all_wait``:
-    all others that live wait, too, so the lighthouse says.
+    Attributes:
+        stops: The requested ``StopScope``.
+        reason: The operator's reason for the stop, if any.
+        all_wait: Whether all other live replicas were also waiting for the quorum.
     """
 
     def __init__(self, message: str, stops: int = 0, reason: str = "", *, all_wait: bool = False) -> None:
@@ -92,13 +65,14 @@ class QuorumForgone(LighthouseError):
 
 
 class RendezvousTimeout(LighthouseError, TimeoutError):
-    """The nodes of a run did not come together within the join timeout; says what was missing."""
+    """The rendezvous did not complete within the join timeout."""
 
 
 class RendezvousClosed(LighthouseError):
-    """The run is over for all its nodes, or this node has left it.
+    """The run has finished, or this node has left it.
 
-    ``succeeded``: all workers have ended well, so that a node which was not needed has nothing to regret.
+    Attributes:
+        succeeded: Whether all workers of the run exited successfully.
     """
 
     def __init__(self, message: str, *, succeeded: bool = False) -> None:
@@ -107,44 +81,47 @@ class RendezvousClosed(LighthouseError):
 
 
 class GuardError(ProcGuardError):
-    """The guard could not, or would not, do what was asked."""
+    """A request to the guard failed."""
 
 
 class GuardUnreachable(GuardError, ConnectionError):
-    """No guard runs where one was looked for, or it did not answer in time."""
+    """The guard is not running or did not respond in time."""
 
 
 class Conflict(GuardError):
-    """Somebody else has what was asked for; the message says who, and the remedy."""
+    """The requested resource, such as a worker ID, is already in use."""
 
 
 class NotRegistered(GuardError):
-    """The guard does not know this launcher, or knows it from an earlier start: it has to register."""
+    """The remote agent must register with the guard before it sends this request."""
 
 
 class AgentError(ProcGuardError):
-    """The elastic agent's run has not ended well."""
+    """The elastic agent's run failed."""
 
 
 class NodeUnfit(AgentError):
-    """This node cannot take part in the job: a check says so, or it has no room for workers."""
+    """This node failed a health check or lacks the resources to run workers."""
 
 
 class ChildFailedError(AgentError):
-    """Workers failed, and no restart was left; ``failures`` has a ``ProcessFailure`` for each, by global
-    rank."""
+    """Workers failed and the restart limit was reached.
+
+    Attributes:
+        failures: A mapping from global rank to ``ProcessFailure``.
+    """
 
     def __init__(self, message: str, failures: Mapping[int, Any]) -> None:
         super().__init__(message)
         self.failures = failures
 
     def get_first_failure(self) -> tuple[int, Any]:
-        """The rank that failed first, and its failure."""
+        """Return the rank that failed first and its failure."""
         return min(self.failures.items(), key=lambda item: float(item[1].timestamp))
 
 
 class SignalException(AgentError):
-    """The agent got a signal that tells it to end; its workers have."""
+    """The agent received the termination signal ``sigval`` and stopped its workers."""
 
     def __init__(self, message: str, sigval: int) -> None:
         super().__init__(message)
@@ -154,8 +131,8 @@ class SignalException(AgentError):
 class CollectiveError(ProcGuardError):
     """A collective operation failed.
 
-    ``quorum_id`` is the packed id of the quorum in which it ran, so that an error of an old
-    quorum is never taken for one of the present.
+    Attributes:
+        quorum_id: The packed ID of the quorum in which the operation ran.
     """
 
     def __init__(self, message: str, quorum_id: int) -> None:
@@ -164,7 +141,7 @@ class CollectiveError(ProcGuardError):
 
 
 class CollectiveAborted(CollectiveError):
-    """The operation was ended by ``abort(quorum_id)``."""
+    """The operation was canceled by ``abort(quorum_id)``."""
 
 
 class CollectiveMismatch(CollectiveError):
@@ -172,7 +149,7 @@ class CollectiveMismatch(CollectiveError):
 
 
 class CollectiveTimeout(CollectiveError, TimeoutError):
-    """A peer did not take part within the timeout."""
+    """A peer did not join the operation within the timeout."""
 
 
 class CheckpointError(ProcGuardError):
@@ -180,11 +157,11 @@ class CheckpointError(ProcGuardError):
 
 
 class UnsupportedState(CheckpointError, TypeError):
-    """The state dict holds an object that cannot be sent; the message names its key path."""
+    """The state dict contains an object that cannot be serialized. The message includes its key path."""
 
 
 class ReplicaGroupLost(ProcGuardError):
-    """Another rank of this replica group died: the group must be restarted as a whole."""
+    """Another rank of this replica group failed. All ranks of the group must be restarted."""
 
 
 class Origin(Exception):
@@ -195,10 +172,9 @@ class Origin(Exception):
 
 
 def without_frames(error: E) -> E:
-    """The same error, to be kept: where it came from is text now.
+    """Replace the traceback of ``error`` with text and return the error.
 
-    A traceback holds its frames, their callers and all their local variables. One of those holds, as a rule,
-    who keeps the error: a cycle, with the gradients and states of a step in it.
+    A stored traceback would keep local variables, such as gradients, alive in a reference cycle.
     """
     is_plain = isinstance(error, ProcGuardError) and error.__cause__ is None  # says all there is to say
     if error.__traceback__ is not None and not is_plain:

@@ -34,7 +34,7 @@ _PEERS_LOST = (LighthouseUnreachable, QuorumTimeout, RendezvousTimeout, ReplicaG
 
 
 def code_for(error: BaseException) -> int:
-    """With what a program exits that this error ends."""
+    """Return the exit code for a program that terminates with ``error``."""
     if isinstance(error, UsageError):
         return USAGE
     if isinstance(error, NodeUnfit):

@@ -37,31 +37,31 @@ _FAILURES = "procguard.cli.failures"
 _BOTH = "procguard.cli.status_and_kill"
 DOORS = {
     "check-config": Door(
-        "procguard.cli.check_config", "check_config", "Say all that is wrong with a guard's YAML file."
+        "procguard.cli.check_config",
+        "check_config",
+        "Validate a guard configuration file and list all errors.",
     ),
-    "demo": Door(
-        "procguard.demo.command", "demo", "Kill replicas of a small training job and watch it go on."
-    ),
+    "demo": Door("procguard.demo.command", "demo", "Run a small training job and inject replica failures."),
     "drain": Door(
-        "procguard.cli.lighthouse_drain", "drain", "Ask a replica to end in good order, after its next step."
+        "procguard.cli.lighthouse_drain", "drain", "Stop a replica gracefully after its next step."
     ),
-    "events": Door(_GUARD, "events", "Show what happened at a running guard; -f follows."),
-    "failures": Door(_FAILURES, "failures", "Show what failed, why, and what that cost."),
-    "keys": Door("procguard.cli.keys", "keys", "Make, list and revoke keys of lighthouse and members."),
-    "kill": Door(_BOTH, "kill", "Signal a guard's worker; or end the life of a replica."),
-    "logs": Door(_GUARD, "logs", "Show what a worker wrote; -f follows."),
-    "reload": Door(_GUARD, "reload", "Have a running guard follow its changed YAML file."),
-    "report": Door(_FAILURES, "report", "Write a page on what failed, for others to read."),
-    "restart": Door(_GUARD, "restart", "Stop and start workers of a running guard."),
-    "slurm": Door("procguard.slurm.cli", "slurm", "Keep replica groups alive as Slurm jobs of their own."),
-    "start": Door(_GUARD, "start", "Start workers of a running guard."),
+    "events": Door(_GUARD, "events", "Show a guard's event log."),
+    "failures": Door(_FAILURES, "failures", "List failures with their causes and costs."),
+    "keys": Door("procguard.cli.keys", "keys", "Create, list, and revoke authentication keys."),
+    "kill": Door(_BOTH, "kill", "Send a signal to a worker, or evict a replica."),
+    "logs": Door(_GUARD, "logs", "Show a worker's output."),
+    "reload": Door(_GUARD, "reload", "Reload a guard's configuration file."),
+    "report": Door(_FAILURES, "report", "Write a failure report."),
+    "restart": Door(_GUARD, "restart", "Restart a guard's workers."),
+    "slurm": Door("procguard.slurm.cli", "slurm", "Run and restart replica groups as separate Slurm jobs."),
+    "start": Door(_GUARD, "start", "Start a guard's workers."),
     "status": Door(
         _BOTH,
         "status",
-        "Show a guard's workers; or members and quorum of a lighthouse.",
+        "Show the status of a guard or a lighthouse.",
     ),
-    "stop": Door(_GUARD, "stop", "Stop workers of a running guard; they stay down."),
-    "tasks": Door(_GUARD, "tasks", "Show which worker has which tasks."),
+    "stop": Door(_GUARD, "stop", "Stop a guard's workers without restarting them."),
+    "tasks": Door(_GUARD, "tasks", "Show the tasks assigned to each worker."),
 }
 
 
@@ -100,15 +100,16 @@ class _Doors(click.Group):
     cls=_Doors, invoke_without_command=True, context_settings={"help_option_names": ["-h", "--help"]}
 )
 @click.version_option(package_name="procguard")
-@click.option("--config", metavar="FILE", help="Run the guard that this YAML file describes.")
+@click.option("--config", metavar="FILE", help="Run a guard with this YAML configuration file.")
 @click.option(
     "--web", is_flag=True, help="With --config, serve the HTTP API and dashboard (overrides web.enabled)."
 )
 @click.pass_context
 def main(ctx: click.Context, config: str | None, web: bool = False) -> None:
-    """Keep distributed training alive.
+    """Keep distributed training running through failures.
 
-    `procguard --config FILE` runs a guard; the commands ask one that runs, or a lighthouse.
+    Run `procguard --config FILE` to start a guard. Use the subcommands to inspect and control a running
+    guard or lighthouse.
     """
     if ctx.invoked_subcommand is None:
         if config is None:
@@ -120,7 +121,9 @@ def main(ctx: click.Context, config: str | None, web: bool = False) -> None:
         ctx.exit(ProcGuard(config, web=web).run())
     elif config is not None:
         name = ctx.invoked_subcommand
-        raise UsageError(f"--config stands before {name}; write `procguard {name} --config {config}`")
+        raise UsageError(
+            f"--config must follow the {name} subcommand; run `procguard {name} --config {config}`"
+        )
 
 
 def _hold_standard_streams() -> None:

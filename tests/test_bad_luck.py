@@ -120,7 +120,7 @@ ENDINGS = {
     "raise KeyError": "exited with code 1 (KeyError)",
     "os._exit(0)": "left",
     "sys.exit()": "left",
-    "os.kill(os.getpid(), signal.SIGTERM)": "left, told to end by SIGTERM",
+    "os.kill(os.getpid(), signal.SIGTERM)": "left after receiving SIGTERM",
     "os.kill(os.getpid(), signal.SIGSEGV)": "killed by SIGSEGV",
     "os.execv('/bin/sleep', ['sleep', '1000'])": "process replaced itself (exec)",
 }
@@ -143,7 +143,7 @@ def test_ctrl_c_in_the_trainers_terminal(job: Job, trio: list[Trainer]) -> None:
         os.kill(listener, number)
     victim.struck.append(victim.incarnation)
     os.killpg(victim.pid, signal.SIGINT)
-    assert job.told(victim, survivors) == {"left, told to end by SIGINT"}
+    assert job.told(victim, survivors) == {"left after receiving SIGINT"}
     job.trains(*survivors)
 
 
@@ -190,10 +190,12 @@ def test_a_trainer_is_replaced_while_the_lighthouse_is_down(job: Job, trio: list
 
 def test_the_lighthouse_is_stopped_for_long_and_continued(job: Job, trio: list[Trainer]) -> None:
     before = [trainer.incarnation for trainer in trio]
-    lines = [trainer.log.count("No word from the lighthouse") for trainer in trio]
+    lines = [trainer.log.count("No response from the lighthouse for") for trainer in trio]
     job.lighthouse.send(signal.SIGSTOP)
     job.until(
-        lambda: all(t.log.count("No word from the lighthouse") > n for t, n in zip(trio, lines, strict=True)),
+        lambda: all(
+            t.log.count("No response from the lighthouse for") > n for t, n in zip(trio, lines, strict=True)
+        ),
         "all have noticed",
     )
     job.lighthouse.send(signal.SIGCONT)
@@ -457,7 +459,7 @@ def test_settings_that_cannot_work_are_one_clear_error(job: Job, trio: list[Trai
         cases = [
             (
                 {"PROCGUARD_PROACTIVE_RECOVERY": "maybe"},
-                "PROCGUARD_PROACTIVE_RECOVERY: 'maybe' is neither on nor off; write 1, true, yes or on",
+                "PROCGUARD_PROACTIVE_RECOVERY: 'maybe' is not a boolean",
             ),
             (
                 {"PROCGUARD_LIGHTHOUSE": ""},
@@ -470,21 +472,22 @@ def test_settings_that_cannot_work_are_one_clear_error(job: Job, trio: list[Trai
             ),
             (
                 {"PROCGUARD_LIGHTHOUSE": f"localhost:{closed}"},
-                f"nothing listens on port {closed} of localhost; start one with `procguard-lighthouse --port",
+                f"nothing is listening on port {closed} of localhost",
             ),
             (
                 {"PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{http}"},
-                f"does not speak ProcGuard's protocol; is {http} the lighthouse's --port?",
+                f"{http} is the lighthouse's --port",
             ),
             (
                 {"PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{job.port + 1}"},
-                f"does not speak ProcGuard's protocol; is {job.port + 1} the lighthouse's --port?",
+                f"{job.port + 1} is the lighthouse's --port",
             ),
             (
                 {"REPLICA_ID": holder.replica_id},
-                f"the lighthouse at {job.address} (from PROCGUARD_LIGHTHOUSE) refused: replica_id "
-                f"'{holder.replica_id}' is in use by a living process (pid {holder.pid} on "
-                f"{socket.gethostname()}); end that process or give this one another replica_id",
+                f"the lighthouse at {job.address} (from PROCGUARD_LIGHTHOUSE) "
+                "rejected the request: replica_id "
+                f"'{holder.replica_id}' is in use by a running process (pid {holder.pid} on "
+                f"{socket.gethostname()})",
             ),
         ]
         hopeless = [
@@ -551,8 +554,8 @@ def test_noise_on_both_ports_disturbs_nobody(job: Job, trio: list[Trainer]) -> N
             dealer.set(zmq.LINGER, 0)
             dealer.connect(f"tcp://{job.address}")
             dealer.send(frame)
-        job.lighthouse.error_line("an HTTP or gRPC client? The HTTP API and the dashboard are on")
-        job.lighthouse.error_line("Dropped a frame that is no message:")
+        job.lighthouse.error_line("an HTTP or gRPC client")
+        job.lighthouse.error_line("Dropped an invalid frame:")
         job.trains(*trio)
     assert job.members().keys() >= set(REPLICAS)
     assert [trainer.incarnation for trainer in trio] == before

@@ -207,7 +207,7 @@ def test_the_lines_of_the_readme_under_torchrun(tmp_path: Path) -> None:
         codes = [process.wait(TRAINING_TIMEOUT_S) for process, _ in running]
         first, second = [Path(name).read_text() for _, name in running]
     assert codes == [0, 0], first + second
-    assert "[replica 0] step 3: leave" in first and "its listener is stopping" in first
+    assert "[replica 0] step 3: leave" in first and "stopping its listener" in first
     assert "Peer departure received: replica 0" in second
     assert "[replica 1] done at step 10" in second
 

@@ -118,8 +118,8 @@ def test_off(text: str) -> None:
 
 def test_maybe_is_neither_on_nor_off() -> None:
     assert problem_of(PROCGUARD_PROACTIVE_RECOVERY="maybe") == (
-        "PROCGUARD_PROACTIVE_RECOVERY: 'maybe' is neither on nor off; "
-        "write 1, true, yes or on, or else 0, false, no or off"
+        "PROCGUARD_PROACTIVE_RECOVERY: 'maybe' is not a boolean; "
+        "expected 1, true, yes, on, 0, false, no, or off"
     )
 
 
@@ -251,7 +251,9 @@ def test_all_that_is_wrong_is_said_at_once() -> None:
 
 @pytest.mark.parametrize("text", ["0", "-1", "0.0001", "nan", "inf", "-inf", "1e10", "1e999", "60s", "1 2"])
 def test_what_is_no_time_span(text: str) -> None:
-    assert f"PROCGUARD_TIMEOUT_SEC: {text!r} is not a time span" in problem_of(PROCGUARD_TIMEOUT_SEC=text)
+    assert f"PROCGUARD_TIMEOUT_SEC: {text!r} is not a valid duration" in problem_of(
+        PROCGUARD_TIMEOUT_SEC=text
+    )
 
 
 @pytest.mark.parametrize(
@@ -266,17 +268,17 @@ def test_what_is_no_time_span(text: str) -> None:
     ],
 )
 def test_what_is_no_number(name: str, text: str, accepted: str) -> None:
-    assert problem_of(**{name: text}) == f"{name}: {text!r} is not a whole number {accepted}"
+    assert problem_of(**{name: text}) == f"{name}: {text!r} is not an integer {accepted}"
 
 
 def test_a_long_value_is_shown_in_part() -> None:
     problem = problem_of(PROCGUARD_QUORUM_RETRIES="9" * 5000)  # more digits than Python converts
-    assert problem == f"PROCGUARD_QUORUM_RETRIES: '{'9' * 80}...' is not a whole number of 0 or more"
+    assert problem == f"PROCGUARD_QUORUM_RETRIES: '{'9' * 80}...' is not an integer of 0 or more"
 
 
 @pytest.mark.parametrize("text", ["", "a\0b", "é" * 128, "\udcff"])
 def test_what_is_no_name(text: str) -> None:
-    with pytest.raises(UsageError, match="write"):
+    with pytest.raises(UsageError, match="UTF-8"):
         parse_name(text)
 
 

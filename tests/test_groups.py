@@ -64,7 +64,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
     [
         (1, signal.SIGKILL, "killed by SIGKILL"),
         (0, signal.SIGKILL, "killed by SIGKILL"),
-        (1, signal.SIGTERM, "left, told to end by SIGTERM"),
+        (1, signal.SIGTERM, "left after receiving SIGTERM"),
     ],
 )
 def test_a_rank_is_ended_and_its_group_started_anew(agent: Agent, rank: int, number: int, how: str) -> None:
@@ -74,7 +74,7 @@ def test_a_rank_is_ended_and_its_group_started_anew(agent: Agent, rank: int, num
     victim.strike(number)
     assert job.told(victim, survivors) == {f"{how} (rank {rank})"}
     assert other.exit_code() == LOST_PEERS
-    assert f"ReplicaGroupLost: replica group 1 is over ({how} (rank {rank}))" in other.log
+    assert f"ReplicaGroupLost: replica group 1 has failed ({how} (rank {rank}))" in other.log
     agent.trains("0")
     agent.start("1")
     agent.trains("0", "1")

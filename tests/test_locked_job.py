@@ -150,7 +150,7 @@ def test_a_newcomer_is_added_and_revoked_while_the_job_trains(
 def test_status_without_a_key_says_what_it_needs(job: Job) -> None:
     shown = procguard(job, "status", "--timeout=0.2")
     assert shown.exit_code == 1
-    assert "set PROCGUARD_KEYS to the key file" in shown.stderr
+    assert "set PROCGUARD_KEYS" in shown.stderr
 
 
 @pytest.mark.parametrize("has_key", [False, True])

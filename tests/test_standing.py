@@ -112,7 +112,10 @@ def test_what_it_says_of_itself(job: Job, tmp_path: Path) -> None:
     trainers = whole(job)
     before = [len(trainer.log) for trainer in trainers]
     job.kill_lighthouse()
-    said = "training goes on without it for up to 45 s"
+    said = "training continues without it for up to 45 s"
     job.until(lambda: all(said in t.log[n:] for t, n in zip(trainers, before, strict=True)), "all say so")
     job.start_lighthouse()
-    job.until(lambda: all("The lighthouse is back" in t.log for t in trainers), "and that it is back")
+    job.until(
+        lambda: all("The lighthouse is reachable again" in t.log for t in trainers), "and that it is back"
+    )
+    assert [t.log[n:].count(said) for t, n in zip(trainers, before, strict=True)] == [1] * len(trainers)

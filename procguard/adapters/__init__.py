@@ -1,6 +1,6 @@
-"""Adapters to the outside world. Those for workers' communication are named here, and loaded when asked for.
+"""Adapters for communication between a guard and its workers.
 
-Lazy, because a trainer's listener lives beside some of them and must not load what only a guard needs.
+The classes are imported on first use, so that trainers do not load guard dependencies.
 """
 
 from __future__ import annotations

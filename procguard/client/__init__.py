@@ -1,6 +1,6 @@
-"""The trainer's side, ``from procguard.client import Manager``, and a worker's, ``import beat``.
+"""The client API: ``Manager`` for training loops, and heartbeats for supervised workers.
 
-Lazy, because the listener process lives in this folder too and must not load what only a trainer needs.
+Names are imported on first use, so that the listener process starts quickly.
 """
 
 from __future__ import annotations

@@ -25,7 +25,7 @@ STACK_SIGNAL = int(signal.SIGRTMIN) + 9
 
 
 def write_stacks_when_asked(signal_number: int = STACK_SIGNAL) -> bool:
-    """Write all threads' stacks to stderr upon this signal; returns whether a guard was told so."""
+    """Dump all thread stacks to stderr when the signal arrives. Returns whether a guard was notified."""
     address = os.environ.get("NOTIFY_SOCKET", "")
     if not address.startswith(("/", "@")):
         return False

@@ -78,13 +78,13 @@ _reports = StepReports()
 
 
 def report_step(step: int) -> None:
-    """Tell the agent that this step is done; steps count on where a checkpoint left off."""
+    """Report a completed step to ``procguard-run``. After a resume, continue from the checkpoint's step."""
     _reports.step(step)
 
 
 @contextmanager
 def pause_steps() -> Iterator[None]:
-    """Within it no step is expected: a checkpoint, an evaluation."""
+    """Suspend hang detection within this context, for example during a checkpoint or evaluation."""
     _reports.pause(True)
     try:
         yield

@@ -32,9 +32,11 @@ class StopSignals:
         self._numbers = {signal_number(name, "stop_signals") for name in names}
         self._stop: Callable[[str], object] = lambda name: None
         for number in self._numbers & _NOT_CAUGHT:
-            raise UsageError(f"stop_signals: {signal_name(number)} cannot be caught; leave it out")
+            raise UsageError(f"stop_signals: {signal_name(number)} cannot be caught; remove it from the list")
         if self._numbers and threading.current_thread() is not threading.main_thread():
-            raise UsageError("stop_signals needs the main thread: make the Manager there, or leave it out")
+            raise UsageError(
+                "stop_signals requires the main thread; create the Manager there, or omit stop_signals"
+            )
 
     def install(self, stop: Callable[[str], object]) -> None:
         """``stop`` gets the signal's name. It runs in the middle of anything that the main thread does, so it

@@ -101,7 +101,7 @@ def id_in_use(hello: Hello, holder: Member) -> Rejected:
     """Another live process has the replica id. Names it, or the one with the same rank in a group."""
     slot = holder.slots.get(hello.group_rank) or next(iter(holder.slots.values()))
     which = f"rank {slot.group_rank} of " if holder.group_world_size > 1 else ""
-    text = f"{which}replica_id {holder.replica_id!r} is in use by a living process"
+    text = f"{which}replica_id {holder.replica_id!r} is in use by a running process"
     return Rejected(Rejection.ID_IN_USE, text, slot.process.host, slot.process.pid)
 
 
@@ -109,20 +109,20 @@ def other_size(hello: Hello, holder: Member) -> Rejected:
     """The ranks of a group disagree on its size."""
     return _rejected(
         Rejection.UNSUPPORTED,
-        f"group_world_size {hello.group_world_size}, but other ranks of replica_id {holder.replica_id!r} say "
-        f"{holder.group_world_size}; give all the same WORLD_SIZE",
+        f"group_world_size is {hello.group_world_size}, but other ranks of replica_id {holder.replica_id!r} "
+        f"use {holder.group_world_size}; set the same WORLD_SIZE on all ranks",
     )
 
 
 def unsupported(hello: Hello) -> Rejected | None:
     """The rejection of a Hello with values that no lighthouse accepts, or None."""
     if "\0" in hello.job_id:
-        return _rejected(Rejection.UNSUPPORTED, "job_id holds a NUL character")
+        return _rejected(Rejection.UNSUPPORTED, "job_id must not contain a NUL character")
     if not hello.group_rank < hello.group_world_size <= RANKS_MAX:
         return _rejected(
             Rejection.UNSUPPORTED,
-            f"group_rank {hello.group_rank} of group_world_size {hello.group_world_size}: a group has 1 to "
-            f"{RANKS_MAX} ranks, counted from 0",
+            f"invalid group_rank {hello.group_rank} for group_world_size {hello.group_world_size}: a group "
+            f"has 1 to {RANKS_MAX} ranks, numbered from 0",
         )
     return None
 
@@ -134,14 +134,14 @@ def reported_dead(cause: Cause) -> Rejected:
 
 def full(what: str, limit: int) -> Rejected:
     """The lighthouse has no room for another job or member."""
-    return _rejected(Rejection.FULL, f"the lighthouse already serves {limit} {what}")
+    return _rejected(Rejection.FULL, f"the lighthouse has reached its limit of {limit} {what}")
 
 
 def min_replicas_conflict(job_id: str, asked: int, holds: int) -> Rejected:
     """Members of one job ask for different ``min_replicas``."""
     return _rejected(
         Rejection.MIN_REPLICAS_CONFLICT,
-        f"min_replicas {asked} asked, but job {job_id!r} runs with {holds}; give all its members the same",
+        f"min_replicas is {asked}, but job {job_id!r} uses {holds}; set the same value on all replicas",
     )
 
 

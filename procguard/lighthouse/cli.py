@@ -78,39 +78,51 @@ def _setting(key: str, text: str) -> Callable[[Callable[..., Any]], Callable[...
 @click.command(
     context_settings={"help_option_names": ["-h", "--help"], "token_normalize_func": _with_hyphens}
 )
-@click.option("--config", type=click.Path(path_type=Path), help="YAML file; flags and variables go over it.")
-@_setting("port", "Port for the trainers; notices use the next one. 0: the kernel chooses both.")
-@_setting("bind", "IP address to listen on, alone or with the port: [::]:29510.")
-@_setting("keys", "Directory made by `procguard keys new`: only those whom it lists are let in.")
-@_setting("insecure", "Allow --bind beyond this machine though nobody is asked for a key.")
-@_setting("min_replicas", "Replica groups that a quorum needs at least.")
-@_setting("heartbeat_interval_ms", "Time between two heartbeats of a replica.")
-@_setting("heartbeat_timeout_ms", "Silence after which a replica has failed.")
-@_setting("thread_heartbeat_timeout_ms", "The same for replicas whose trainer itself beats, in a thread.")
-@_setting("disconnect_grace_ms", "How long a replica may take to reconnect.")
-@_setting("join_timeout_ms", "How long a quorum waits for live replicas that have not asked to join.")
-@_setting(
-    "standing_lease_ms", "How long replicas train on without the lighthouse. 0: they ask for each step."
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path),
+    help="YAML configuration file. Flags and environment variables take precedence.",
 )
-@_setting("state_dir", "Directory that remembers the number of the last start.")
-@_setting("http_port", "Port for the page and the HTTP API, see docs/reference/http-api.md. 0: none.")
-@_setting("http_host", "IP address for them; beyond this machine a token is asked for.")
-@_setting("log_format", "Log as text, or as JSON objects, one a line.")
-@_setting("log_level", "The least that is logged.")
+@_setting("port", "Port for trainers. Notifications use the next port. Use 0 to pick free ports.")
+@_setting("bind", "IP address to listen on, with an optional port, such as [::]:29510.")
+@_setting("keys", "Key directory from `procguard keys new`. Enables authentication and encryption.")
+@_setting("insecure", "Allow binding to a non-loopback address without authentication.")
+@_setting("min_replicas", "Minimum number of replica groups in a quorum.")
+@_setting("heartbeat_interval_ms", "Interval between heartbeats from a replica.")
+@_setting("heartbeat_timeout_ms", "Mark a replica as failed after this long without a heartbeat.")
+@_setting(
+    "thread_heartbeat_timeout_ms",
+    "Heartbeat timeout for replicas that send heartbeats from a thread of the trainer.",
+)
+@_setting("disconnect_grace_ms", "How long a replica may take to reconnect.")
+@_setting("join_timeout_ms", "How long a quorum waits for live replicas that have not requested it.")
+@_setting(
+    "standing_lease_ms",
+    "How long replicas keep training while the lighthouse is unreachable. Use 0 to request a quorum "
+    "for every step.",
+)
+@_setting("state_dir", "Directory that stores the lighthouse's generation number (epoch) across restarts.")
+@_setting("http_port", "Port for the dashboard and HTTP API. Use 0 to disable them.")
+@_setting(
+    "http_host", "IP address for the dashboard and HTTP API. A non-loopback address requires an API token."
+)
+@_setting("log_format", "Log format: plain text, or one JSON object per line.")
+@_setting("log_level", "Minimum severity of log messages.")
 @click.option("--quorum-tick-ms", type=int, hidden=True)
 @click.option("--failure-tick-ms", type=int, hidden=True)
 @click.version_option(package_name="procguard")
 def main(config: Path | None, **flags: object) -> None:
-    """Coordinate replicas: hear their heartbeats, tell all of a failure at once, agree on who goes on.
+    """Run the lighthouse, which detects replica failures and forms quorums.
 
-    Each flag is also a variable (PROCGUARD_LIGHTHOUSE_MIN_REPLICAS=2) and a key of the --config file.
+    Each setting is also available as an environment variable (PROCGUARD_LIGHTHOUSE_MIN_REPLICAS=2) and as a
+    key in the --config file. Durations are in milliseconds.
     """
     ticks = [f"--{key}" for key in _TICKS if flags.pop(key) is not None]
     try:
         settings = load_lighthouse_config(config, flags)
         with ctrl_c.Working(), written_log(settings.log_format, settings.log_level):
             if ticks:
-                logger.info("Nothing ticks here, decisions follow events: %s ignored", " and ".join(ticks))
+                logger.info("The lighthouse is event-driven: %s ignored", " and ".join(ticks))
             _serve(settings)
     except ProcGuardError as error:
         raise _CannotStart(str(error)) from None
@@ -154,21 +166,21 @@ def _open_state(config: LighthouseConfig) -> EpochFile | None:
         return None
     directory = default_directory(config.port, os.environ)
     if directory is None:
-        logger.warning("No home directory: the epoch is taken from the clock alone; see --state-dir")
+        logger.warning("No home directory; deriving the epoch from the clock. Set --state-dir to persist it")
         return None
     try:
         return _opened(directory)
     except StateError as error:
-        logger.warning("Going on without a state directory, with the epoch from the clock alone: %s", error)
+        logger.warning("Continuing without a state directory; deriving the epoch from the clock: %s", error)
         return None
 
 
 def _opened(directory: Path) -> EpochFile:
     state = EpochFile(directory, _wall_clock_ms())
     if state.set_aside:
-        logger.warning("%s could not be understood and was set aside as %s", state.path, state.set_aside)
+        logger.warning("%s could not be parsed and was moved to %s", state.path, state.set_aside)
     if state.unsaved:
-        logger.warning("Epoch %d is not on disk: %s", state.epoch, state.unsaved)
+        logger.warning("Failed to save epoch %d: %s", state.epoch, state.unsaved)
     return state
 
 
@@ -209,7 +221,7 @@ def _announce(config: LighthouseConfig, transport: ZmqLighthouseTransport, epoch
     address = Address(socket.gethostname() if everywhere else config.bind, transport.port)
     fields = {"address": str(address), "port": transport.port, "notice_port": transport.notice_port}
     logger.info(
-        "Lighthouse listening on %s, notices on port %d, epoch %d",
+        "Lighthouse listening on %s, notifications on port %d, epoch %d",
         Address(config.bind, transport.port),
         transport.notice_port,
         epoch,
@@ -218,11 +230,13 @@ def _announce(config: LighthouseConfig, transport: ZmqLighthouseTransport, epoch
     logger.info("In each trainer: export PROCGUARD_LIGHTHOUSE=%s", address)
     if config.keys:
         logger.info(
-            "Keys are asked for: each trainer needs PROCGUARD_KEYS=NAME.key, one of %s/members", config.keys
+            "Authentication is enabled: each trainer needs PROCGUARD_KEYS=NAME.key, from %s/members",
+            config.keys,
         )
     elif not ipaddress.ip_address(config.bind).is_loopback:
         logger.warning(
-            "Insecure: nobody is asked for a key, so whoever reaches these ports can make replicas fail"
+            "Insecure: authentication is disabled, so any client that can reach these ports can evict "
+            "replicas"
         )
 
 

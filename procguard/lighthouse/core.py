@@ -194,7 +194,7 @@ class Core:
     def _loop_stalled(self, gap_s: float, now: float) -> None:
         self.timers.prolong_all(now, gap_s)
         self.counters["stalls of the lighthouse's own loop"] += 1
-        text = f"The lighthouse itself was held up for {gap_s:.3f} s: no member is blamed for that time"
+        text = f"The lighthouse stalled for {gap_s:.3f} s; this time does not count toward heartbeat timeouts"
         self._outbox.log(text, level=logging.WARNING)
 
     def _end_turn(self, now: float) -> None:

@@ -95,8 +95,8 @@ class EpochFile:
             return lock_file(self._directory / LOCK_NAME, 0o644)
         except Locked as error:
             raise StateError(
-                f"{self._directory}: in use by another lighthouse (pid {error.pid}); stop that one, "
-                "or give this one a --state-dir of its own"
+                f"{self._directory}: in use by another lighthouse (pid {error.pid}); stop it, or use a "
+                "different --state-dir"
             ) from None
 
     def _read(self, wall_clock_ms: int) -> int | None:
@@ -123,8 +123,8 @@ class EpochFile:
             return None
         if version > VERSION:
             raise StateError(
-                f"{self.path}: written by a newer ProcGuard (version {version} of the file, this one knows "
-                f"{VERSION}); start that one, or give this one another --state-dir"
+                f"{self.path}: written by a newer ProcGuard (file version {version}, supported version "
+                f"{VERSION}); upgrade ProcGuard, or use a different --state-dir"
             )
         epoch = stored.get("epoch") if version == VERSION else None
         # The greatest epoch has no next one: only a damaged file, or a lying peer, brings us there.
@@ -141,8 +141,8 @@ class EpochFile:
             yield
         except OSError as error:
             raise StateError(
-                f"{self._directory}: the lighthouse cannot keep its epoch here ({error.strerror}); "
-                "--state-dir must name a directory that this user can write to, with space left"
+                f"{self._directory}: cannot save the lighthouse epoch ({error.strerror}); set --state-dir "
+                "to a writable directory with free space"
             ) from None
 
 

@@ -27,7 +27,7 @@ class IdSequence:
     def next(self) -> tuple[int, int]:
         """``(epoch, number)``, never given before."""
         if self._last_number >= NUMBER_MAX:
-            self._raise_epoch(self.epoch + 1, "its numbers are used up")
+            self._raise_epoch(self.epoch + 1, "its ID range is exhausted")
             self._last_number = 0
         self._last_number += 1
         return self.epoch, self._last_number

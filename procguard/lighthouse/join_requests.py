@@ -152,7 +152,7 @@ class JoinRequests:
             self._timers.came_back(now, return_timeout_s(self._options.settings))
         if member.complete:
             self._timers.stop(Timer.RETURN, member)
-            verb = "came back as" if came_back else "joined as"
+            verb = "reconnected as" if came_back else "joined as"
             size = f", {member.group_world_size} ranks" if member.group_world_size > 1 else ""
             text = f"Replica {member.replica_id} {verb} incarnation {member.incarnation}{size}"
             self._outbox.log(text, member.job_id, member.replica_id)

@@ -126,7 +126,9 @@ class Leases:
         if not job.standing.is_held:
             job.standing.is_held = True
             names = listed(job.standing.members)
-            text = f"Nothing is heard of any member of the standing quorum ({names}): they may be training on"
+            text = (
+                f"No heartbeats from any member of the standing quorum ({names}); they may still be training"
+            )
             self._outbox.log(text, job.job_id, level=logging.WARNING)
         slot.suspect = True
         slot.member.transition(Trigger.SILENT_TOGETHER, now)

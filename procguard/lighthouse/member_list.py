@@ -159,7 +159,7 @@ class MemberList:
         if isinstance(asks, Kill):
             self.end(member, Trigger.OPERATOR, Cause(CauseKind.OPERATOR, text=operator), now)
         elif asks.scope > member.stops:
-            reason = f"{operator}: {asks.reason}" if asks.reason else f"asked to by {operator}"
+            reason = f"{operator}: {asks.reason}" if asks.reason else f"requested by {operator}"
             self.stop_wanted(member, asks.scope, reason[:TEXT_MAX])
         return OperatorResult.DONE
 
@@ -169,7 +169,7 @@ class MemberList:
         self.changed(member.job_id)
         who = f"Replica {member.replica_id} is" if scope is StopScope.GROUP else "All replicas are"
         why = f": {reason}" if reason else ""
-        self._outbox.log(f"{who} to end after a step{why}", member.job_id, member.replica_id)
+        self._outbox.log(f"{who} scheduled to stop after a step{why}", member.job_id, member.replica_id)
 
     def end_rank(self, slot: Slot, trigger: Trigger, cause: Cause, now: float) -> None:
         """End a member because one of its ranks has ended."""
@@ -203,7 +203,7 @@ class MemberList:
         if cause.kind is CauseKind.LEFT:
             how = str(cause).removeprefix("left")
             level = logging.INFO
-            text = f"{name} left at step {step}{how}, telling the others"
+            text = f"{name} left at step {step}{how}, notifying the other replicas"
         else:
             verb = "timed out" if cause.kind is CauseKind.HEARTBEAT_TIMEOUT else "failed"
             where = ""

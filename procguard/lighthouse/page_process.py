@@ -102,7 +102,7 @@ class _Page:
     def _keep(self) -> None:
         """Who ends by itself has said why, and would do so again."""
         while (code := self._process.wait()) < 0 and not self._is_over.is_set():
-            _log.warning("The page's process was killed by %s; it is started again", signal_name(-code))
+            _log.warning("The dashboard process was killed by %s; restarting it", signal_name(-code))
             self._is_over.wait(RESTART_S)
             # Without memory for it the loop finds the dead one again, a moment later.
             with self._lock, contextlib.suppress(OSError):
@@ -113,12 +113,13 @@ class _Page:
 def _check(config: LighthouseConfig) -> None:
     if find_spec("fastapi") is None or find_spec("uvicorn") is None:
         raise ConfigError(
-            f"http_port = {config.http_port} needs FastAPI; pip install 'procguard[web]', or leave it out"
+            f"http_port = {config.http_port} requires FastAPI; run pip install 'procguard[web]', or unset "
+            "http_port"
         )
     if config.keys and not os.environ.get(KEYS_VARIABLE):
         raise ConfigError(
-            f"http_port = {config.http_port}: the page asks this lighthouse, which wants a key of "
-            f"everybody; set {KEYS_VARIABLE} to a member's key file, or to an operator's, who ends replicas"
+            f"http_port = {config.http_port}: the dashboard needs a key to query this lighthouse; set "
+            f"{KEYS_VARIABLE} to a member key file, or to an operator key file to allow evicting replicas"
         )
 
 

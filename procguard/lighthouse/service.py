@@ -81,9 +81,9 @@ REST_S = 0.003
 """For members to take in what they were told."""
 REFUSALS_KEPT_MAX = 100
 FILES_RUN_OUT = (
-    "%d of the %d files that the lighthouse may open are in use, three for each trainer's process: who finds "
-    "none left cannot connect, and is taken for dead. Raise its hard limit (ulimit -Hn; LimitNOFILE= in "
-    "systemd; --ulimit nofile= in Docker) and start it again, while training goes on"
+    "The lighthouse is using %d of %d file descriptors (three per trainer process). Trainers that cannot "
+    "connect are marked as failed. Raise the hard limit (ulimit -Hn; LimitNOFILE= in systemd; --ulimit "
+    "nofile= in Docker) and restart the lighthouse; training continues during the restart"
 )
 NO_PEER = b""
 """The peer of a frame that came on a one-way connection."""
@@ -260,7 +260,7 @@ class Service:
             return decode(frame)
         except ProtocolError as error:
             self._counters["invalid frames"] += 1
-            self._invalid_frames.write(now, f"Dropped a frame that is no message: {error}")
+            self._invalid_frames.write(now, f"Dropped an invalid frame: {error}")
             return None
 
     def _log_refusal(self, text: str, now: float) -> None:
@@ -278,7 +278,7 @@ class Service:
                 self._perform[type(effect)](effect)
         except Exception as error:  # noqa: BLE001 - a bug, logged in full; see the module's docstring
             self._counters["errors of the lighthouse itself"] += 1
-            text = f"A bug in ProcGuard: {type(event).__name__} failed and was dropped; please report it"
+            text = f"Internal error: {type(event).__name__} failed and was dropped; please report this bug"
             self._own_errors.write(now, text, logging.ERROR, error)
 
     def _send(self, effect: SendMessage) -> None:
@@ -299,7 +299,7 @@ class Service:
         except StateError as error:
             # A full disk must not stop training. The wall clock, and the members, who remember the epoch,
             # still keep the next start from using a lower one.
-            logger.error("Epoch %d is not on disk: %s", effect.epoch, error)
+            logger.error("Failed to save epoch %d: %s", effect.epoch, error)
 
     def _write_log(self) -> None:
         for effect in self._log_lines:
@@ -334,7 +334,7 @@ class _LimitedLog:
         if now < self._next_at:
             self._left_out += 1
             return
-        before = f" (and {self._left_out} more like it before)" if self._left_out else ""
+        before = f" ({self._left_out} similar messages suppressed)" if self._left_out else ""
         logger.log(level, "%s%s", text, before, exc_info=error)
         self._next_at = now + LOG_INTERVAL_S
         self._left_out = 0

@@ -36,7 +36,7 @@ def _as_built_in(value: Any) -> Any:
     for kind in built_in:
         if isinstance(value, kind):
             return kind(value)
-    raise TypeError(f"a message cannot hold {value!r}")
+    raise TypeError(f"cannot serialize {value!r} in a message")
 
 
 _VERSION_AND_KIND = slice(1, 3)
@@ -112,7 +112,10 @@ class Codec(Generic[M]):
         except Exception as error:  # noqa: BLE001  as above; older versions raise UnicodeDecodeError too
             raise ProtocolError(f"not a message [version, kind, ...]: {error}") from None
         if head.version != self.version:
-            raise ProtocolError(f"protocol version {head.version}, this side speaks {self.version}")
+            raise ProtocolError(
+                f"version mismatch: the peer uses protocol version {head.version}, expected {self.version}; "
+                "upgrade the older side"
+            )
         kind = self.kinds.get(head.kind)
         if kind is None:
             raise ProtocolError(f"unknown message kind {head.kind}")

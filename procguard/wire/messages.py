@@ -153,7 +153,7 @@ class Cause(NamedTuple):
     def __str__(self) -> str:
         words = _IN_WORDS[self.kind]
         if self.kind is CauseKind.LEFT and self.signal is not None:
-            words = f"left, told to end by {signal_name(self.signal)}"
+            words = f"left after receiving {signal_name(self.signal)}"
         elif self.signal is not None:
             words = f"killed by {signal_name(self.signal)}"
         elif self.exit_code is not None:
@@ -460,13 +460,13 @@ class Reason(IntEnum):
 
 
 _WAITS_FOR = {
-    Reason.NOBODY_ASKED: "nobody is asking for a quorum",
-    Reason.TOO_FEW_REPLICAS: "too few replicas are asking",
-    Reason.NO_MAJORITY: "those who are asking are no majority",
-    Reason.PREVIOUS_MEMBERS_MISSING: "members of the last quorum have not asked yet",
-    Reason.MEMBERS_MISSING: "live replicas have not asked yet",
-    Reason.SETTLING: "the lighthouse has just started again and lets its members come back first",
-    Reason.QUORUM_STANDS: "the members of the last quorum train, and let others in between two steps",
+    Reason.NOBODY_ASKED: "no replica has requested a quorum",
+    Reason.TOO_FEW_REPLICAS: "too few replicas have requested a quorum",
+    Reason.NO_MAJORITY: "the requesting replicas are not a majority",
+    Reason.PREVIOUS_MEMBERS_MISSING: "members of the last quorum have not sent a request yet",
+    Reason.MEMBERS_MISSING: "live replicas have not sent a request yet",
+    Reason.SETTLING: "the lighthouse restarted and is waiting for its members to reconnect",
+    Reason.QUORUM_STANDS: "the current quorum admits new replicas at the next step boundary",
 }
 
 
@@ -577,7 +577,7 @@ class Divergence(NamedTuple):
     def __str__(self) -> str:
         odd, when = _enumerated(self.odd), f"after step {self.step}"
         if not self.majority:
-            return f"the states of {odd} differ {when}; no majority says whose is right, so nothing is healed"
+            return f"the states of {odd} differ {when}; there is no majority, so no replica is healed"
         cure = f"; {_enumerated(self.healing)} will heal" if self.healing else ""
         return f"the state of {odd} differs from that of {_enumerated(self.majority)} {when}{cure}"
 

@@ -22,8 +22,8 @@ def test_an_absent_one(adapter: str, absent: str) -> None:
 @pytest.mark.parametrize(
     ("adapter", "version", "made_for"),
     [
-        ("lightning", "2.5.6", "Lightning 2.6 and later 2.x"),
-        ("lightning", "3.0.0", "Lightning 2.6 and later 2.x"),
+        ("lightning", "2.5.6", "Lightning >=2.6,<3"),
+        ("lightning", "3.0.0", "Lightning >=2.6,<3"),
         ("transformers", "4.57.1", "Transformers 5"),
         ("transformers", "6.0.0.dev0", "Transformers 5"),
     ],
@@ -32,7 +32,7 @@ def test_another_version(adapter: str, version: str, made_for: str) -> None:
     """Before anything of it is used, which may not be there."""
     names = [adapter, "accelerate"]
     other = f"sys.modules.update(dict.fromkeys({names}, types.SimpleNamespace(__version__={version!r})))"
-    assert f"is made for {made_for}, and {version} is installed" in refusal(adapter, other)
+    assert f"{made_for}, but {version} is installed" in refusal(adapter, other)
 
 
 def refusal(adapter: str, prepare: str) -> str:

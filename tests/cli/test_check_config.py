@@ -57,7 +57,7 @@ def test_an_adapter_of_ones_own_is_looked_for(path: Path) -> None:
     path.write_text("communication: {adapter_type: 'no_such_module:Adapter'}\n")
     found = check(path)
     assert found.exit_code == 2
-    assert "communication.adapter_type = 'no_such_module:Adapter': there is no module" in found.stderr
+    assert "communication.adapter_type = 'no_such_module:Adapter': no module" in found.stderr
     assert check(path, "--elsewhere").exit_code == 0
 
 

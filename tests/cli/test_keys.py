@@ -85,7 +85,7 @@ def test_nothing_is_overwritten(here: Path) -> None:
     for attempt in (["new", "DIR", "--members", "x"], ["add", "DIR", "a"]):
         refused = keys(*attempt)
         assert refused.exit_code == 2
-        assert "never overwritten" in refused.stderr
+        assert "already" in refused.stderr
 
 
 def test_a_directory_that_is_none_of_ours(here: Path) -> None:

@@ -96,7 +96,10 @@ def test_a_named_lighthouse_that_is_away_is_no_reason_to_ask_the_guard(folder: P
             "a lighthouse ends one replica at a time, and 2 are named",
         ),
         (["status", "--guard"], "no guard runs here for you"),
-        (["status", "--guard", "--timeout=never", "--socket=/s"], "--timeout: 'never' is not a time span"),
+        (
+            ["status", "--guard", "--timeout=never", "--socket=/s"],
+            "--timeout: 'never' is not a valid duration",
+        ),
     ],
 )
 def test_what_does_not_go_together(folder: Path, arguments: list[str], said: str) -> None:

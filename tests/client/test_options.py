@@ -138,7 +138,7 @@ def test_a_replica_id_goes_before_a_group_id() -> None:
     [
         ({"lighthouse_addr": None}, "start one with `procguard-lighthouse --port 29510`"),
         ({"lighthouse_addr": "lighthouse:http"}, "lighthouse_addr: 'lighthouse:http' is not an address"),
-        ({"job_id": ""}, "job_id: '' cannot be a name"),
+        ({"job_id": ""}, "job_id: '' is not a valid name"),
         ({"replica_id": "a\0b"}, "replica_id: "),
         ({"min_replica_size": 0}, "min_replica_size is 0"),
         ({"timeout": timedelta(0)}, "timeout is datetime.timedelta(0);"),
@@ -203,7 +203,7 @@ def test_a_group_of_several_ranks_needs_a_name() -> None:
 
 
 def test_a_variable_that_cannot_be_read_is_named() -> None:
-    with pytest.raises(UsageError, match="PROCGUARD_PROACTIVE_RECOVERY: 'maybe' is neither on nor off"):
+    with pytest.raises(UsageError, match="PROCGUARD_PROACTIVE_RECOVERY: 'maybe'"):
         resolve({"PROCGUARD_PROACTIVE_RECOVERY": "maybe"})
 
 
@@ -215,7 +215,7 @@ def test_the_key_is_the_replicas_own(tmp_path: Path) -> None:
         assert options.keys is not None
         assert options.keys.name == "b"
         assert not [secret for secret in keys.secrets() if secret in repr(options)]
-    with pytest.raises(UsageError, match=r"PROCGUARD_KEYS: .*no key for replica_id 'zz'; it has a, b"):
+    with pytest.raises(UsageError, match=r"PROCGUARD_KEYS: .*no key for replica_id 'zz'.*a, b"):
         resolve({"PROCGUARD_KEYS": str(keys.directory)}, replica_id="zz")
     with pytest.raises(UsageError, match=r"PROCGUARD_KEYS: .*cannot be read"):
         resolve({"PROCGUARD_KEYS": str(tmp_path / "nothing")})

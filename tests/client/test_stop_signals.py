@@ -92,4 +92,4 @@ def test_another_thread_cannot_have_them() -> None:
     thread = threading.Thread(target=make)
     thread.start()
     thread.join()
-    assert "needs the main thread" in str(errors[0])
+    assert "main thread" in str(errors[0])

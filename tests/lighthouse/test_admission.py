@@ -187,8 +187,8 @@ def test_ranks_must_agree_on_their_number() -> None:
     rejected = admission.rejection(Admission.JOIN_GROUP, hello(group_rank=1, group_world_size=4), known)
     assert rejected is not None
     assert rejected.reason is Rejection.UNSUPPORTED
-    assert "group_world_size 4" in rejected.text
-    assert "say 2" in rejected.text
+    assert "group_world_size is 4" in rejected.text
+    assert "use 2" in rejected.text
     assert admission.rejection(Admission.JOIN_GROUP, hello(group_rank=1, group_world_size=2), known) is None
 
 

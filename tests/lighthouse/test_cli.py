@@ -41,7 +41,7 @@ def test_it_says_where_it_listens_and_ends_cleanly(number: signal.Signals) -> No
         line = lighthouse.error_line("Lighthouse listening on 127.0.0.1:")
         port = line.partition("127.0.0.1:")[2].partition(",")[0]
         assert " INFO " in line
-        assert "notices on port" in line
+        assert "notifications on port" in line
         assert "epoch" in line
         assert f"export PROCGUARD_LIGHTHOUSE=127.0.0.1:{port}" in lighthouse.error_line("In each trainer")
         assert lighthouse.kill(number) == 0
@@ -94,7 +94,7 @@ def test_the_flags_of_torchft_in_its_own_spelling() -> None:
         "--quorum_tick_ms=100",
     ]
     with Lighthouse("--port=0", *flags, "--failure_tick_ms", "50").listening() as lighthouse:
-        (remark,) = [line for line in lighthouse.seen if "ticks" in line]
+        (remark,) = [line for line in lighthouse.seen if "tick_ms" in line]
         assert "--quorum_tick_ms and --failure_tick_ms ignored" in json.loads(remark)["event"]
         assert answers(lighthouse).settings == (0.1, 0.4, 5.0, 0.3, 7.0, 45.0)
         assert lighthouse.kill(signal.SIGTERM) == 0
@@ -118,7 +118,7 @@ def test_the_help_shows_one_spelling_and_no_ticks() -> None:
 def test_the_bind_may_contain_the_port() -> None:
     port = free_ports()
     with Running(CLI, f"--bind=127.0.0.1:{port}") as lighthouse:
-        lighthouse.error_line(f"Lighthouse listening on 127.0.0.1:{port}, notices on port {port + 1}")
+        lighthouse.error_line(f"Lighthouse listening on 127.0.0.1:{port}, notifications on port {port + 1}")
 
 
 @pytest.mark.skipif(not socket.has_ipv6, reason="this machine speaks no IPv6")
@@ -201,7 +201,7 @@ def test_killed_and_started_again_it_has_a_greater_epoch(tmp_path: Path) -> None
 def test_a_broken_state_is_set_aside_with_a_warning(tmp_path: Path) -> None:
     (tmp_path / "epoch.json").write_text("{", encoding="utf-8")
     with Lighthouse("--port=0", f"--state-dir={tmp_path}").listening() as lighthouse:
-        (warning,) = [line for line in lighthouse.seen if "set aside" in line]
+        (warning,) = [line for line in lighthouse.seen if "epoch.json.broken" in line]
     (kept,) = tmp_path.glob("epoch.json.broken-*")
     assert json.loads(warning)["level"] == "warning"
     assert str(tmp_path / "epoch.json") in warning
@@ -211,7 +211,7 @@ def test_a_broken_state_is_set_aside_with_a_warning(tmp_path: Path) -> None:
 def test_an_unusable_default_state_dir_is_a_warning(own_state_home: Path) -> None:
     own_state_home.touch()
     with Lighthouse(f"--port={free_ports()}").listening() as lighthouse:
-        (warning,) = [line for line in lighthouse.seen if "Going on without" in line]
+        (warning,) = [line for line in lighthouse.seen if "without a state directory" in line]
         assert str(own_state_home) in warning
         answers(lighthouse)
 

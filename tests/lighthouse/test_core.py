@@ -30,7 +30,7 @@ class TestHello:
         scenario = Scenario()
         a = scenario.new_trainer("a")
         scenario.send(a.trainer_peer, a.hello())
-        assert scenario.expect(a, Welcome) == (EPOCH, Incarnation(EPOCH, 1), 29511, 0, SETTINGS)
+        assert scenario.expect(a, Welcome) == Welcome(EPOCH, Incarnation(EPOCH, 1), 29511, 0, SETTINGS)
         assert scenario.core.snapshot("train", 0.0).jobs[0].members[0].state is ALIVE
 
     def test_every_join_gets_a_new_incarnation(self) -> None:

@@ -180,7 +180,7 @@ class TestEnd:
         scenario.join("a")
         scenario.kill("a", cause=Cause(CauseKind.LEFT, signal=15))
         notice = scenario.expect_notice("a", CauseKind.LEFT)
-        assert str(notice) == "a: left, told to end by SIGTERM, step 0"
+        assert str(notice) == "a: left after receiving SIGTERM, step 0"
         assert (notice.left, notice.left_in_good_order, scenario.state("a")) == (True, False, LEFT)
         assert (scenario.count("members that left"), scenario.count("members that failed")) == (1, 0)
 

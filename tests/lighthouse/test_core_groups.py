@@ -83,7 +83,7 @@ class TestJoining:
         scenario = Scenario()
         scenario.join("a", **RUN)
         other = scenario.join("a/1", **(RUN | {"group_world_size": 4}))
-        assert "say 2" in scenario.expect(other, Rejected).text
+        assert "use 2" in scenario.expect(other, Rejected).text
 
     def test_a_restarted_group_is_a_new_incarnation(self) -> None:
         scenario = Scenario()

@@ -47,7 +47,7 @@ class TestComingBack:
         scenario.expect_no_notice()
         lines = [effect.text for effect in scenario.effects if isinstance(effect, Log)]
         assert f"Replica a joined as incarnation {before['a']}" in lines
-        assert f"Replica a came back as incarnation {before['a']}" in lines
+        assert f"Replica a reconnected as incarnation {before['a']}" in lines
 
     def test_the_next_quorum_has_a_greater_id(self) -> None:
         scenario = trained("a", "b", "c")

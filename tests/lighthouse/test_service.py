@@ -236,7 +236,7 @@ def test_a_stall_of_the_loop_fails_nobody(lighthouse: Lighthouse, caplog: pytest
     woke = lighthouse.clock()
     lighthouse.until(lambda: bool(lighthouse.notices()), within_s=TIMEOUT_S + INTERVAL_S)
     assert lighthouse.clock() >= woke + TIMEOUT_S
-    assert "The lighthouse itself was held up for" in caplog.text
+    assert "lighthouse stalled" in caplog.text
 
 
 def test_a_stall_within_a_turn_fails_nobody_whose_heartbeat_is_in_the_inbox(
@@ -390,14 +390,14 @@ def test_invalid_frames_are_dropped_counted_and_logged_once_a_second(
     lighthouse.wire.inbox.extend(Frame(b"stranger", payload) for payload in GARBAGE)
     a = lighthouse.join("a")
     assert lighthouse.counter("invalid frames") == len(GARBAGE)
-    assert caplog.text.count("Dropped a frame that is no message") == 1
+    assert caplog.text.count("Dropped an invalid frame") == 1
     for _ in range(50):
         lighthouse.wire.inbox.append(Frame(b"stranger", b"\xc1"))
         lighthouse.hears(beat("a", a))
         lighthouse.clock.sleep(0.045)
         lighthouse.turn()
-    assert caplog.text.count("Dropped a frame that is no message") == 3
-    assert "(and 22 more like it before)" in caplog.text
+    assert caplog.text.count("Dropped an invalid frame") == 3
+    assert "22 similar" in caplog.text
     assert lighthouse.state("a") is MemberState.ALIVE
 
 
@@ -416,7 +416,7 @@ def test_files_that_run_out_are_an_error_with_the_remedy(
     lighthouse.wire.inbox.append(FilesRunOut(1000, 1024))
     lighthouse.turn()
     [error] = [record.message for record in caplog.records if record.levelname == "ERROR"]
-    assert "1000 of the 1024 files" in error
+    assert "1000 of 1024" in error
     assert "ulimit -Hn" in error
 
 
@@ -504,7 +504,7 @@ def test_a_full_disk_does_not_stop_training(caplog: pytest.LogCaptureFixture) ->
     lighthouse.hears(hello("a", epoch=EPOCH + 5))
     lighthouse.turn()
     assert [type(message) for _, message in lighthouse.wire.sent] == [Welcome]
-    assert f"Epoch {EPOCH + 6} is not on disk: /state: no space left" in caplog.text
+    assert f"epoch {EPOCH + 6}: /state: no space left" in caplog.text
 
 
 def test_log_lines_of_the_core_have_job_and_replica(
@@ -563,7 +563,7 @@ def test_a_failing_step_costs_one_event_and_is_logged_with_its_traceback(
     lighthouse.join("a")
     assert lighthouse.state("a") is MemberState.ALIVE
     assert lighthouse.counter("errors of the lighthouse itself") == 2
-    (record,) = [record for record in caplog.records if "bug in ProcGuard" in record.getMessage()]
+    (record,) = [record for record in caplog.records if "Internal error" in record.getMessage()]
     assert record.levelno == logging.ERROR
     assert "no transition from HERE on THERE" in caplog.text
     assert "Traceback" in caplog.text

@@ -260,7 +260,7 @@ def test_deep_nesting(depth, opening):
 
 @pytest.mark.parametrize("version", [0, 2, -1, 1 << 63])
 def test_another_version(version):
-    said = f"protocol version {version}, this side speaks 1"
+    said = f"version mismatch: the peer uses protocol version {version}, expected 1; upgrade the older side"
     assert refused(packed(version, 2, *HEARTBEAT)) == said
 
 
@@ -402,7 +402,7 @@ def test_subclasses_of_built_in_types_are_sent_as_these():
 
     codec: Codec[Timed] = Codec(1, {1: Timed})
     assert codec.encode(Timed(Text("a"), Number(2.5))) == codec.encode(Timed("a", 2.5))
-    with pytest.raises(TypeError, match="a message cannot hold"):
+    with pytest.raises(TypeError, match="cannot serialize"):
         codec.encode(Timed("a", object()))
 
 

@@ -49,7 +49,7 @@ def test_of_two_nobody_is_the_odd_one() -> None:
     divergence = found(said("a", 1), said("b", 2))
     assert divergence == Divergence(100, ("a", "b"), (), ())
     assert str(divergence) == (
-        "the states of a and b differ after step 100; no majority says whose is right, so nothing is healed"
+        "the states of a and b differ after step 100; there is no majority, so no replica is healed"
     )
     assert found(said("a", 1), said("b", 1), said("c", 2), said("d", 2)) == Divergence(
         100, tuple("abcd"), (), ()

@@ -77,19 +77,18 @@ _log = logging.getLogger(__name__)
 
 
 class LighthouseAdapter(CommunicationAdapter):
-    """Looks at one job of one lighthouse.
+    """Monitors workers that are the replicas of one lighthouse job.
 
     Args:
-        host: of the lighthouse.
-        port_base: its port; notices come on the next one.
-        timeout: milliseconds; how long ``initialize`` waits for a first answer before it says that there is
-            none so far. Later it goes on looking for one.
-        job_id: the workers' job.
-        keys: a key file, or a directory of them, where the lighthouse asks for one.
-        replica_ids: by worker_id, where they differ.
-        is_living: whether a process of this machine still lives; a member whose process does not is not
-            ready, whatever the lighthouse thinks so far.
-        connect: opens the connection.
+        host: The lighthouse host.
+        port_base: The lighthouse port. Notifications use the next port.
+        timeout: Milliseconds that ``initialize`` waits for a response. After that, it logs a warning and
+            retries in the background.
+        job_id: The job that the workers belong to.
+        keys: A key file or key directory, if the lighthouse requires authentication.
+        replica_ids: A mapping from worker ID to replica ID, for workers whose IDs differ.
+        is_living: Returns whether a local process is running. A replica whose process exited is never ready.
+        connect: Factory for the connection.
     """
 
     def __init__(
@@ -145,7 +144,7 @@ class LighthouseAdapter(CommunicationAdapter):
             )
             self._thread.start()
             if not self._changed.wait_for(lambda: self._answer_count > 0, self._timeout_s):
-                _log.warning("No lighthouse answers at %s:%d so far; looking on", self._host, self._port)
+                _log.warning("No response from the lighthouse at %s:%d; retrying", self._host, self._port)
 
     def close(self) -> None:
         with self._changed:
@@ -174,7 +173,7 @@ class LighthouseAdapter(CommunicationAdapter):
                 self._registered.setdefault(self.replica_id(worker_id), set()).add(worker_id)
 
     def replica_id(self, worker_id: str) -> str:
-        """The member that this worker is."""
+        """Return the replica ID of a worker."""
         return self._replica_ids.get(worker_id, worker_id)
 
     def request(
@@ -184,7 +183,9 @@ class LighthouseAdapter(CommunicationAdapter):
         arguments: Mapping[str, Any] | None = None,
         timeout_s: float | None = None,
     ) -> CommandAnswer:
-        return CommandAnswer(False, error="a lighthouse carries no commands; adapter_type zmq does")
+        return CommandAnswer(
+            False, error="the lighthouse adapter does not support commands; use adapter_type zmq"
+        )
 
     def send_heartbeat(self, worker_id: str) -> bool:
         with self._changed:
@@ -215,10 +216,10 @@ class LighthouseAdapter(CommunicationAdapter):
         }
 
     def wait_ready(self, worker_ids: Sequence[str], timeout_s: float) -> bool:
-        """Wait until all these workers are alive in one quorum, formed since each of them joined.
+        """Wait until all given workers are in a quorum that formed after they joined.
 
-        Args:
-            timeout_s: seconds; when they are over, the answer is False.
+        Returns:
+            False if that does not happen within ``timeout_s`` seconds.
         """
         wanted = [self.replica_id(worker_id) for worker_id in worker_ids]
         if not wanted:
@@ -272,7 +273,7 @@ class LighthouseAdapter(CommunicationAdapter):
         try:
             self._poll_lighthouse(transport, wakeup)
         except Exception:  # noqa: BLE001  # a broken transport: the guard goes on without it, and says so
-            _log.exception("The lighthouse is not looked at any more; silence of workers is not noticed")
+            _log.exception("Lighthouse monitoring stopped; missed worker heartbeats will not be detected")
             self._go_on_without_transport()
         finally:
             with self._changed:
@@ -329,7 +330,7 @@ class LighthouseAdapter(CommunicationAdapter):
         try:
             snapshot = decode(frame)
         except ProtocolError as error:
-            _log.warning("An answer of the lighthouse was dropped: %s", error)
+            _log.warning("Dropped an invalid response from the lighthouse: %s", error)
             return
         if not isinstance(snapshot, Snapshot):
             return

@@ -38,10 +38,10 @@ class Sent(NamedTuple):
 
 
 class MockCommunicationAdapter(CommunicationAdapter):
-    """In memory.
+    """An in-memory adapter, for tests and for workers that send no heartbeats.
 
-    Args:
-        host, port_base, timeout: taken, so that a file can change between ``mock`` and ``zmq``, and not used.
+    ``host``, ``port_base``, and ``timeout`` are ignored. They let a configuration switch between ``mock`` and
+    ``zmq`` without other changes.
     """
 
     def __init__(self, host: str = "", port_base: int = 0, timeout: int = 0) -> None:
@@ -69,7 +69,7 @@ class MockCommunicationAdapter(CommunicationAdapter):
             self._registered.discard(worker_id)
 
     def set_command_callback(self, worker_id: str, callback: CommandCallback | None) -> None:
-        """What this worker does with a command: its result is the answer, its exception a refusal."""
+        """Set the function that handles a worker's commands. If it raises, the command fails."""
         with self._lock:
             if callback is None:
                 self._callbacks.pop(worker_id, None)
@@ -84,7 +84,7 @@ class MockCommunicationAdapter(CommunicationAdapter):
         timeout_s: float | None = None,
     ) -> CommandAnswer:
         if getattr(self._in_callback, "now", False):
-            raise UsageError("a heartbeat callback cannot give commands: use another thread")
+            raise UsageError("a heartbeat callback cannot send commands; use another thread")
         given = as_sent(command, arguments)
         with self._lock:
             if not self._open:
@@ -126,10 +126,12 @@ class MockCommunicationAdapter(CommunicationAdapter):
 def as_sent(command: str, arguments: Mapping[str, Any] | None) -> dict[str, Any]:
     """A copy of the arguments, as they would arrive. Raises ``UsageError``."""
     if not isinstance(command, str) or not command:
-        raise UsageError(f"command is {command!r}; give it a name")
+        raise UsageError(f"invalid command {command!r}; expected a non-empty string")
     try:
         copy = json.loads(json.dumps(dict(arguments or {}), allow_nan=False))
     except (TypeError, ValueError, RecursionError) as error:
-        raise UsageError(f"the arguments of {command!r} cannot be sent ({error}); use JSON's types") from None
+        raise UsageError(
+            f"the arguments of {command!r} cannot be sent ({error}); use JSON-serializable values"
+        ) from None
     assert isinstance(copy, dict)
     return copy

@@ -40,8 +40,8 @@ def make_adapter(config: GuardConfig) -> CommunicationAdapter:
         return found(**arguments)
     except Exception as error:  # foreign code raises what it likes; the user is told
         raise ConfigError(
-            f"{_named(communication)} could not be made: {type(error).__name__}: {error}; "
-            "correct communication.adapter_config, or the class"
+            f"{_named(communication)} could not be instantiated: {type(error).__name__}: {error}; check "
+            "communication.adapter_config and the constructor"
         ) from error
 
 
@@ -58,23 +58,27 @@ def adapter_class(communication: CommunicationConfig) -> type[CommunicationAdapt
     module = _imported(module_name, named)
     found = getattr(module, class_name, None)
     if found is None:
-        raise ConfigError(f"{named}: the module {module_name} has no {class_name}; correct the name")
+        raise ConfigError(
+            f"{named}: module {module_name} has no attribute {class_name}; check the class name"
+        )
     if not (isinstance(found, type) and issubclass(found, CommunicationAdapter)):
         raise ConfigError(
-            f"{named} is no CommunicationAdapter; derive it from procguard.adapters.CommunicationAdapter"
+            f"{named} is not a CommunicationAdapter; subclass procguard.adapters.CommunicationAdapter"
         )
     missing = sorted(found.__abstractmethods__)
     base = CommunicationAdapter
     if found.send_command is base.send_command and found.request is base.request:
         missing.insert(0, "send_command")
     if missing:
-        raise ConfigError(f"{named} lacks {', '.join(missing)}; write what procguard.adapters says of them")
+        raise ConfigError(
+            f"{named} must implement {', '.join(missing)}; see procguard.adapters.CommunicationAdapter"
+        )
     try:
         inspect.signature(found).bind(**_arguments(communication))
     except TypeError as error:
         raise ConfigError(
-            f"{named} cannot be made with communication.adapter_config: {error}; "
-            "the keys there are the class's keyword arguments"
+            f"{named} does not accept communication.adapter_config: {error}; the keys must match the "
+            "constructor's keyword arguments"
         ) from None
     return found
 
@@ -104,11 +108,10 @@ def _imported(module_name: str, named: str) -> Any:
         return import_module(module_name)
     except ModuleNotFoundError as error:
         raise ConfigError(
-            f"{named}: there is no module {error.name!r} in {here} or where Python looks; "
-            "install it, or set PYTHONPATH"
+            f"{named}: no module {error.name!r} in {here} or on sys.path; install it, or set PYTHONPATH"
         ) from None
     except Exception as error:  # a foreign module raises what it likes; the user is told
-        raise ConfigError(f"{named}: importing it failed: {type(error).__name__}: {error}") from error
+        raise ConfigError(f"{named}: import failed: {type(error).__name__}: {error}") from error
     finally:
         if added:
             sys.path.remove(here)

@@ -75,11 +75,14 @@ class WorkerConnections:
     def hello(self, peer: bytes, hello: Hello) -> Welcome | Rejected:
         """What is answered; a Welcome means that this counts as a beat."""
         if hello.job_id != JOB:
-            text = "this is a guard and no lighthouse; PROCGUARD_LIGHTHOUSE names another port"
+            text = "this address belongs to a guard, not a lighthouse; check the port in PROCGUARD_LIGHTHOUSE"
             return Rejected(Rejection.UNSUPPORTED, text, "", 0)
         tokens = self._workers.get(hello.replica_id)
         if tokens is None:
-            text = f"this guard has no worker {hello.replica_id!r}; see workers in its configuration"
+            text = (
+                f"this guard has no worker {hello.replica_id!r}; check the workers section of its "
+                "configuration"
+            )
             return Rejected(Rejection.UNSUPPORTED, text, "", 0)
         known = self._by_token.get(hello.token)
         incarnation = known.incarnation if known else Incarnation(self._epoch, next(self._numbers))

@@ -43,7 +43,7 @@ COMMANDS_COUNT_MAX = 10_000
 CLOSE_TIMEOUT_S = 5.0
 WARNING_INTERVAL_S = 1.0
 NAME_CHARACTERS_MAX = 255
-LOST = "the connection to the workers is lost; the guard's log says why"
+LOST = "the connection to the workers was lost; see the guard's log for the cause"
 
 _log = logging.getLogger(__name__)
 
@@ -53,7 +53,7 @@ class _Waiting:
 
     def __init__(self) -> None:
         self.done = threading.Event()
-        self.answer = CommandAnswer(False, error="the adapter was closed meanwhile")
+        self.answer = CommandAnswer(False, error="the adapter was closed while the command was pending")
 
 
 class _Outgoing(NamedTuple):
@@ -62,17 +62,16 @@ class _Outgoing(NamedTuple):
 
 
 class ZMQCommunicationAdapter(CommunicationAdapter):
-    """The guard's end on the wire.
+    """Exchanges heartbeats and commands with workers over ZeroMQ.
 
     Args:
-        host: an address of this machine to listen on; loopback unless workers are elsewhere, for nobody is
-            asked who he is.
-        port_base: where the workers connect; the port after it is taken too. 0: the kernel chooses both, and
-            then workers that outlive the guard do not find the next one.
-        timeout: milliseconds that a command may take.
-        heartbeat_interval_s: how often the workers are told to beat.
-        heartbeat_timeout_s: after what silence they count as hung; told to them, judged elsewhere.
-        open_transport: opens the listening end.
+        host: The local address to listen on. Connections are not authenticated, so prefer loopback.
+        port_base: The port for workers. The next port is also used. With 0, free ports are chosen, and
+            workers cannot reconnect after a guard restart.
+        timeout: Command timeout in milliseconds.
+        heartbeat_interval_s: The heartbeat interval that is sent to workers.
+        heartbeat_timeout_s: The heartbeat timeout that is sent to workers. ``ProcessMonitor`` enforces it.
+        open_transport: Factory for the listening transport.
     """
 
     def __init__(
@@ -122,7 +121,8 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             except UsageError as error:
                 where = f"host {self._host!r}, port_base {self._port_base}"
                 remedy = (
-                    "another guard, perhaps: stop it, or choose another port_base (it takes the next one too)"
+                    "possibly by another guard; stop it or choose another port_base (port_base + 1 is also "
+                    "used)"
                 )
                 raise UsageError(f"communication.adapter_config: {where}: {error}; {remedy}") from None
             self._connections = WorkerConnections(
@@ -155,7 +155,9 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
 
     def register_worker(self, worker_id: str) -> None:
         if not isinstance(worker_id, str) or not 1 <= len(worker_id) <= NAME_CHARACTERS_MAX:
-            raise UsageError(f"worker_id is {worker_id!r}; write 1 to {NAME_CHARACTERS_MAX} characters")
+            raise UsageError(
+                f"invalid worker_id {worker_id!r}; expected 1 to {NAME_CHARACTERS_MAX} characters"
+            )
         with self._lock:
             self._registered.add(worker_id)
             self._assumed_alive.discard(worker_id)
@@ -177,7 +179,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         timeout_s: float | None = None,
     ) -> CommandAnswer:
         if threading.current_thread() is self._thread:
-            raise UsageError("a heartbeat callback cannot give commands: use another thread")
+            raise UsageError("a heartbeat callback cannot send commands; use another thread")
         encoded = _encoded(command, arguments)
         waiting, number = _Waiting(), next(self._numbers)
         with self._lock:
@@ -212,7 +214,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
 
     @property
     def address(self) -> str:
-        """Where workers find this, as ``host:port``; known once initialized."""
+        """The ``host:port`` that workers connect to. Available after ``initialize``."""
         assert self._address, "initialize() opens the port"
         return self._address
 
@@ -232,9 +234,11 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         if not self._connections.is_registered(worker_id):
             return f"no worker {worker_id!r} is registered"
         if self._connections.peer_of(worker_id) is None:
-            return f"worker {worker_id!r} has not connected; it needs procguard.client's beat() or Heart"
+            return (
+                f"worker {worker_id!r} has not connected; it must use beat() or Heart from procguard.client"
+            )
         if len(self._waiting) >= COMMANDS_COUNT_MAX:
-            return f"{COMMANDS_COUNT_MAX} commands wait for their answers already"
+            return f"too many pending commands (limit: {COMMANDS_COUNT_MAX}); retry later"
         return ""
 
     # --- the thread ---------------------------------------------------------------------------------
@@ -247,7 +251,9 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             while not self._closing:
                 self._run_once(transport, connections)
         except Exception:  # noqa: BLE001  # a broken transport: the guard goes on without it, and says so
-            _log.exception("The connection to the workers is lost: no commands, and silence is not noticed")
+            _log.exception(
+                "The connection to the workers was lost; commands and heartbeat monitoring are unavailable"
+            )
             with self._lock:
                 connected = connections.connected()
         with self._lock:
@@ -282,7 +288,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
                 outgoing = self._outbox.popleft()
                 peer = connections.peer_of(outgoing.worker_id)
             if peer is None or not transport.send(peer, GUARD.encode(outgoing.command)):
-                error = f"worker {outgoing.worker_id!r} is not connected any more"
+                error = f"worker {outgoing.worker_id!r} is no longer connected"
                 self._answered(outgoing.command.number, CommandAnswer(False, error=error))
 
     def _receive(self, transport: LighthouseTransport, connections: WorkerConnections, frame: Frame) -> None:
@@ -333,20 +339,24 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         now = time.monotonic()
         if now - self._warned_at >= WARNING_INTERVAL_S:
             self._warned_at = now
-            _log.warning("At the workers' port: %s", text)
+            _log.warning("Worker connection: %s", text)
 
 
 def _encoded(command: str, arguments: Mapping[str, Any] | None) -> bytes:
     if not isinstance(command, str) or not 1 <= len(command) <= NAME_CHARACTERS_MAX:
-        raise UsageError(f"command is {command!r}; give it a name of 1 to {NAME_CHARACTERS_MAX} characters")
+        raise UsageError(
+            f"invalid command {command!r}; expected a string of 1 to {NAME_CHARACTERS_MAX} characters"
+        )
     try:
         encoded = json.dumps(dict(arguments or {}), allow_nan=False).encode()
     except (TypeError, ValueError, RecursionError) as error:
-        raise UsageError(f"the arguments of {command!r} cannot be sent ({error}); use JSON's types") from None
+        raise UsageError(
+            f"the arguments of {command!r} cannot be sent ({error}); use JSON-serializable values"
+        ) from None
     if len(encoded) > DATA_BYTES_MAX:
         raise UsageError(
-            f"the arguments of {command!r} are {len(encoded)} bytes long; {DATA_BYTES_MAX} can be sent: "
-            "write them to a file and name that"
+            f"the arguments of {command!r} are {len(encoded)} bytes long (limit: {DATA_BYTES_MAX}); write "
+            "them to a file and pass its path"
         )
     return encoded
 
@@ -357,4 +367,4 @@ def _decoded(answer: Answer) -> CommandAnswer:
     try:
         return CommandAnswer(True, json.loads(answer.result))
     except (ValueError, RecursionError):
-        return CommandAnswer(False, error="the worker's answer is no JSON")
+        return CommandAnswer(False, error="the worker's response is not valid JSON")

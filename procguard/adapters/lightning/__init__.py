@@ -14,16 +14,16 @@ except ModuleNotFoundError as error:
     if error.name != "lightning":
         raise
     raise ModuleNotFoundError(
-        "procguard.adapters.lightning needs Lightning, which is not installed; "
-        "install it, or ProcGuard with it: pip install 'procguard[lightning]'",
+        "procguard.adapters.lightning requires Lightning, which is not installed. Run: pip install "
+        "'procguard[lightning]'",
         name="lightning",
     ) from None
 
 if not (2, 6) <= tuple(int(part) for part in lightning.__version__.split(".")[:2]) < (3, 0):
     # The adapter uses counters of its loops that Lightning does not promise to keep.
     raise ImportError(
-        "procguard.adapters.lightning is made for Lightning 2.6 and later 2.x, and "
-        f"{lightning.__version__} is installed; pip install 'procguard[lightning]'"
+        f"procguard.adapters.lightning requires Lightning >=2.6,<3, but {lightning.__version__} is "
+        "installed. Run: pip install 'procguard[lightning]'"
     )
 
 from procguard.adapters.lightning.strategy import ProcGuardStrategy

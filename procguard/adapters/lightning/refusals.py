@@ -18,16 +18,18 @@ COUNTED_IN_BATCHES = {
     "val_check_interval": "val_check_interval=100, check_val_every_n_epoch=None",
 }
 """The ``Trainer``'s arguments that may be a part of an epoch elsewhere, and what to give here."""
-FIND_IT_ONCE = "find it once, with a Trainer without this strategy, and give it to all replicas"
+FIND_IT_ONCE = "run the search once without this strategy, then use the result on all replicas"
 CALLBACKS = {
-    BatchSizeFinder: f"goes by the memory of one replica, and all need the same batch size; {FIND_IT_ONCE}",
+    BatchSizeFinder: f"is not supported because all replicas must use the same batch size; {FIND_IT_ONCE}",
     GradientAccumulationScheduler: (
-        "changes how many batches a step has, by which replicas share out the data; give one number for all "
-        "epochs, such as Trainer(accumulate_grad_batches=4)"
+        "is not supported because data sharding requires a fixed number of batches per step; use one value "
+        "for all epochs, such as Trainer(accumulate_grad_batches=4)"
     ),
-    LearningRateFinder: f"goes by the losses of one replica, and all need the same rate; {FIND_IT_ONCE}",
+    LearningRateFinder: (
+        f"is not supported because all replicas must use the same learning rate; {FIND_IT_ONCE}"
+    ),
     StochasticWeightAveraging: (
-        "has a schedule of its own, which a replica that comes back cannot take over; give EMAWeightAveraging"
+        "is not supported because a restarted replica cannot restore its schedule; use EMAWeightAveraging"
     ),
 }
 """Why not, and what instead."""
@@ -41,8 +43,8 @@ def refuse_what_cannot_work(trainer: Any) -> None:
                 raise UsageError(f"{type(callback).__name__} {reason}")
     if trainer.overfit_batches > 0:
         raise UsageError(
-            f"Trainer(overfit_batches={trainer.overfit_batches}) would train on all of the data: each epoch "
-            "goes on where the last one ended. Give a DataLoader of a part of them, such as "
+            f"Trainer(overfit_batches={trainer.overfit_batches}) is not supported because each epoch "
+            "continues where the previous one ended. Use a DataLoader over a subset, such as "
             "torch.utils.data.Subset(dataset, range(320))"
         )
     _refuse_parts_of_an_epoch(trainer)
@@ -55,8 +57,8 @@ def _refuse_parts_of_an_epoch(trainer: Any) -> None:
         value = getattr(trainer, name, 1.0)  # there is no val_check_interval where it is a time
         if 0 < value < 1:
             raise UsageError(
-                f"Trainer({name}={value}) is a part of an epoch, and an epoch has no fixed number of steps "
-                f"while replicas come and go; give a number of batches, such as Trainer({instead})"
+                f"Trainer({name}={value}) is a fraction of an epoch, but the epoch length depends on the "
+                f"number of replicas; specify a number of batches, such as Trainer({instead})"
             )
 
 
@@ -66,6 +68,6 @@ def _refuse_parts_of_a_step(trainer: Any) -> None:
     if isinstance(limit, int) and limit % parts:
         name = "fast_dev_run" if trainer.fast_dev_run else "limit_train_batches"
         raise UsageError(
-            f"Trainer({name}={limit}) ends an epoch in the middle of a step of {parts} batches "
-            f"(accumulate_grad_batches); give a multiple of that, such as {name}={limit + -limit % parts}"
+            f"Trainer({name}={limit}) must be a multiple of accumulate_grad_batches={parts}, such as "
+            f"{name}={limit + -limit % parts}"
         )

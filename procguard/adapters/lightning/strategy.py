@@ -45,18 +45,18 @@ class _StepVoided(Exception):
 
 
 class ProcGuardStrategy(SingleDeviceStrategy):
-    """Trains in replicas that come and go, each a process with a ``Trainer`` of its own.
+    """A fault-tolerant Lightning strategy. Each replica is one process with its own ``Trainer``.
 
-    ::
+    Example::
 
         trainer = Trainer(max_steps=10_000, strategy=ProcGuardStrategy(min_replica_size=2))
         trainer.fit(module, DataLoader(dataset, 32, shuffle=True, num_workers=2))
 
     Args:
-        min_replica_size: fewer replicas than this commit no step.
-        pg: None: NCCL on a GPU, Gloo elsewhere.
-        seed: of the order of the samples; the same on all replicas.
-        manager: further arguments of the ``Manager``, such as ``timeout`` or ``check_state_every``.
+        min_replica_size: The minimum number of replicas required to commit a step.
+        pg: The process group. Defaults to NCCL on a GPU and Gloo otherwise.
+        seed: The seed for shuffling. It must be the same on all replicas.
+        **manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
     """
 
     strategy_name = "procguard"
@@ -80,9 +80,9 @@ class ProcGuardStrategy(SingleDeviceStrategy):
         self._logged_replicas = 0
         self._resumed: dict[str, Any] | None = None
         self._saved: list[tuple[Any, ...]] = []
+        """Checkpoints of the last step, as long as they may be ours to write."""
         self._named: set[str] = set()
         """Where this replica has saved since the last step."""
-        """Checkpoints of the last step, as long as they may be ours to write."""
         self._succession: Succession | None = None
         """Of those, if some were due; until the next step has committed."""
 
@@ -90,7 +90,7 @@ class ProcGuardStrategy(SingleDeviceStrategy):
     def manager(self) -> Manager:
         """The ``Manager`` of this replica, while it trains."""
         if self._manager is None:
-            raise UsageError("there is a Manager only while Trainer.fit runs")
+            raise UsageError("the Manager is available only while Trainer.fit runs")
         return self._manager
 
     # --- before and after ---------------------------------------------------------------------------
@@ -104,8 +104,8 @@ class ProcGuardStrategy(SingleDeviceStrategy):
     def parallel_devices(self, devices: list[torch.device]) -> None:
         if len(devices) != 1:
             raise UsageError(
-                f"a replica has one device, and the Trainer chose {len(devices)}; start a process for each, "
-                "with Trainer(devices=[k])"
+                f"ProcGuardStrategy supports one device per replica (got {len(devices)}); start one process "
+                "per device, with Trainer(devices=[k])"
             )
         self._devices, self._root_device = devices, torch.device(devices[0])
 
@@ -116,11 +116,14 @@ class ProcGuardStrategy(SingleDeviceStrategy):
         if not trainer.training:
             return
         if int(os.environ.get("WORLD_SIZE", "1")) > 1:
-            raise UsageError("ProcGuardStrategy takes replicas of one process; start them without torchrun")
+            raise UsageError(
+                "ProcGuardStrategy supports one process per replica (WORLD_SIZE=1); start replicas without "
+                "torchrun"
+            )
         if not self.lightning_module.automatic_optimization:
             raise UsageError(
-                "a step that did not commit is repeated, which takes automatic_optimization=True; "
-                "docs/guides/custom-loop.md has a loop of one's own"
+                "ProcGuardStrategy requires automatic_optimization=True to retry uncommitted steps; for "
+                "manual optimization, see docs/guides/custom-loop.md"
             )
         refuse_what_cannot_work(trainer)
         self._loops = TrainingLoops(trainer)
@@ -157,7 +160,7 @@ class ProcGuardStrategy(SingleDeviceStrategy):
     def _stop_all_in_time(self, timer: Timer, trainer: Any) -> None:
         """Each replica has a clock of its own: whose time is up first has all stop after the same step."""
         if timer.time_remaining() <= 0 and trainer.fit_loop._can_stop_early:
-            self.manager.request_stop("job", "the time that the Trainer was given is up")
+            self.manager.request_stop("job", "the Trainer's time limit was reached")
 
     def teardown(self) -> None:
         self._resumed = None  # a validation may have loaded it
@@ -242,7 +245,10 @@ class ProcGuardStrategy(SingleDeviceStrategy):
     def _vote(self, closure: Callable[[], Any]) -> Any:
         loss = closure()
         if loss is None:
-            raise UsageError("training_step returned None, while the other replicas wait for its gradients")
+            raise UsageError(
+                "training_step returned None, but the other replicas need its gradients; return a loss for "
+                "every batch"
+            )
         self._refuse_own_metrics()
         self._write_what_is_ours()  # word of their writer's death may have come after the quorum without it
         if not self.manager.should_commit():
@@ -271,8 +277,9 @@ class ProcGuardStrategy(SingleDeviceStrategy):
             who = "ReduceLROnPlateau" if is_plateau else "EarlyStopping"
             if self._trainer._val_check_time_interval is not None:
                 raise UsageError(
-                    f"{who} goes by validations, and val_check_interval is a time, for which each replica "
-                    f"has its own clock; give batches: Trainer({COUNTED_IN_BATCHES['val_check_interval']})"
+                    f"{who} does not support a time-based val_check_interval, because replicas would "
+                    "validate at different steps; specify a number of batches: "
+                    f"Trainer({COUNTED_IN_BATCHES['val_check_interval']})"
                 )
             after_validation = not is_plateau and not each._check_on_train_epoch_end
             each_step = is_plateau and each.interval == "step"
@@ -280,16 +287,16 @@ class ProcGuardStrategy(SingleDeviceStrategy):
                 each.monitor, after_validation=after_validation, each_step=each_step
             ):
                 raise UsageError(
-                    f"{who} monitors {each.monitor!r}, which is logged while training: each replica has its "
-                    "own, and would decide by itself. Monitor what validation_step logs, which all find alike"
+                    f"{who} monitors {each.monitor!r}, a training metric that differs between replicas. "
+                    "Monitor a metric that validation_step logs"
                 )
 
     def all_gather(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
         """On a single device it returns what it was given, which is right for a validation."""
         if self._manager is not None and self._trainer.training:
             raise UsageError(
-                "all_gather would give this replica's tensor alone: replicas average gradients, and share "
-                "nothing else while training. Make do with its own batch, and a larger batch_size if need be"
+                "all_gather is not supported during training because replicas exchange only gradients. Use "
+                "the local batch, and increase batch_size if necessary"
             )
         return super().all_gather(tensor, *args, **kwargs)
 

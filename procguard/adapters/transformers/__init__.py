@@ -14,16 +14,16 @@ except ModuleNotFoundError as error:
     if error.name not in {"transformers", "accelerate"}:
         raise
     raise ModuleNotFoundError(
-        f"procguard.adapters.transformers needs {error.name}, which is not installed; "
-        "install it, or ProcGuard with it: pip install 'procguard[transformers]'",
+        f"procguard.adapters.transformers requires {error.name}, which is not installed. Run: pip install "
+        "'procguard[transformers]'",
         name=error.name,
     ) from None
 
 if transformers.__version__.split(".")[0] != "5":
     # The adapter overrides methods of Trainer that Transformers does not promise to keep.
     raise ImportError(
-        f"procguard.adapters.transformers is made for Transformers 5, and {transformers.__version__} is "
-        "installed; pip install 'procguard[transformers]'"
+        f"procguard.adapters.transformers requires Transformers 5, but {transformers.__version__} is "
+        "installed. Run: pip install 'procguard[transformers]'"
     )
 
 from procguard.adapters.transformers.trainer import ProcGuardTrainer

@@ -16,29 +16,29 @@ def refuse_what_cannot_work(trainer: Any) -> None:
     refused = (
         (
             args.world_size > 1 or args.n_gpu > 1,
-            "a replica is one process with one device; start them without torchrun, each with its own "
-            "CUDA_VISIBLE_DEVICES",
+            "ProcGuardTrainer supports one process with one device per replica; start replicas without "
+            "torchrun, each with its own CUDA_VISIBLE_DEVICES",
         ),
         (
             trainer.is_deepspeed_enabled,
-            "DeepSpeed changes the weights within the backward pass, before the replicas have agreed on the "
-            "step; leave deepspeed out of TrainingArguments",
+            "DeepSpeed is not supported because it updates the weights before the step commits; remove "
+            "deepspeed from TrainingArguments",
         ),
         (
             "layerwise" in args.optim or "lomo" in args.optim,
-            f"optim={str(args.optim.value)!r} changes the weights within the backward pass, before the "
-            "replicas have agreed on the step; take one that does so after it, such as 'galore_adamw' or "
+            f"optim={str(args.optim.value)!r} is not supported because it updates the weights during the "
+            "backward pass, before the step commits; use an optimizer such as 'galore_adamw' or "
             "'adamw_torch'",
         ),
         (
             args.auto_find_batch_size,
-            "auto_find_batch_size=True would change the batches of one replica alone; say "
-            "per_device_train_batch_size, and gradient_accumulation_steps for larger steps",
+            "auto_find_batch_size=True is not supported because all replicas must use the same batch size; "
+            "set per_device_train_batch_size and gradient_accumulation_steps instead",
         ),
         (
             args.train_sampling_strategy not in {"random", "sequential"},
-            f"train_sampling_strategy={args.train_sampling_strategy!r} makes batches that replicas cannot "
-            "share out anew when one comes or goes; say 'random' or 'sequential'",
+            f"train_sampling_strategy={args.train_sampling_strategy!r} is not supported because its batches "
+            "cannot be redistributed when replicas join or leave; use 'random' or 'sequential'",
         ),
     )
     for is_asked_for, why in refused:

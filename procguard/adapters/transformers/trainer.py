@@ -42,9 +42,9 @@ OURS = "procguard_state.json"
 PROGRESS = "progress of the trainer"
 """Its key in what heals others; with blanks, which no part of a model has in its name."""
 NOT_ONCE = (
-    "training_step is overridden and does not call super() once for each batch: the step would end with the "
-    "gradients of this replica alone. Override it in a class of Transformers' own Trainer, and put "
-    "ProcGuardTrainer before that one: class Mine(Trainer), class Both(ProcGuardTrainer, Mine)"
+    "training_step is overridden and does not call super() once for each batch, so gradients would not be "
+    "averaged. Override it in a Trainer subclass and list ProcGuardTrainer first: class Mine(Trainer), "
+    "class Both(ProcGuardTrainer, Mine)"
 )
 
 
@@ -53,23 +53,24 @@ class _Stopped(Exception):
 
 
 class ProcGuardTrainer(Trainer):
-    """Trains in replicas that come and go, each a process with a trainer of its own.
+    """A fault-tolerant ``transformers.Trainer``. Each replica is one process with its own trainer.
 
-    ::
+    Example::
 
         trainer = ProcGuardTrainer(model, args, train_dataset=dataset, min_replica_size=2, replicas=3)
         trainer.train()
 
     Args:
-        args, kwargs: those of ``Trainer``.
-        min_replica_size: fewer replicas than this commit no step.
-        replicas: how many there are, as a rule. From it follows how many steps an epoch has, and the schedule
-            of the learning rate; None: ``TrainingArguments`` has to say ``max_steps``.
-        pg: None: NCCL on a GPU, Gloo elsewhere.
-        manager: further arguments of the ``Manager``, such as ``timeout`` or ``check_state_every``.
+        *args: Passed to ``Trainer``.
+        min_replica_size: The minimum number of replicas required to commit a step.
+        replicas: The expected number of replicas, which determines the epoch length and the learning rate
+            schedule. Required unless ``TrainingArguments`` sets ``max_steps``.
+        pg: The process group. Defaults to NCCL on a GPU and Gloo otherwise.
+        manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
+        **kwargs: Passed to ``Trainer``.
 
     Raises:
-        UsageError: in ``train``, what cannot work.
+        UsageError: From ``train``, if the configuration is not supported.
     """
 
     def __init__(
@@ -103,7 +104,7 @@ class ProcGuardTrainer(Trainer):
     def manager(self) -> Manager:
         """The ``Manager`` of this replica, while it trains."""
         if self._manager is None:
-            raise UsageError("there is a Manager only while train() runs")
+            raise UsageError("the Manager is available only while train() runs")
         return self._manager
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
@@ -131,8 +132,8 @@ class ProcGuardTrainer(Trainer):
 
     def hyperparameter_search(self, *args: Any, **kwargs: Any) -> Any:
         raise UsageError(
-            "each replica would search by itself; search with Transformers' own Trainer, and train here with "
-            "what it has found"
+            "ProcGuardTrainer does not support hyperparameter_search; run the search with "
+            "transformers.Trainer, then train with the result"
         )
 
     # --- data ---------------------------------------------------------------------------------------
@@ -150,8 +151,8 @@ class ProcGuardTrainer(Trainer):
         if max_steps <= 0:
             if self._replicas is None:
                 raise UsageError(
-                    "how many steps an epoch has depends on how many replicas there are; say "
-                    "replicas=N, or max_steps in TrainingArguments"
+                    "the epoch length depends on the number of replicas; pass replicas=N, or set max_steps "
+                    "in TrainingArguments"
                 )
             max_steps = round(args.num_train_epochs * steps_an_epoch)
         self.pop_callback(Epochs)

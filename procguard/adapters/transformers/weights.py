@@ -38,8 +38,8 @@ class Weights:
         missing, unexpected = self._model.load_state_dict(state, strict=False)
         if differing := sorted({*missing, *unexpected} - self._quantized()):
             raise UsageError(
-                f"{', '.join(differing[:3])}: {len(differing)} weights are in this replica's model or in the "
-                "others', and not in both; start all replicas with the same model"
+                f"the model differs from the other replicas' in {len(differing)} keys, including "
+                f"{', '.join(differing[:3])}; start all replicas with the same model"
             )
 
     def _quantized(self) -> set[str]:

@@ -146,8 +146,8 @@ class LighthouseClient:
                 self._raise_if_refused()
                 why = (requests.is_silent and self._transport.explain()) or describe_wait(requests.waiting)
                 raise QuorumTimeout(
-                    f"no quorum within {timeout_s + waited_s:g} s at {self._where}: {why}; where that may "
-                    "take longer, set PROCGUARD_QUORUM_TIMEOUT_SEC"
+                    f"no quorum within {timeout_s + waited_s:g} s at {self._where}: {why}; to wait longer, "
+                    "set PROCGUARD_QUORUM_TIMEOUT_SEC"
                 )
             assert requests.quorum is not None
             return requests.quorum
@@ -207,7 +207,7 @@ class LighthouseClient:
             if now >= tell_at:
                 tell_at += now - began_at
                 why = describe_wait(requests.waiting)
-                _log.warning("No quorum for %.0f s, waiting on: %s", now - began_at, why)
+                _log.warning("No quorum for %.0f s, still waiting: %s", now - began_at, why)
             wait_s = min(requests.next_deadline(), give_up_at, tell_at) - now
             if self._transport.wait(max(0.0, wait_s), (self._wakeup.fileno(),)):
                 self._wakeup.clear()
@@ -227,7 +227,7 @@ class LighthouseClient:
         if requests.quorum is None:
             why = describe_wait(requests.waiting)
             all_wait = all_wait and is_answered and not requests.incarnation_over
-            text = f"asked to stop while waiting for a quorum: {why}"
+            text = f"stop requested while waiting for a quorum: {why}"
             reason = requests.drain.reason if requests.drain else ""
             raise QuorumForgone(text, stops, reason, all_wait=all_wait)
 
@@ -247,7 +247,7 @@ class LighthouseClient:
         refusal = self._requests.refusal
         if refusal is not None and earlier is None and not self._requests.refused:
             text = describe_refusal(refusal, self._requests.hello.replica_id)
-            _log.warning("The lighthouse at %s refuses so far, asking on: %s", self._where, text)
+            _log.warning("The lighthouse at %s rejected the request, retrying: %s", self._where, text)
 
     def _perform(self, effects: tuple[Effect, ...]) -> None:
         for effect in effects:
@@ -260,7 +260,7 @@ class LighthouseClient:
             elif isinstance(effect, Reconnect):
                 if self._requests.welcome is None:
                     why = _why_silent(self._where, self._transport.explain())
-                    _log.warning("No lighthouse has answered at %s so far, trying on: %s", self._where, why)
+                    _log.warning("No response from the lighthouse at %s, retrying: %s", self._where, why)
                 self._transport.reconnect()
 
     def _refuse(self) -> NoReturn:
@@ -271,7 +271,7 @@ class LighthouseClient:
         refusal = self._requests.refusal
         if refusal is not None:
             text = describe_refusal(refusal, self._requests.hello.replica_id)
-            raise LighthouseRejected(f"the lighthouse at {self._where} refused: {text}")
+            raise LighthouseRejected(f"the lighthouse at {self._where} rejected the request: {text}")
 
 
 def explain_unreachable(where: str, timeout_s: float, keys: str = "") -> str:
@@ -289,15 +289,20 @@ def _probe(host: str, port: int) -> str:
     try:
         with socket.create_connection((host, port), timeout=PROBE_TIMEOUT_S):
             return (
-                f"something accepts connections there but does not speak ProcGuard's protocol; is {port} "
-                "the lighthouse's --port? (the one after it is for notices only)"
+                f"the server accepts connections but does not speak ProcGuard's protocol; check that {port} "
+                "is the lighthouse's --port (the next port carries only notifications)"
             )
     except socket.gaierror as error:
         return f"the name {host!r} does not resolve ({error.strerror}); check PROCGUARD_LIGHTHOUSE"
     except ConnectionRefusedError:
-        return f"nothing listens on port {port} of {host}; {start}, or set PROCGUARD_LIGHTHOUSE=HOST:PORT"
+        return (
+            f"nothing is listening on port {port} of {host}; {start}, or set PROCGUARD_LIGHTHOUSE=HOST:PORT"
+        )
     except TimeoutError:
-        return f"{host} does not answer on port {port}; is a firewall between, or the host down?"
+        return (
+            f"{host} does not respond on port {port}; check that the host is up and that no firewall blocks "
+            "the port"
+        )
     except OSError as error:
         return f"{os.strerror(error.errno or 0)}; check PROCGUARD_LIGHTHOUSE"
 

@@ -91,7 +91,7 @@ class Link:
         while len(self._received) >= LENGTH.size:
             (length,) = LENGTH.unpack_from(self._received)
             if length > FRAME_BYTES_MAX:
-                raise ProtocolError(f"a frame of {length} bytes, more than {FRAME_BYTES_MAX}")
+                raise ProtocolError(f"a frame of {length} bytes exceeds the limit of {FRAME_BYTES_MAX}")
             end = LENGTH.size + length
             if len(self._received) < end:
                 return

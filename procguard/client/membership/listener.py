@@ -89,7 +89,7 @@ def inherited_keys(fd: int) -> MemberKeys:
     """From the pipe that our trainer left them in: all at once, as its end may wait for a forked child's."""
     text = os.read(fd, select.PIPE_BUF).decode("ascii")
     os.close(fd)
-    return MemberKeys.from_text(text, "the key handed down by the trainer")
+    return MemberKeys.from_text(text, "the key inherited from the trainer")
 
 
 def main(host: str, port: int, topic: bytes) -> None:

@@ -73,7 +73,9 @@ class ListenerProcess:
         self, program: str, arguments: Sequence[str], watched: WatchedProcess, secret: bytes = b""
     ) -> None:
         if getattr(sys, "frozen", False):  # by PyInstaller, say: it would run the train script again
-            raise OSError(f"{sys.executable} is a frozen program; run the trainer by an installed Python")
+            raise OSError(
+                f"{sys.executable} is a frozen program; run the trainer with a regular Python interpreter"
+            )
         with ExitStack() as on_failure, ExitStack() as after_all:
             ours, theirs = link_pair()
             on_failure.callback(ours.close)
@@ -106,10 +108,10 @@ class ListenerProcess:
 
     def ended_with(self) -> str:
         if not self._end(VERDICT_TIMEOUT_S):
-            return "it did not read its link"
+            return "it stopped reading from its connection"
         status = self._process.status
         if status is None:
-            return "something else in this process has reaped it"
+            return "reaped by other code in this process"
         code = os.waitstatus_to_exitcode(status)
         return f"signal {-code}" if code < 0 else f"exit code {code}"
 
@@ -152,7 +154,7 @@ class ListenerThread:
         self.link.close()
 
     def ended_with(self) -> str:
-        return "the end of its thread"
+        return "its thread exited"
 
     def _run(self) -> None:
         try:

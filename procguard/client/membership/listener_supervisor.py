@@ -129,7 +129,7 @@ class ListenerKeeper:
         selector: selectors.BaseSelector | None = None,
     ) -> None:
         self._run_promptly = run_promptly
-        self._thread_slot = ListenerSlot("session in a thread", start_thread)
+        self._thread_slot = ListenerSlot("heartbeat thread", start_thread)
         self._process_slot = ListenerSlot("listener process", start_process) if start_process else None
         self._slots = [slot for slot in (self._thread_slot, self._process_slot) if slot]
         self._observer = observer
@@ -216,7 +216,9 @@ class ListenerKeeper:
         if self._process_slot is None or self._settled.wait(timeout_s):
             return self._clock() - began
         self._settled.set()
-        _log.warning("The listener process is not ready after %g s: going on, a thread beats", timeout_s)
+        _log.warning(
+            "The listener process is not ready after %g s; sending heartbeats from a thread", timeout_s
+        )
         return self._clock() - began
 
     @property
@@ -311,7 +313,7 @@ class ListenerKeeper:
             slot.is_starting = False
             if str(error) != slot.problem:  # or it would say the same for ever
                 slot.problem = str(error)
-                _log.warning("The %s could not be started, trying again: %s", slot.what, error)
+                _log.warning("The %s could not be started, retrying: %s", slot.what, error)
         else:
             self._started(slot, listener)
         self._wake()
@@ -393,7 +395,7 @@ class ListenerKeeper:
         if slot is not None and slot.listener is not None:
             pid = slot.listener.pid
             self._restart(slot, lambda listener: listener.close())
-            _log.warning("The listener process (pid %s) did not beat: starting another", pid)
+            _log.warning("The listener process (pid %s) sent no heartbeats; restarting it", pid)
 
     def _release(self, slot: ListenerSlot) -> Listener | None:
         with self._lock:
@@ -407,4 +409,4 @@ class ListenerKeeper:
 
 def _report_end(what: str, listener: Listener) -> None:
     listener.link.close()
-    _log.warning("The %s has ended (%s): starting another", what, listener.ended_with())
+    _log.warning("The %s exited (%s); restarting it", what, listener.ended_with())

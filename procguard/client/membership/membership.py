@@ -264,7 +264,7 @@ class Membership:
             self._group.close()
         if not self._client.leave(step, LEAVE_TIMEOUT_S):
             _log.warning("The lighthouse did not acknowledge the departure of %s", self.replica_id)
-        _log.info("Replica %s leaves at step %d, its listener is stopping", self.replica_id, step)
+        _log.info("Replica %s is leaving at step %d; stopping its listener", self.replica_id, step)
         self._keeper.close()
         self._client.close()
         self._watched.close()
@@ -286,7 +286,7 @@ class Membership:
         """
         if self._group is not None and incarnation == self.incarnation:
             loss = ReplicaGroupLost(
-                f"replica group {self.replica_id} is over ({cause}): end all its ranks and start them again"
+                f"replica group {self.replica_id} has failed ({cause}); restart all of its ranks"
             )
             if cause.kind is CauseKind.LEFT and cause.signal is None:
                 self._group.left(loss)

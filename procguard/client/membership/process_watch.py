@@ -162,8 +162,9 @@ class WatchedProcess:
             self.memfd, address = _create_page()
         except OSError as error:  # Linux before 5.3, a sandbox that forbids it, nothing left of something
             _log.warning(
-                "The listener process cannot look into this one (%s): a progress_timeout has no effect, and "
-                "stop_signals only when a quorum is asked for; allow it pidfd_open and memfd_create",
+                "The listener process cannot monitor this process (%s). progress_timeout has no effect, "
+                "and stop_signals take effect only at a quorum request. Allow the pidfd_open and "
+                "memfd_create system calls",
                 error.strerror,
             )
             self.status = SharedStatus(_Words())
@@ -274,15 +275,17 @@ class ProcessWatcher:
     def _forget_mutex(self) -> None:
         self._released = False
         _log.warning(
-            "the thread that created the Manager has ended while the trainer goes on: its death will be "
-            "seen later, by the pidfd; create the Manager in the main thread"
+            "The thread that created the Manager has exited, so crash detection falls back to the slower "
+            "pidfd; create the Manager in the main thread"
         )
 
     def _map_page(self, memfd: int) -> None:
         try:
             address = map_shared(memfd, PAGE_BYTES)
         except OSError as error:
-            _log.warning("no shared page with the trainer (%s): the pidfd alone tells of its death", error)
+            _log.warning(
+                "Cannot share memory with the trainer (%s); using only the pidfd to detect crashes", error
+            )
             return
         words = _Words.from_address(address + MUTEX_BYTES)
         self.status = SharedStatus(words)
@@ -300,7 +303,9 @@ class ProcessWatcher:
         try:
             mutex.wait_for_owner()
         except OSError as error:
-            _log.warning("the trainer's mutex cannot be waited for (%s): the pidfd alone tells", error)
+            _log.warning(
+                "Cannot wait on the trainer's mutex (%s); using only the pidfd to detect crashes", error
+            )
             return
         if self._owner == _OWNED_BY_THREAD:
             _await_leader(entry)
@@ -316,7 +321,9 @@ def _open_entry(pidfd: int) -> ProcEntry | None:
     except ProcessLookupError:  # already reaped: the pidfd says so
         return None
     except OSError as error:
-        _log.warning("no /proc entry of the trainer (%s): the pidfd alone tells of its death", error)
+        _log.warning(
+            "Cannot read the trainer's /proc entry (%s); using only the pidfd to detect crashes", error
+        )
         return None
 
 

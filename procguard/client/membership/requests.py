@@ -370,9 +370,9 @@ def describe_refusal(refused: Rejected, replica_id: str) -> str:
     """What the lighthouse refused, and what to do about it."""
     remedies: dict[Any, str] = {
         Rejection.ID_IN_USE: (
-            f" (pid {refused.pid} on {refused.host}); end that process or give this one another replica_id "
-            f"than {replica_id!r}"
+            f" (pid {refused.pid} on {refused.host}); stop that process or use a replica_id other than "
+            f"{replica_id!r}"
         ),
-        Rejection.BURIED: "; start the trainer anew",
+        Rejection.BURIED: "; restart the trainer",
     }
     return refused.text + remedies.get(refused.reason, "")

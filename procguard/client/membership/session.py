@@ -297,11 +297,14 @@ class Session:
         silent_s = self._silence_s
         self._effects.append(Reconnect())
         if now >= self._received_at + silent_s:
-            text = f"No word from the lighthouse for {silent_s:g} s: connecting afresh; {self._meanwhile()}"
+            text = f"No response from the lighthouse for {silent_s:g} s, reconnecting; {self._meanwhile()}"
             self._effects.append(ToTrainer(LighthouseAway(is_away=True)))
         else:
             silent_s = NOTICES_TIMEOUT_S
-            text = f"No beacon of the lighthouse for {silent_s:g} s, though it answers: connecting afresh"
+            text = (
+                f"No broadcast from the lighthouse for {silent_s:g} s although it responds to requests; "
+                "reconnecting"
+            )
         is_first = self._silence_s == SILENCE_FIRST_S
         self._log(logging.WARNING if is_first else logging.INFO, text)
         self._received_at = self._published_at = now
@@ -313,8 +316,8 @@ class Session:
     def _meanwhile(self) -> str:
         """What becomes of the training without a lighthouse."""
         if self._standing_lease_s:
-            return f"training goes on without it for up to {self._standing_lease_s:g} s"
-        return "what needs it waits"
+            return f"training continues without it for up to {self._standing_lease_s:g} s"
+        return "quorum requests wait until it is reachable"
 
     @property
     def _standing_lease_s(self) -> float:
@@ -323,7 +326,7 @@ class Session:
 
     def _lighthouse_spoke(self, now: float) -> None:
         if self._silence_s > SILENCE_FIRST_S:
-            self._log(logging.INFO, "The lighthouse is back")
+            self._log(logging.INFO, "The lighthouse is reachable again")
             self._effects.append(ToTrainer(LighthouseAway(is_away=False)))
             self._silence_s = SILENCE_FIRST_S
         self._received_at = now
@@ -420,7 +423,7 @@ class Session:
     def _hello_wanted(self, wanted: HelloWanted, now: float) -> None:
         """A lighthouse that does not know us: it restarted. Our Hello raises its epoch if it is behind."""
         if self.state is SessionState.BEATING:
-            self._log(logging.INFO, f"The lighthouse was started anew (epoch {wanted.epoch}): Hello again")
+            self._log(logging.INFO, f"The lighthouse restarted (epoch {wanted.epoch}); registering again")
             self._greet(now)
         elif self.state is SessionState.REPORTING_DEATH and self._final is not None:
             self._send_hello()  # it cannot miss whom it does not know
@@ -443,7 +446,7 @@ class Session:
     def _rejected(self, rejected: Rejected, now: float) -> None:
         if rejected.text != self._refusal:
             self._refusal = rejected.text
-            self._log(logging.WARNING, f"The lighthouse refuses this listener: {rejected.text}")
+            self._log(logging.WARNING, f"The lighthouse rejected this listener: {rejected.text}")
 
     def _excluded(self, excluded: Excluded, now: float) -> None:
         self._effects.append(ToTrainer(ExcludedFromQuorum(excluded.quorum_id)))

@@ -68,13 +68,16 @@ _log = logging.getLogger(__name__)
 
 
 def beat() -> bool:
-    """Say to the guard that this process gets on; True if there is a guard.
+    """Send a heartbeat to the guard that started this process.
 
-    Measured on two cores: 0.7 us, and 0.2 ms when it looks for what the guard says, at most every 50 ms.
-    Never waits. From any thread and any signal handler; each process beats for itself, also after a fork.
+    After the first call, the guard treats ``monitoring.heartbeat_timeout`` without a heartbeat as a hang.
+    This function never blocks. It is safe to call from any thread, from a signal handler, and after a fork.
+
+    Returns:
+        True if a guard is configured. Without one, the call does nothing.
 
     Raises:
-        ConfigError: the variables that say where the guard is cannot be read.
+        ConfigError: If ``PROCGUARD_GUARD`` or ``PROCGUARD_WORKER_ID`` is invalid.
     """
     return _process_heart(os.getpid()).beat()
 
@@ -85,16 +88,18 @@ def _process_heart(pid: int) -> Heart:
 
 
 class Heart:
-    """The connection of one process to its guard.
+    """A worker's connection to its guard, for heartbeats and commands.
+
+    As a context manager, it sends heartbeats from a background thread.
 
     Args:
-        on_command: called with each command and its arguments; what it returns (JSON's types) is the answer,
-            what it raises a refusal. None: every command is refused.
-        guard: ``host:port``; None: ``PROCGUARD_GUARD``.
-        worker_id: None: ``PROCGUARD_WORKER_ID``.
+        on_command: Called with the name and arguments of each command. Its JSON-serializable result, or its
+            exception, is sent to the guard. By default, all commands are rejected.
+        guard: The guard's ``host:port``. Defaults to ``PROCGUARD_GUARD``.
+        worker_id: The ID of this worker. Defaults to ``PROCGUARD_WORKER_ID``.
 
     Raises:
-        UsageError: an address or a name that cannot be one; ``ConfigError`` when it stood in a variable.
+        UsageError: If the address or worker ID is invalid (``ConfigError`` for an environment variable).
     """
 
     def __init__(
@@ -138,11 +143,11 @@ class Heart:
 
     @property
     def connected(self) -> bool:
-        """The guard has answered, and knows this worker as far as we know."""
+        """Whether the guard has accepted this worker."""
         return self._transport is not None and self._session.welcome is not None
 
     def beat(self) -> bool:
-        """As the function ``beat``. While a thread beats, it only says whether that lives."""
+        """Send a heartbeat and run pending commands. After ``start``, return whether the thread is alive."""
         if self._transport is None or self._process != os.getpid():
             return False
         if self._thread is not None:
@@ -167,7 +172,7 @@ class Heart:
         return True
 
     def start(self) -> Heart:
-        """Have a thread beat from now on, until ``close``. Again: no difference."""
+        """Send heartbeats from a background thread until ``close`` is called. Idempotent."""
         with self._lock:
             if self._transport is not None and self._thread is None:
                 self._session = WorkerSession(self._hello, threaded=True)
@@ -178,7 +183,7 @@ class Heart:
         return self
 
     def close(self) -> None:
-        """Beat no more. Within two seconds, whatever a command is doing. Idempotent."""
+        """Stop sending heartbeats. Returns within two seconds, even if a command is running. Idempotent."""
         atexit.unregister(self.close)
         if self._transport is None or self._process != os.getpid():
             return
@@ -222,7 +227,7 @@ class Heart:
             if isinstance(received, Command):
                 commands.append(received)
             elif isinstance(received, Refused):
-                _log.warning("The guard at %s refuses this worker: %s", self._address, received.text)
+                _log.warning("The guard at %s rejected this worker: %s", self._address, received.text)
         message = self._session.time_passed(now)
         if message is not None:
             transport.send(self._codec.encode(message))
@@ -236,10 +241,13 @@ class Heart:
         token, number = self._hello.token, command.number
         try:
             if self._on_command is None:
-                raise UsageError("this worker takes no commands; it needs Heart(on_command=...)")
+                raise UsageError("this worker has no command handler; use Heart(on_command=...)")
             result = json.dumps(self._on_command(command.name, json.loads(command.arguments))).encode()
             if len(result) > DATA_BYTES_MAX:
-                raise UsageError(f"the result is {len(result)} bytes long; {DATA_BYTES_MAX} can be sent")
+                raise UsageError(
+                    f"the result is {len(result)} bytes long (limit: {DATA_BYTES_MAX}); return a smaller "
+                    "value"
+                )
         except Exception as error:  # noqa: BLE001  # the program's own; it goes to whoever gave the command
             _log.warning("Command %s failed: %s: %s", command.name, type(error).__name__, error)
             text = f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS_MAX]
@@ -267,7 +275,7 @@ class Heart:
         try:
             self._commands.put_nowait(command)
         except queue.Full:
-            text = f"this worker is busy: {COMMANDS_WAITING_MAX} commands are waiting already"
+            text = f"this worker is busy: {COMMANDS_WAITING_MAX} commands are already queued"
             self._answers.put(Answer(self._hello.token, command.number, False, b"", text))
 
     def _run_commands(self) -> None:
@@ -295,7 +303,7 @@ def _find_guard(
         else ("PROCGUARD_WORKER_ID", f"guard {address}")
     )
     raise UsageError(
-        f"{given} is given without {missing}; a guard gives both to its workers, set both or none"
+        f"{given} is set without {missing}; set both or neither (a guard sets both for its workers)"
     )
 
 

@@ -223,7 +223,10 @@ class QuorumRequests:
         for member in absent:
             self._exclude(member, QuorumId(self._ids.epoch, 0))
         names = listed([m.replica_id for m in absent])
-        text = f"Quorum {job.previous.quorum_id}, of before the restart, is called off: {names} did not ask"
+        text = (
+            f"Quorum {job.previous.quorum_id} from before the restart was invalidated: no quorum request "
+            f"from {names}"
+        )
         self._outbox.log(text, job.job_id)
 
     def _statuses(self, job: Job, live: Sequence[Member], now: float) -> list[MemberStatus]:

@@ -252,7 +252,7 @@ class ZmqLighthouseTransport:
     def _take_refused_keys(self, arrived: list[Inbound], count_max: int) -> None:
         assert self._authenticator is not None
         for key, address in self._authenticator.serve(count_max - len(arrived)):
-            text = f"key {key} from {address} was turned away: it is not listed, or was revoked"
+            text = f"key {key} from {address} was rejected: it is not listed, or was revoked"
             arrived.append(KeyRefused("refused keys", text))
         if self._authenticator.news:
             self._look_at_list(self._authenticator, arrived)
@@ -488,11 +488,11 @@ class ZmqMemberTransport:
                 return opened
         opened.close(linger=0)
         raise UsageError(
-            f"cannot connect to {self._host!r}, port {port}:"
-            f" give a name or an address, and a port in 1..{PORT_MAX}"
+            f"cannot connect to {self._host!r}, port {port}: expected a host name or IP address, and a port "
+            f"in 1..{PORT_MAX}"
         )
 
 
 def _revoked(public: str) -> KeyRefused:
-    text = f"what key {fingerprint(public)} says is not listened to: it was revoked"
+    text = f"ignoring messages from key {fingerprint(public)}: it was revoked"
     return KeyRefused("frames of revoked keys", text)

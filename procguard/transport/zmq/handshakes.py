@@ -86,51 +86,50 @@ class Handshakes:
 
     def _mixed_up(self) -> str:
         return (
-            f"something that is no ProcGuard member was turned away from port {self._port}: an HTTP or gRPC"
-            " client? The HTTP API and the dashboard are on the guard's own port,"
-            f" notices on port {self._notice_port}"
+            f"rejected a non-ProcGuard connection on port {self._port}, possibly an HTTP or gRPC client. "
+            f"The HTTP API and dashboard use a separate port, and notifications use port {self._notice_port}"
         )
 
     def _failed(self, number: int, value: int) -> str:
         if number != zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
-            return f"a ZeroMQ peer was turned away from port {self._port}: {self._other_keys(value)}"
+            return f"rejected a ZeroMQ peer on port {self._port}: {self._other_keys(value)}"
         if value == errno.EAGAIN:
             return (
-                f"a connection to port {self._port} was closed as it said nothing for"
-                f" {HANDSHAKE_MS / 1000:g} s: something other than a ProcGuard member?"
+                f"closed a connection to port {self._port} after {HANDSHAKE_MS / 1000:g} s without a "
+                "handshake; it may not be a ProcGuard client"
             )
         member = (
-            f"{VARIABLE} is not set" if self._with_keys else f"{VARIABLE} is set, though no key is asked for"
+            f"{VARIABLE} is not set"
+            if self._with_keys
+            else f"{VARIABLE} is set although authentication is disabled"
         )
         return (
-            f"a connection to port {self._port} ended before it said what it is: a health check, a port scan,"
-            f" a member whose {member}, or one that died just then?"
+            f"a connection to port {self._port} closed before its handshake. Possible causes: a health "
+            f"check, a port scan, a crashed client, or a member whose {member}"
         )
 
     def _other_keys(self, value: int) -> str:
         if value == zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH:
             if self._with_keys:
-                return f"it has no key: a member whose {VARIABLE} is not set?"
+                return f"it has no key; set {VARIABLE} on the client"
             return (
-                f"it has a key, but nobody asks for one here: --keys forgotten, or its {VARIABLE} too much?"
+                "it has a key, but authentication is disabled; start the lighthouse with --keys, or unset "
+                f"{VARIABLE} on the client"
             )
         if value == zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC:
-            return f"a member of another lighthouse, by its key: does its {VARIABLE} name the right file?"
-        return "no ProcGuard member?"
+            return f"its key belongs to another lighthouse; check {VARIABLE} on the client"
+        return "it may not be a ProcGuard client"
 
 
 def why_refused(host: str, port: int, keys: MemberKeys | None) -> str:
     """Diagnose a silent server. Returns an empty string unless the keys or the release do not match."""
     mechanism, address = _mechanism(host, port)
     if mechanism == _WITH_KEYS and keys is None:
-        return (
-            f"a key is asked for there, and this process has none: set {VARIABLE} to the key file that "
-            "`procguard keys` made for it"
-        )
+        return f"the server requires authentication; set {VARIABLE} to a key file created by `procguard keys`"
     if mechanism == _WITHOUT and keys is not None:
         return (
-            f"no key is asked for there, and {VARIABLE} names one ({keys.origin}): start the lighthouse with "
-            f"--keys, or unset {VARIABLE}"
+            f"the server does not use authentication, but {VARIABLE} is set ({keys.origin}); start the "
+            f"lighthouse with --keys, or unset {VARIABLE}"
         )
     if mechanism == _WITHOUT:
         return _check_version(address, port, None)
@@ -140,14 +139,11 @@ def why_refused(host: str, port: int, keys: MemberKeys | None) -> str:
     outcome = _outcome(address, port, keys)
     if outcome == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
         return (
-            f"our key is refused there ({mine}): it was never listed, or was revoked; "
-            f"`procguard keys list` shows who is, and {VARIABLE} names our file"
+            f"the server rejected this key ({mine}): it was never listed, or was revoked; compare "
+            f"{VARIABLE} with `procguard keys list`"
         )
     if outcome == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
-        return (
-            f"who serves there holds another key than the one that ours was made for ({mine}): does "
-            f"{VARIABLE} name the right file?"
-        )
+        return f"this key was created for a different lighthouse ({mine}); check {VARIABLE}"
     return _check_version(address, port, keys) if outcome == zmq.EVENT_HANDSHAKE_SUCCEEDED else ""
 
 

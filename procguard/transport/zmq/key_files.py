@@ -68,13 +68,13 @@ def make_directory(directory: Path, members: Iterable[str], operators: Iterable[
         _check_name(listed.name)
     twice = sorted({name for _, name in wanted if [n for _, n in wanted].count(name) > 1})
     if twice:
-        raise UsageError(f"{', '.join(twice)}: asked for twice; each member and operator has its own name")
+        raise UsageError(f"{', '.join(twice)}: duplicate name; member and operator names must be unique")
     with _in_words(directory):
         is_taken = directory.exists() and (not directory.is_dir() or any(directory.iterdir()))
     if is_taken:
         raise UsageError(
-            f"{directory}: is there already, and is never overwritten: name a new directory, or give this "
-            f"one another member with `procguard keys add {directory} NAME`"
+            f"{directory}: already exists; choose a new directory, or add a member with `procguard keys add "
+            f"{directory} NAME`"
         )
     public, secret = _new_pair()
     with _in_words(directory):
@@ -112,8 +112,8 @@ def add_key(directory: Path, listed: Listed) -> Path:
         path = directory / FOLDERS[listed.role] / f"{listed.name}{SUFFIX}"
         if any(other.name == listed.name for other in known.values()) or path.exists():
             raise UsageError(
-                f"{listed.name}: has a key already, which is never overwritten; for another one, first "
-                f"`procguard keys revoke {directory} {listed.name}`"
+                f"{listed.name}: already has a key; to replace it, first run `procguard keys revoke "
+                f"{directory} {listed.name}`"
             )
         public, secret = _new_pair()
         keys = MemberKeys(str(path), listed, public, secret, server)
@@ -132,7 +132,7 @@ def revoke_key(directory: Path, name: str) -> None:
         known = read_allowed(directory / ALLOWED_FILE)
         kept = {public: listed for public, listed in known.items() if listed.name != name}
         if len(kept) == len(known):
-            raise UsageError(f"{name}: no such key; `procguard keys list {directory}` shows those there are")
+            raise UsageError(f"{name}: no such key; run `procguard keys list {directory}` to list the keys")
         _write_allowed(directory, kept)
         for folder in FOLDERS.values():
             (directory / folder / f"{name}{SUFFIX}").unlink(missing_ok=True)
@@ -141,7 +141,8 @@ def revoke_key(directory: Path, name: str) -> None:
 def _check_name(name: str) -> None:
     if not _NAME.fullmatch(name):
         raise UsageError(
-            f"{name[:100]!r} cannot name a key: write up to 100 letters, digits, dots, hyphens, underscores"
+            f"{name[:100]!r} is not a valid key name; use up to 100 letters, digits, dots, hyphens, or "
+            "underscores"
         )
 
 
@@ -214,8 +215,10 @@ def find_member(path: Path, name: str) -> Path:
             return found
     named = [f"{path}: has no key for replica_id {name!r}"]
     names = _names_in(path / FOLDERS[MEMBER])
-    named.append(f"it has {', '.join(names)}" if names else "and it is no directory of `procguard keys new`")
-    raise ConfigError(f"{'; '.join(named)}. {VARIABLE} may also name one key file")
+    named.append(
+        f"available keys: {', '.join(names)}" if names else "it was not created by `procguard keys new`"
+    )
+    raise ConfigError(f"{'; '.join(named)}. {VARIABLE} can also point to a single key file")
 
 
 def find_person(path: Path) -> Path:
@@ -229,10 +232,10 @@ def find_person(path: Path) -> Path:
             return path / folder / f"{names[0]}{SUFFIX}"
         if names:
             raise ConfigError(
-                f"{path}: has the keys of several operators ({', '.join(names)}): name the file of yours, "
+                f"{path}: contains keys of several operators ({', '.join(names)}); specify your key file, "
                 f"such as {path / folder / names[0]}{SUFFIX}"
             )
-    raise ConfigError(f"{path}: holds no key of an operator or a member; name a key file")
+    raise ConfigError(f"{path}: contains no operator or member key; specify a key file")
 
 
 def _names_in(folder: Path) -> list[str]:
@@ -246,23 +249,25 @@ def _read_lighthouse(directory: Path) -> dict[str, str]:
         is_missing = directory.is_dir() and not path.exists()
     if is_missing:
         raise ConfigError(
-            f"{directory}: has no {LIGHTHOUSE_FILE}; the lighthouse needs the directory that "
-            f"`procguard keys new` made, a member only its own file ({VARIABLE})"
+            f"{directory}: has no {LIGHTHOUSE_FILE}; pass the directory created by `procguard keys new` to "
+            f"the lighthouse, and a key file to each member ({VARIABLE})"
         )
     words = read_words(_read_secret(path), str(path), ("role", "public", "secret"))
     if words["role"] != LIGHTHOUSE:
-        raise ConfigError(f"{path}: is the key of a {words['role'][:20]!r}, not of a lighthouse")
+        raise ConfigError(f"{path}: expected a lighthouse key, but its role is {words['role'][:20]!r}")
     return words
 
 
 def _check_pair(public: str, secret: str, path: Path) -> None:
     derived = zmq.curve_public(z85.encode(bytes.fromhex(secret)))
     if z85.decode(derived).hex() != public:
-        raise ConfigError(f"{path}: its public and its secret key do not belong together")
+        raise ConfigError(f"{path}: the public and secret keys do not match")
 
 
 def _read_secret(path: Path) -> str:
-    return _read(path, KEY_FILE_BYTES_MAX, 0o077, "a secret that others may read is none: chmod 600")
+    return _read(
+        path, KEY_FILE_BYTES_MAX, 0o077, "other users must not have access to a secret key. Run: chmod 600"
+    )
 
 
 class _Unreadable(ConfigError):
@@ -276,20 +281,20 @@ def _read(path: Path, bytes_max: int, forbidden: int, why: str) -> str:
             content = file.read(bytes_max + 1)
     except OSError as error:
         raise _Unreadable(
-            f"{path}: cannot be read ({error.strerror}); `procguard keys new` makes keys"
+            f"{path}: cannot be read ({error.strerror}); create keys with `procguard keys new`"
         ) from None
     if not stat.S_ISREG(status.st_mode):
-        raise ConfigError(f"{path}: is no file")
+        raise ConfigError(f"{path}: is not a regular file")
     mode = stat.S_IMODE(status.st_mode)
     handed_over = stat.S_IRGRP if status.st_uid == 0 and os.geteuid() != 0 else 0
     if mode & forbidden & ~handed_over:
         raise ConfigError(f"{path}: its permissions are {mode:04o}; {why} {path}")
     if len(content) > bytes_max:
-        raise ConfigError(f"{path}: is larger than {bytes_max} bytes; that cannot be one of our key files")
+        raise ConfigError(f"{path}: is larger than {bytes_max} bytes, the limit for a key file")
     try:
         return content.decode("ascii")
     except UnicodeDecodeError:
-        raise ConfigError(f"{path}: not a key file of ProcGuard: it is no plain text") from None
+        raise ConfigError(f"{path}: not a ProcGuard key file: expected plain text") from None
 
 
 # --- the allow-list
@@ -297,7 +302,7 @@ def _read(path: Path, bytes_max: int, forbidden: int, why: str) -> str:
 
 def read_allowed(path: Path) -> dict[str, Listed]:
     """Who may come in, by public key. Raises ``ConfigError``."""
-    why = "who may write it decides who comes in: chmod 600"
+    why = "other users must not be able to modify the allow-list. Run: chmod 600"
     text = _read(path, ALLOWED_BYTES_MAX, 0o022, why)
     found: dict[str, Listed] = {}
     for number, line in enumerate(text.splitlines(), 1):
@@ -311,11 +316,11 @@ def read_allowed(path: Path) -> dict[str, Listed]:
             or not is_key(words[2])
         ):
             raise ConfigError(
-                f"{path}, line {number}: write {MEMBER} or {OPERATOR}, a name, and a public key of 64 "
+                f"{path}, line {number}: expected {MEMBER} or {OPERATOR}, a name, and a public key of 64 "
                 "hexadecimal digits"
             )
         if words[2] in found:
-            raise ConfigError(f"{path}, line {number}: this key is listed already, above")
+            raise ConfigError(f"{path}, line {number}: duplicate key; remove this line")
         found[words[2]] = Listed(words[0], words[1])
     return found
 
@@ -346,14 +351,14 @@ class AllowList:
                 self._seen, self._told = (), str(error)  # look again, changed or not
                 if self._told == told:
                     return ""
-            return f"The allow-list could not be read again, the one before stays in force: {error}"
+            return f"Failed to reload the allow-list; keeping the previous one: {error}"
         before, self._entries = self._entries, entries
         changes = [
             f"{len(names)} {verb} ({', '.join(names[:_SHOWN_MAX])})"
             for verb, names in (("added", _beyond(entries, before)), ("revoked", _beyond(before, entries)))
             if names
         ]
-        return f"The allow-list was read again: {', '.join(changes) or 'no change'}, {len(entries)} keys"
+        return f"Reloaded the allow-list: {', '.join(changes) or 'no change'}, {len(entries)} keys"
 
     def _look(self) -> tuple[int, ...]:
         try:

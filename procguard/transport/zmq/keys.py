@@ -95,9 +95,7 @@ class MemberKeys:
         """Raises ``ConfigError``, which names ``origin`` and never shows what stands in it."""
         words = read_words(text, origin, MEMBER_WORDS)
         if words["role"] not in (MEMBER, OPERATOR):
-            raise ConfigError(
-                f"{origin}: the key of a {LIGHTHOUSE}, but a member's or an operator's is wanted"
-            )
+            raise ConfigError(f"{origin}: expected a member or operator key, but got a {LIGHTHOUSE} key")
         listed = Listed(words["role"], words["name"])
         return cls(origin, listed, words["public"], words["secret"], words["lighthouse"])
 
@@ -143,8 +141,8 @@ def require_curve() -> None:
     """Raises ``ConfigError`` where libzmq was built without CURVE."""
     if not zmq.has("curve"):
         raise ConfigError(
-            "keys are asked for, but this machine's libzmq was built without CURVE: install pyzmq's "
-            "wheel, which has it, or a libzmq built with libsodium"
+            "authentication requires CURVE, but libzmq was built without CURVE support; install the pyzmq "
+            "wheel, or a libzmq built with libsodium"
         )
 
 
@@ -160,12 +158,14 @@ def read_words(text: str, origin: str, wanted: tuple[str, ...]) -> dict[str, str
     missing = [word for word in wanted if word not in words]
     if missing or len(lines) != len(wanted):
         raise ConfigError(
-            f"{origin}: not a key file of ProcGuard: it should hold a line for each of {', '.join(wanted)}"
-            + (f", and has none for {', '.join(missing)}" if missing else "")
+            f"{origin}: not a ProcGuard key file: expected a line for each of {', '.join(wanted)}"
+            + (f"; missing: {', '.join(missing)}" if missing else "")
         )
     for word in wanted:
         if word not in ("role", "name") and not is_key(words[word]):
-            raise ConfigError(f"{origin}: its line {word!r} holds no key ({KEY_DIGITS} hexadecimal digits)")
+            raise ConfigError(
+                f"{origin}: invalid key in line {word!r}; expected {KEY_DIGITS} hexadecimal digits"
+            )
     return words
 
 

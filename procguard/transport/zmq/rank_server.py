@@ -31,9 +31,9 @@ from procguard.wire.messages import ANSWER_BYTES_MAX
 
 EVERYWHERE = "*"
 ADVICE = Advice(
-    in_use="by another program: stop that one, or give another port, or 0 for any free one",
-    port="or give 0 for any free one",
-    address="give an address of this machine",
+    in_use="by another program; stop it, choose another port, or use 0 to pick a free port",
+    port="or use 0 to pick a free port",
+    address="use an address of this machine",
 )
 _NOBLOCK = int(zmq.NOBLOCK)
 

@@ -122,11 +122,11 @@ class Advice(NamedTuple):
 
 LIGHTHOUSES_ADVICE = Advice(
     in_use=(
-        "most likely by another lighthouse: stop that one, or choose another port with --port "
-        "(the one after it is taken for notices)"
+        "most likely by another lighthouse; stop it, or choose another port with --port (the next port is "
+        "used for notifications)"
     ),
     port="with --port",
-    address="--bind takes an address of this machine",
+    address="--bind must be an address of this machine",
 )
 
 
@@ -237,7 +237,7 @@ def _why_not_bound(error: zmq.ZMQError | OSError, bind: str, port: int, advice: 
     if error.errno == errno.EADDRINUSE:
         return f"port {port} on {bind} is in use, {advice.in_use}{_if_lent(port)}"
     if error.errno == errno.EACCES:
-        return f"port {port} on {bind} is not open to this user; choose one above 1023 {advice.port}"
+        return f"permission denied for port {port} on {bind}; choose one above 1023 {advice.port}"
     return f"cannot listen on {bind!r}, port {port}: {error.strerror}; {advice.address}"
 
 
@@ -246,5 +246,8 @@ def _if_lent(port: int) -> str:
     with suppress(OSError, ValueError), open(LENT_PORTS_FILE, encoding="ascii") as file:
         first, last = map(int, file.read().split())
         if first <= port <= last:
-            return f"; or by a connection: the kernel gives them ports {first} to {last}, choose one outside"
+            return (
+                "; an outgoing connection may also be using it, so choose a port outside the ephemeral "
+                f"range {first} to {last}"
+            )
     return ""

@@ -156,13 +156,13 @@ def test_commands_from_many_threads(world, adapter):
 @pytest.mark.parametrize("arguments", [{"x": object()}, {"x": {1}}, {"x": float("nan")}, {"x": b"raw"}])
 def test_arguments_that_cannot_be_sent_are_the_callers_mistake(world, adapter, arguments):
     connected(world, "a")
-    with pytest.raises(UsageError, match=r"the arguments of 'look' cannot be sent .* use JSON's types"):
+    with pytest.raises(UsageError, match=r"the arguments of 'look' cannot be sent.*JSON"):
         adapter.request("a", "look", arguments)
 
 
 @pytest.mark.parametrize("command", ["", 5, None])
 def test_a_command_has_a_name(adapter, command):
-    with pytest.raises(UsageError, match="command is"):
+    with pytest.raises(UsageError, match="invalid command"):
         adapter.request("a", command)
 
 

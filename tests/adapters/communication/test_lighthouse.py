@@ -240,7 +240,7 @@ def test_callbacks_that_fail_and_frames_that_are_garbage_do_no_harm(watched: Wat
 
 def test_it_carries_no_commands_and_says_who_does(watched: Watched) -> None:
     assert watched.adapter.send_command("a", "save") is False
-    assert "adapter_type zmq does" in watched.adapter.request("a", "save").error
+    assert "adapter_type zmq" in watched.adapter.request("a", "save").error
     assert watched.adapter.send_heartbeat("a") is True
     assert watched.adapter.send_heartbeat("c") is False
     watched.adapter.unregister_worker("a")
@@ -283,7 +283,7 @@ def test_no_lighthouse_is_said_once_and_looked_for(
     watched.line.answers = False
     watched.adapter._timeout_s = 0.01
     with watched.adapter:
-        assert "No lighthouse answers at 127.0.0.1:29510 so far" in caplog.text
+        assert "127.0.0.1:29510; retrying" in caplog.text
         assert watched.adapter.connected_workers() == []
         watched.line.answers = True
         watched.line.knows(job(member("a")))

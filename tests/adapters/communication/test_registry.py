@@ -127,16 +127,16 @@ def test_ones_own_gets_exactly_what_stands_in_the_file(mine: None) -> None:
     [
         (
             "no_such_module:A",
-            "there is no module 'no_such_module' in .* or where Python looks; install it, or",
+            "no module 'no_such_module'.*PYTHONPATH",
         ),
-        ("my_needy:A", "there is no module 'no_such_library'"),
-        ("my_broken:A", "importing it failed: ZeroDivisionError"),
-        ("my_adapters:Nobody", "the module my_adapters has no Nobody; correct the name"),
-        ("my_adapters:Other", "is no CommunicationAdapter; derive it from procguard.adapters"),
-        ("my_adapters:MODULE", "has no MODULE"),
+        ("my_needy:A", "no module 'no_such_library'"),
+        ("my_broken:A", "ZeroDivisionError"),
+        ("my_adapters:Nobody", "no attribute Nobody"),
+        ("my_adapters:Other", "not a CommunicationAdapter"),
+        ("my_adapters:MODULE", "no attribute MODULE"),
         ("my_adapters:Half", "send_command, send_heartbeat"),
-        ("my_adapters:Strict", "cannot be made with .*adapter_config: missing a required .*'colour'"),
-        ("my_adapters:Fails", "could not be made: OSError: no such queue; correct"),
+        ("my_adapters:Strict", "adapter_config: missing a required .*'colour'"),
+        ("my_adapters:Fails", "OSError: no such queue"),
     ],
 )
 def test_one_that_will_not_do(mine: None, place: str, said: str) -> None:

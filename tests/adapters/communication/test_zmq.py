@@ -93,7 +93,7 @@ def test_a_worker_that_has_gone_is_known_to_have(adapter: ZMQCommunicationAdapte
     with line_to(adapter) as line:
         line.send(GUARD.encode(hello("a", job_id="guard")))
         said_on(line)
-    gone = "worker 'a' is not connected any more"
+    gone = "worker 'a' is no longer connected"
     assert eventually(lambda: adapter.request("a", "save", timeout_s=0.05).error == gone)
 
 
@@ -119,17 +119,17 @@ def test_who_waits_when_it_closes_is_answered(adapter: ZMQCommunicationAdapter) 
         adapter.close()
         asking.join(DEADLINE_S)
         release.set()
-    assert [answer.error for answer in answers] == ["the adapter was closed meanwhile"]
+    assert [answer.error for answer in answers] == ["the adapter was closed while the command was pending"]
 
 
 def test_too_long_arguments_are_the_callers_mistake(adapter: ZMQCommunicationAdapter) -> None:
-    with pytest.raises(UsageError, match="65536 can be sent: write them to a file"):
+    with pytest.raises(UsageError, match="limit: 65536"):
         adapter.request("a", "save", {"x": "y" * 70_000})
 
 
 @pytest.mark.parametrize("worker_id", ["", "x" * 256, None])
 def test_a_worker_has_a_name(adapter: ZMQCommunicationAdapter, worker_id: str) -> None:
-    with pytest.raises(UsageError, match="worker_id is"):
+    with pytest.raises(UsageError, match="invalid worker_id"):
         adapter.register_worker(worker_id)
 
 
@@ -213,7 +213,7 @@ def test_after_the_loss_it_beats_for_those_it_had_heard_of(losing: Losing) -> No
 
 def test_after_the_loss_every_call_still_says_what_is(losing: Losing) -> None:
     losing.lose()
-    assert "the connection to the workers is lost" in losing.adapter.request("a", "save").error
+    assert "the connection to the workers was lost" in losing.adapter.request("a", "save").error
     assert losing.adapter.environment("a")["PROCGUARD_WORKER_ID"] == "a"
     assert losing.adapter.send_heartbeat("b") is True
     losing.adapter.initialize()

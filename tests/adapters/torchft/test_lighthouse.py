@@ -89,7 +89,7 @@ def test_too_few_replicas_is_a_timeout_that_says_so(pool: ThreadPoolExecutor) ->
     server = LighthouseServer("127.0.0.1:0", 2, join_timeout_ms=50)
     try:
         client = LighthouseClient(server.address(), LONG)
-        with pytest.raises(TimeoutError, match="too few replicas are asking, 1 of 2"):
+        with pytest.raises(TimeoutError, match="too few replicas have requested a quorum, 1 of 2"):
             client.quorum("a", timedelta(seconds=1))  # it says twice a second what it waits for
         other = pool.submit(client.quorum, "b", LONG)
         both = client.quorum("a", LONG)
@@ -176,7 +176,7 @@ def test_a_lighthouse_that_has_gone_is_a_timeout(
         ({"address": "x" * 5000}, "address is"),
         ({"store_address": 7}, "store_address is"),
         ({"data": {"k": object()}}, "data cannot be sent"),
-        ({"replica_id": ""}, "cannot be a name"),
+        ({"replica_id": ""}, "is not a valid name"),
     ],
 )
 def test_arguments_that_cannot_be_sent(client: LighthouseClient, wrong: dict[str, Any], said: str) -> None:

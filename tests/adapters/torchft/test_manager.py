@@ -260,7 +260,7 @@ def test_of_two_groups_at_one_step_the_later_commit_is_followed(groups: Groups) 
     [
         ({"bind": "nonsense"}, "bind is 'nonsense'"),
         ({"world_size": 0}, "world_size is 0"),
-        ({"replica_id": ""}, "cannot be a name"),
+        ({"replica_id": ""}, "is not a valid name"),
         ({"lighthouse_addr": "http://127.0.0.1:1", "connect_timeout": SHORT}, "no lighthouse answered"),
     ],
 )

@@ -458,7 +458,7 @@ def test_a_batch_can_be_looked_at_before_the_training(tmp_path: Path) -> None:
         ("optim", "galore_adamw_layerwise", "'adamw_torch'"),
         ("optim", "adalomo", "'adamw_torch'"),
         ("auto_find_batch_size", True, "per_device_train_batch_size"),
-        ("train_sampling_strategy", "group_by_length", "say 'random' or 'sequential'"),
+        ("train_sampling_strategy", "group_by_length", "'random' or 'sequential'"),
     ],
 )
 def test_arguments_that_cannot_work_are_refused(tmp_path: Path, name: str, value: Any, remedy: str) -> None:
@@ -468,15 +468,15 @@ def test_arguments_that_cannot_work_are_refused(tmp_path: Path, name: str, value
 
 def test_what_else_cannot_work_is_refused(tmp_path: Path) -> None:
     trainer = Trainer(tmp_path)
-    with pytest.raises(UsageError, match="search with Transformers' own Trainer"):
+    with pytest.raises(UsageError, match="hyperparameter_search"):
         trainer.hyperparameter_search()
     trainer.is_deepspeed_enabled = True
-    with pytest.raises(UsageError, match="leave deepspeed out"):
+    with pytest.raises(UsageError, match="deepspeed"):
         trainer.train()
 
 
 def test_epochs_of_unknown_length_are_refused(tmp_path: Path) -> None:
     trainer = Trainer(tmp_path)
     trainer._replicas = None
-    with pytest.raises(UsageError, match="say replicas=N, or max_steps"):
+    with pytest.raises(UsageError, match=r"replicas=N.*max_steps"):
         trainer.train()

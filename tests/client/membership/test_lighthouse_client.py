@@ -125,14 +125,14 @@ def test_one_that_asks_for_another_key_is_told_of_early_and_at_the_end(
     stage.wire.explanation = "a key is asked for there"
     with pytest.raises(LighthouseUnreachable, match=r"within 5 s: a key is asked for there$"):
         stage.client.join(5.0)
-    assert "trying on: a key is asked for there" in caplog.text
+    assert "retrying: a key is asked for there" in caplog.text
 
 
 def test_one_that_refuses_for_good_is_believed_at_once(stage: Stage) -> None:
     stage.replies[Hello] = lambda message: [
         Rejected(Rejection.MIN_REPLICAS_CONFLICT, "asked 2, has 3", "", 0)
     ]
-    with pytest.raises(LighthouseRejected, match="refused: asked 2, has 3"):
+    with pytest.raises(LighthouseRejected, match="asked 2, has 3"):
         stage.client.join(5.0)
     assert stage.clock.now == 100.0
 
@@ -161,7 +161,7 @@ def test_a_quorum_is_asked_for_until_it_comes(stage: Stage) -> None:
 def test_a_quorum_that_does_not_come_says_what_it_waited_for(stage: Stage) -> None:
     stage.joined()
     stage.replies[QuorumRequest] = lambda message: [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]
-    with pytest.raises(QuorumTimeout, match="too few replicas are asking, 1 of 2"):
+    with pytest.raises(QuorumTimeout, match="too few replicas have requested a quorum, 1 of 2"):
         stage.ask()
     stage.replies[QuorumRequest] = lambda message: [formed(message)]
     assert stage.ask(asked=2), "the next one may come"
@@ -174,7 +174,7 @@ def test_who_is_to_stop_does_not_wait_for_a_quorum_that_might_never_come(
     stage.joined()
     acknowledged = [Ack(KIND_OF[QuorumRequest], TOKEN)]
     stage.replies[QuorumRequest] = lambda message: answer if message.ttl_s else acknowledged
-    with pytest.raises(QuorumForgone, match="asked to stop while waiting for a quorum: ") as forgone:
+    with pytest.raises(QuorumForgone, match="stop requested while waiting for a quorum: ") as forgone:
         stage.ask(stops=lambda: StopScope(stage.clock.now > 105))
     assert stage.clock.now < 106
     assert stage.sent(QuorumRequest)[-1].ttl_s == 0, "the request is withdrawn"
@@ -339,12 +339,11 @@ def test_the_likely_mistake_is_named() -> None:
         assert said.startswith(
             f"no lighthouse answered at 127.0.0.1:{port} (from PROCGUARD_LIGHTHOUSE) within 3 s"
         )
-        assert f"is {port} the lighthouse's --port?" in said
+        assert f"{port} is the lighthouse's --port" in said
     with closed_port() as port:
         said = explain_unreachable(f"127.0.0.1:{port} (from PROCGUARD_LIGHTHOUSE)", 3.0)
     assert (
-        f"nothing listens on port {port} of 127.0.0.1; start one with `procguard-lighthouse --port {port}`"
-        in said
+        f"listening on port {port} of 127.0.0.1; start one with `procguard-lighthouse --port {port}`" in said
     )
 
 

@@ -169,7 +169,7 @@ def test_one_that_has_dropped_its_link_is_ended(start: Start) -> None:
     hear(host.link)
     host.link.send(UncaughtError("hang up"))
     assert host.link.receive() is None
-    assert host.ended_with() == "it did not read its link"
+    assert host.ended_with() == "it stopped reading from its connection"
     assert host._process.status == signal.SIGKILL
 
 
@@ -196,7 +196,7 @@ def test_one_that_cannot_be_started_leaves_nothing_open(monkeypatch: pytest.Monk
 def test_a_frozen_trainer_is_not_started_again(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     line = WatchedProcess()
-    with pytest.raises(OSError, match="is a frozen program; run the trainer by an installed Python"):
+    with pytest.raises(OSError, match="is a frozen program"):
         ListenerProcess(PROGRAM, [], line)
     line.close()
 
@@ -241,7 +241,7 @@ def test_in_a_thread_runs_the_same_session(pass_notices: bool) -> None:
     host.link.send(joined())
     assert hear(host.link) == Ready()
     host.close()
-    assert host.ended_with() == "the end of its thread"
+    assert host.ended_with() == "its thread exited"
     assert wire.closed.wait(DEADLINE_S)
     beat = next(message for message in wire.sent if isinstance(message, Heartbeat))
     assert (beat.threaded, beat.phase, beat.progress, beat.step) == (True, Phase.HEAL, 4, 7)

@@ -214,7 +214,7 @@ def test_when_the_process_ends_a_thread_beats_at_once_and_another_process_is_sta
     stage.processes[0].end()
     stage.turn()
     assert (len(stage.threads), len(stage.processes)) == (2, 2)
-    assert "listener process has ended (exit code 7)" in caplog.text
+    assert "listener process exited (exit code 7)" in caplog.text
     assert stage.keeper.listening_pids == [1_001]
     stage.processes[1].session.send(Ready())
     stage.turns()
@@ -229,7 +229,7 @@ def test_a_process_has_ended_though_a_forked_child_holds_its_link(
     stage.processes[0].die()
     stage.turns()
     assert (len(stage.threads), len(stage.processes)) == (2, 2)
-    assert caplog.text.index("its last words") < caplog.text.index("listener process has ended")
+    assert caplog.text.index("its last words") < caplog.text.index("listener process exited")
 
 
 def test_a_process_that_lives_and_does_nothing_is_replaced(
@@ -241,7 +241,7 @@ def test_a_process_that_lives_and_does_nothing_is_replaced(
     assert stage.processes[0].is_closed
     assert (len(stage.threads), len(stage.processes)) == (2, 2), "a thread beats meanwhile"
     assert stage.keeper.listening_pids == [1_001]
-    assert "listener process (pid 1000) did not beat" in caplog.text
+    assert "listener process (pid 1000) sent no heartbeats" in caplog.text
 
 
 def test_without_a_process_there_is_none_to_replace(threaded: Stage) -> None:
@@ -314,8 +314,8 @@ def test_a_host_that_cannot_be_started_is_tried_again_later(
     stage.failures = [OSError("too many processes"), RuntimeError("can't start new thread")]
     stage.keeper.joined(joined())
     stage.turn()
-    assert "session in a thread could not be started" in caplog.text
-    assert "listener process could not be started, trying again: too many processes" in caplog.text
+    assert "heartbeat thread could not be started" in caplog.text
+    assert "listener process could not be started, retrying: too many processes" in caplog.text
     stage.turn()
     assert (len(stage.threads), len(stage.processes)) == (1, 1), "the first time at once"
     stage.failures = [OSError("again")] * 2

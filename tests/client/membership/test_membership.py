@@ -226,7 +226,7 @@ def test_rank_0_of_several_serves_its_group_and_a_lost_group_stays_lost(rank: in
     stage.membership.incarnation_over(EPOCH, life(9), STOPPED)
     stage.membership.check_group()
     stage.membership.incarnation_over(EPOCH, life(1), STOPPED)
-    with pytest.raises(ReplicaGroupLost, match=r"replica group a is over \(process stopped"):
+    with pytest.raises(ReplicaGroupLost, match=r"replica group a has failed \(process stopped"):
         stage.membership.check_group()
     with pytest.raises(ReplicaGroupLost):
         stage.membership.vote(1, True, 5.0)
@@ -240,7 +240,7 @@ def test_after_another_rank_has_left_there_is_no_quorum_and_the_last_step_may_be
     stage = Stage(identity=IDENTITY._replace(group_rank=1, group_world_size=2, group_run="run"))
     stage.membership.incarnation_over(EPOCH, life(1), LEFT)
     stage.membership.check_group()
-    with pytest.raises(ReplicaGroupLost, match=r"replica group a is over \(left\)"):
+    with pytest.raises(ReplicaGroupLost, match=r"replica group a has failed \(left\)"):
         stage.membership.quorum(participant("a", 1), 5.0)
     stage.membership.leave(0)
     stage.listeners[0].session.close()

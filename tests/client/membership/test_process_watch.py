@@ -440,7 +440,7 @@ def test_a_page_that_cannot_be_mapped(start_trainer: StartTrainer, caplog: pytes
     finally:
         os.close(read_end)
         os.close(write_end)
-    assert "the pidfd alone" in caplog.text
+    assert "only the pidfd" in caplog.text
     assert watcher.status is None
     trainer.kill()
     assert await_pidfd(watcher) == Death(signal=signal.SIGKILL)

@@ -45,7 +45,7 @@ from procguard.wire.messages import (
 from procguard.wire.protocol import KIND_OF, Message
 from tests.client.fakes import EPOCH, STOPPED, TOKEN, hello, life, participant, quorum, welcome
 
-IN_USE = Rejected(Rejection.ID_IN_USE, "replica_id 'a' is in use by a living process", "host", 17)
+IN_USE = Rejected(Rejection.ID_IN_USE, "replica_id 'a' is in use by a running process", "host", 17)
 BURIED = Rejected(Rejection.BURIED, "this process was reported dead", "", 0)
 WAITING = QuorumWaiting(Reason.MEMBERS_MISSING, 1, 2, ("b",))
 
@@ -470,16 +470,16 @@ def test_after_a_request_that_met_its_end_a_leave_says_nothing_and_goes_on_sayin
 
 
 def test_why_there_is_no_quorum_in_words() -> None:
-    assert describe_wait(WAITING) == "live replicas have not asked yet, 1 of 2; missing: replica b"
-    assert describe_wait(WAITING._replace(missing=())) == "live replicas have not asked yet, 1 of 2"
+    assert describe_wait(WAITING) == "live replicas have not sent a request yet, 1 of 2; missing: replica b"
+    assert describe_wait(WAITING._replace(missing=())) == "live replicas have not sent a request yet, 1 of 2"
     assert describe_wait(None) == "the lighthouse did not answer"
 
 
 def test_a_refusal_says_what_to_do() -> None:
     said = describe_refusal(IN_USE, "a")
     assert "pid 17 on host" in said
-    assert "another replica_id than 'a'" in said
-    assert describe_refusal(BURIED, "a").endswith("start the trainer anew")
+    assert "replica_id other than 'a'" in said
+    assert describe_refusal(BURIED, "a").endswith("restart the trainer")
     assert describe_refusal(Rejected(Rejection.FULL, "full", "", 0), "a") == "full"
 
 

@@ -473,7 +473,7 @@ def test_a_silent_lighthouse_is_connected_to_afresh_ever_more_rarely() -> None:
         last = talk.now
     assert gaps == [4, 8, SILENCE_LAST_S, SILENCE_LAST_S]
     effects = talk.heard(Beacon(EPOCH, 0))
-    assert told(effects, LogLine) == [LogLine(20, "The lighthouse is back")]
+    assert told(effects, LogLine) == [LogLine(20, "The lighthouse is reachable again")]
     assert told(effects, LighthouseAway) == [LighthouseAway(is_away=False)]
 
 
@@ -487,7 +487,7 @@ def test_where_only_beacons_are_lost_it_asks_and_keeps_its_connections() -> None
         talk.got(NoticeBatch(EPOCH, 4, ()))
     effects = talk.advance(BEACON_TIMEOUT_S)
     assert any(isinstance(effect, Reconnect) for effect in effects), "nothing that is published gets through"
-    assert "though it answers" in told(effects, LogLine)[0].text
+    assert "No broadcast" in told(effects, LogLine)[0].text
     talk.heard(Beacon(EPOCH, 4))
     assert sent(talk.advance(BEACON_TIMEOUT_S / 2), Resync) == []
 
@@ -695,4 +695,4 @@ def test_whoever_asks_for_each_step_has_no_lease_to_renew(how: dict[str, bool]) 
 
 def test_a_lighthouse_that_is_away_is_said_to_cost_nothing_for_a_while() -> None:
     lines = [e.message for e in in_standing_quorum().advance(2.5) if isinstance(e, ToTrainer)]
-    assert "training goes on without it for up to 60 s" in str(lines)
+    assert "training continues without it for up to 60 s" in str(lines)

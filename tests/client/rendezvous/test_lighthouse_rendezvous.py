@@ -174,5 +174,5 @@ def test_what_cannot_work_is_said_at_once(address: str) -> None:
         node(address, "none")
     with pytest.raises(UsageError, match="a test: 'host:port' is not an address"):
         node("host:port", "run")
-    with closed_port() as port, pytest.raises(LighthouseUnreachable, match="nothing listens on port"):
+    with closed_port() as port, pytest.raises(LighthouseUnreachable, match="nothing is listening on port"):
         node(f"127.0.0.1:{port}", "run", connect_timeout_s=0.2)

@@ -95,8 +95,8 @@ def test_without_a_guard_it_does_nothing() -> None:
 @pytest.mark.parametrize(
     ("environ", "said"),
     [
-        ({"PROCGUARD_GUARD": "h:1"}, "guard h:1 is given without PROCGUARD_WORKER_ID"),
-        ({"PROCGUARD_WORKER_ID": "a"}, "worker_id 'a' is given without PROCGUARD_GUARD"),
+        ({"PROCGUARD_GUARD": "h:1"}, "guard h:1 is set without PROCGUARD_WORKER_ID"),
+        ({"PROCGUARD_WORKER_ID": "a"}, "worker_id 'a' is set without PROCGUARD_GUARD"),
     ],
 )
 def test_half_a_place_is_a_mistake(environ, said) -> None:
@@ -190,7 +190,7 @@ def test_a_result_too_long_to_send_is_a_refusal() -> None:
     place.line.hears(Command(7, "save", b"{}"))
     [answer] = [said for said in place.beat() if isinstance(said, Answer)]
     assert not answer.ok
-    assert "65536 can be sent" in answer.error
+    assert "limit: 65536" in answer.error
     place.heart.close()
 
 

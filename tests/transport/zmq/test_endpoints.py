@@ -136,7 +136,7 @@ def test_a_port_that_any_connection_may_get_is_told_apart(tmp_path, monkeypatch,
         with socket.create_server(("127.0.0.1", free_port)), pytest.raises(UsageError) as caught:
             ZmqLighthouseTransport("127.0.0.1", free_port)
         told[first - free_port] = str(caught.value)
-    assert f"the kernel gives them ports {free_port} to {free_port + 9}, choose one outside" in told[0]
+    assert f"{free_port} to {free_port + 9}" in told[0]
     assert "outside" not in told[1]
 
 
@@ -474,7 +474,7 @@ def test_who_speaks_another_protocol_is_turned_away_at_once(lighthouse, request_
     with socket.create_connection(("127.0.0.1", lighthouse.port), timeout=DEADLINE_S) as client:
         client.sendall(request_bytes)
         [failed] = arrived(lighthouse, HandshakeFailed)
-        assert "HTTP or gRPC client?" in failed.text
+        assert "HTTP or gRPC client" in failed.text
         assert f"port {lighthouse.port}" in failed.text
         with suppress(ConnectionError):
             while client.recv(100):  # what libzmq greets everybody with, then the end
@@ -523,9 +523,9 @@ def test_handshakes_tell_each_failure_once():
     failed, refused = zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL, zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
     assert told((accepted, 7), (succeeded, 0), (ended, 7)) == []
     [text] = told((accepted, 7), (failed, errno.EAGAIN), (ended, 7))
-    assert "said nothing for 5 s" in text
+    assert "5 s without a handshake" in text
     [text] = told((accepted, 7), (failed, errno.EPIPE), (ended, 7))
-    assert "ended before it said what it is" in text
+    assert "before its handshake" in text
     [text] = told((accepted, 7), (refused, 0x11000002), (ended, 7))
     assert "it has a key" in text
     [text] = told((accepted, 7), (accepted, 8), (ended, 7), (succeeded, 0), (ended, 8))

@@ -80,11 +80,11 @@ def test_names_and_fingerprints_are_listed(keys: Keys) -> None:
 
 def test_a_directory_in_use_is_left_alone(keys: Keys, tmp_path: Path) -> None:
     before = {path: path.read_bytes() for path in keys.directory.rglob("*") if path.is_file()}
-    with pytest.raises(UsageError, match="never overwritten"):
+    with pytest.raises(UsageError, match="already"):
         make_directory(keys.directory, ["x"], [])
-    with pytest.raises(UsageError, match="a: has a key already"):
+    with pytest.raises(UsageError, match="a: already has a key"):
         add_key(keys.directory, Listed(MEMBER, "a"))
-    with pytest.raises(UsageError, match="op: has a key already"):
+    with pytest.raises(UsageError, match="op: already has a key"):
         add_key(keys.directory, Listed(MEMBER, "op"))
     assert {path: path.read_bytes() for path in keys.directory.rglob("*") if path.is_file()} == before
     (tmp_path / "empty").mkdir()
@@ -130,14 +130,14 @@ def test_several_who_add_at_once_lose_nothing(keys: Keys) -> None:
 
 
 def test_a_name_belongs_to_one(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match="a: asked for twice"):
+    with pytest.raises(UsageError, match="a: duplicate"):
         make_directory(tmp_path / "keys", ["a", "b"], ["a"])
     assert not (tmp_path / "keys").exists()
 
 
 @pytest.mark.parametrize("name", ["", "../a", "a/b", ".hidden", "-x", "a b", "a\n", "ä", "x" * 101])
 def test_a_name_is_one_of_a_file(tmp_path: Path, name: str) -> None:
-    with pytest.raises(UsageError, match="cannot name a key"):
+    with pytest.raises(UsageError, match="valid key name"):
         make_directory(tmp_path / "keys", [name], [])
 
 
@@ -188,7 +188,7 @@ def test_a_list_that_others_may_write_is_none(keys: Keys) -> None:
     allowed.chmod(0o644)
     assert read_server(keys.directory)
     allowed.chmod(0o620)
-    with pytest.raises(ConfigError, match=r"who may write it decides who comes in: chmod 600 .*allowed"):
+    with pytest.raises(ConfigError, match=r"chmod 600 .*allowed"):
         read_server(keys.directory)
 
 
@@ -221,7 +221,7 @@ def test_a_directory_that_this_user_may_not_enter(keys: Keys, monkeypatch: pytes
 def test_the_wrong_file(keys: Keys, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="cannot be read"):  # a member's own file is no directory
         read_server(keys.path("a"))
-    with pytest.raises(ConfigError, match="it should hold a line for each of role"):
+    with pytest.raises(ConfigError, match="a line for each of role"):
         read_member(keys.directory / "lighthouse.key")
     with pytest.raises(ConfigError, match="cannot be read"):
         read_member(keys.directory)
@@ -266,7 +266,7 @@ def test_a_broken_list_names_its_line(keys: Keys, line: str) -> None:
 def test_a_key_stands_once_in_the_list(keys: Keys) -> None:
     path = keys.directory / "allowed"
     path.write_text(f"member a {'0' * 64}\noperator b {'0' * 64}\n")
-    with pytest.raises(ConfigError, match="line 2: this key is listed already"):
+    with pytest.raises(ConfigError, match="line 2: duplicate key"):
         read_allowed(path)
 
 
@@ -283,7 +283,7 @@ def test_a_machine_without_curve_says_so(keys: Keys, monkeypatch: pytest.MonkeyP
 def test_a_members_variable_may_name_its_file_or_the_directory(keys: Keys) -> None:
     assert find_member(keys.path("b"), "a") == keys.path("b")
     assert find_member(keys.directory, "a") == keys.path("a")
-    with pytest.raises(ConfigError, match=r"no key for replica_id 'zz'; it has a, b\. PROCGUARD_KEYS may"):
+    with pytest.raises(ConfigError, match=r"no key for replica_id 'zz'.*a, b\. PROCGUARD_KEYS"):
         find_member(keys.directory, "zz")
     with pytest.raises(ConfigError, match="no key for replica_id"):
         find_member(keys.directory, "../operators/op")
@@ -293,7 +293,7 @@ def test_at_a_keyboard_the_directory_means_the_only_operator(keys: Keys) -> None
     assert find_person(keys.path("a")) == keys.path("a")
     assert find_person(keys.directory) == keys.path("op", OPERATOR)
     second = add_key(keys.directory, Listed(OPERATOR, "ann"))
-    with pytest.raises(ConfigError, match=r"several operators \(ann, op\): name the file of yours"):
+    with pytest.raises(ConfigError, match=r"several operators \(ann, op\)"):
         find_person(keys.directory)
     for path in (second, keys.path("op", OPERATOR)):
         path.unlink()
@@ -321,11 +321,11 @@ def test_a_list_that_broke_leaves_the_one_before_in_force(keys: Keys) -> None:
     path = keys.directory / "allowed"
     allowed = AllowList(path)
     path.write_text("half a li")
-    assert "could not be read again, the one before stays in force" in allowed.refresh()
+    assert "Failed to reload" in allowed.refresh()
     assert allowed.refresh() == "", "said once"
     assert allowed.find(keys.member().public)
     path.unlink()
-    assert "stays in force" in allowed.refresh()
+    assert "Failed to reload" in allowed.refresh()
 
 
 def test_a_list_that_cannot_be_read_for_a_moment_is_tried_again(

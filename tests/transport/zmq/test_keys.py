@@ -124,7 +124,7 @@ def test_an_unlisted_key_gets_in_neither_here_nor_to_the_notices(lighthouse, key
         stranger.listen(lighthouse.notice_port, [b"topic"])
         refused = first(lighthouse, KeyRefused)
         assert refused.counter == "refused keys"
-        assert f"key {fingerprint(b.public)} from 127.0.0.1 was turned away" in refused.text
+        assert f"key {fingerprint(b.public)} from 127.0.0.1 was rejected" in refused.text
         a.send(b"member")
         a.listen(lighthouse.notice_port, [b"other"])
         found = until(lighthouse, lambda found: Subscribed(b"other") in found and frames(found))
@@ -138,7 +138,7 @@ def test_nothing_is_kept_of_those_who_are_refused(lighthouse, keys, tmp_path):
         for n in range(5):
             own = read_member(tmp_path / "other" / "members" / f"m{n}.key")
             stranger = MemberKeys("x", Listed(MEMBER, "x"), own.public, own._secret, keys.server.public)
-            assert "our key is refused there" in explanation(lighthouse, stranger)
+            assert "rejected this key" in explanation(lighthouse, stranger)
     assert len({at.text for at in found if isinstance(at, KeyRefused)}) == 5
     assert lighthouse._plain_members == set()
     assert vars(lighthouse._authenticator).keys() == {"_allowed", "socket", "news"}
@@ -157,7 +157,7 @@ def test_a_member_with_a_key_at_a_lighthouse_without(plain, keys):
         stranger.send(b"stranger")
         text = first(plain, HandshakeFailed).text
         assert "PROCGUARD_KEYS" in text
-        assert "asked for" in text or "asks for one here" in text
+        assert "authentication is disabled" in text
 
 
 READY = b"\x04\x1c\x05READY\x0bSocket-Type\0\0\0\x06DEALER"
@@ -262,8 +262,8 @@ def test_each_side_of_a_mismatch_names_the_variable(lighthouse, plain, keys, tmp
     with served(lighthouse, plain):
         assert "set PROCGUARD_KEYS" in explanation(lighthouse, None)
         assert "unset PROCGUARD_KEYS" in explanation(plain, keys.member())
-        assert "does PROCGUARD_KEYS name the right file?" in explanation(lighthouse, other.member())
-        assert "PROCGUARD_KEYS names our file" in (revoked := explanation(lighthouse, b))
+        assert "different lighthouse" in explanation(lighthouse, other.member())
+        assert "procguard keys list" in (revoked := explanation(lighthouse, b))
         assert f"member b, {fingerprint(b.public)}" in revoked
         assert explanation(lighthouse, keys.member()) == ""
         assert explanation(plain, None) == ""
