@@ -1,6 +1,7 @@
 # Every target sets up what it needs in .venv; PYTHON=python3.12 make test chooses the interpreter.
 
 PYTHON ?= python3
+PARALLEL ?= -n logical --dist worksteal
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
@@ -19,13 +20,13 @@ demo: $(READY)
 	$(BIN)/procguard demo
 
 test: $(READY)
-	$(BIN)/python -m pytest -q -n logical --dist worksteal
+	$(BIN)/python -m pytest -q $(PARALLEL)
 
 .PHONY: test-fast test-oldest
 
 # The state machines, wire format, configuration, and architecture rules. Needs no PyTorch, browser, or Slurm.
 test-fast: $(READY)
-	$(BIN)/python -m pytest -q -n logical --dist worksteal \
+	$(BIN)/python -m pytest -q $(PARALLEL) \
 		tests/test_house.py tests/test_env.py tests/test_exit_codes.py tests/wire tests/config \
 		tests/*/test_core*.py tests/*/*/test_core*.py tests/*/*/test_session*.py tests/*/*/test_rules*.py \
 		tests/lighthouse/incidents tests/lighthouse/rendezvous tests/client/step \
@@ -34,7 +35,7 @@ test-fast: $(READY)
 # The tests that exercise third-party packages, with each package at its declared lower bound.
 # torchft needs a newer PyTorch, so .ci/run tests its lower bound instead.
 test-oldest: $(OLDEST)/.ready
-	PATH="$(abspath $(OLDEST))/bin:$$PATH" python -m pytest -q -n logical --dist worksteal \
+	PATH="$(abspath $(OLDEST))/bin:$$PATH" python -m pytest -q $(PARALLEL) \
 		tests/wire tests/transport tests/config tests/cli tests/demo/test_view.py tests/demo/test_train_digits.py \
 		tests/web/routes tests/web/test_metrics.py tests/web/test_api_*.py tests/lighthouse/test_page_process.py \
 		tests/adapters/torch tests/adapters/lightning tests/adapters/transformers \
