@@ -25,7 +25,7 @@ while [ $# -gt 0 ]; do
         --daemon) daemon=1 ;;
         --no-web) web= ;;
         -h | --help) usage; exit ;;
-        *) echo "$0: there is no $1" >&2; usage >&2; exit 2 ;;
+        *) echo "$0: unknown option $1" >&2; usage >&2; exit 2 ;;
     esac
     shift
 done
@@ -36,7 +36,7 @@ done
 is_there() { "$python" -m procguard.main status --config "$config" --timeout 1 >/dev/null 2>&1; }
 
 if is_there; then
-    echo "A manager with $config runs already; $python -m procguard.main status shows it." >&2
+    echo "A guard for $config is already running; see $python -m procguard.main status." >&2
     exit 1
 fi
 log=logs/manager.log
@@ -55,4 +55,4 @@ until is_there; do
     sleep 0.2
 done
 tail -c "+$((before + 1))" "$log"
-echo "The manager runs (pid $pid); its log is $log. To stop it: kill $pid"
+echo "The guard is running (pid $pid) and logging to $log. To stop it: kill $pid"

@@ -79,7 +79,7 @@ class Kind(NamedTuple):
 
 
 KINDS = (
-    Kind("ProcGuard", guard, lambda line: "w0 has ended" in line),
+    Kind("ProcGuard", guard, lambda line: "w0 exited" in line),
     Kind("supervisor", supervisor, lambda line: "exited: w0 " in line),
     Kind("circus", circus, lambda line: "reaping process" in line and "[w0]" in line, looks_each_s=5.0),
 )

@@ -1,77 +1,71 @@
-# The lighthouse's settings, with their defaults: procguard-lighthouse --config configs/lighthouse.yaml
-# Each is also a flag (--min-replicas 2) and a variable (PROCGUARD_LIGHTHOUSE_MIN_REPLICAS=2).
-# A flag goes over a variable, a variable over this file.
+# Lighthouse settings and their defaults: procguard-lighthouse --config configs/lighthouse.yaml
+# Flags (--min-replicas 2) override environment variables (PROCGUARD_LIGHTHOUSE_MIN_REPLICAS=2), which
+# override this file.
 #
-# A relative path in this file is relative to its folder; ${NAME} in a path is a variable, ${NAME:-text} the text
-# where that is unset, and a leading ~ the home directory. Paths in flags are relative to the current folder.
+# Paths here are relative to this file and may use ~, ${NAME}, and ${NAME:-default}. Paths in flags are
+# relative to the current directory.
 
-# --- where it listens ---
+# --- Network ---
 
-# The IP address to listen on. 127.0.0.1: this machine only. 0.0.0.0 (IPv4) or "::" (IPv6): every network.
-# The port may stand in it: "[::1]:29510". Default 127.0.0.1.
+# IP address to listen on, optionally with a port ("[::1]:29510"). Use 0.0.0.0 or "::" for all interfaces.
+# Default 127.0.0.1.
 bind: 127.0.0.1
 
-# TCP port that the trainers are told (PROCGUARD_LIGHTHOUSE=host:29510); notices go out on the port after it.
-# 0: the kernel chooses both. Default 29510.
+# TCP port for trainers (PROCGUARD_LIGHTHOUSE=host:29510). Failure notifications use the next port. 0 picks
+# free ports. Default 29510.
 port: 29510
 
-# Directory that `procguard keys new` made: only those whom it lists are let in, and all is encrypted
-# (docs/deployment/security.md). Default null: nobody is asked for a key.
+# Directory created by `procguard keys new`. Enables authentication and encryption
+# (docs/deployment/security.md). Default null: no authentication.
 keys: null
 
-# true: listen beyond this machine although nobody who connects is asked for a key; only in a network you
-# trust. Default false.
+# Allow a non-loopback address without authentication. Use only on a trusted network. Default false.
 insecure: false
 
-# --- when training goes on ---
+# --- Quorum ---
 
-# Replica groups that a quorum needs at least (count). A job may ask for more. Default 1.
+# Minimum number of replica groups in a quorum. A job can require more. Default 1.
 min_replicas: 1
 
-# How long a quorum waits for replicas that are alive and have not asked to join (milliseconds).
-# Default 60000.
+# How long a quorum waits for live replicas that have not requested to join (milliseconds). Default 60000.
 join_timeout_ms: 60000
 
-# How long replicas train on in their last quorum without a word from the lighthouse (milliseconds), such as while
-# it is restarted. So long, too, a new replica may have to wait when all others have vanished without a trace;
-# keep it below the trainers' quorum timeout (10 minutes). 0: they ask the lighthouse before each step. Default 45000.
+# How long replicas keep training in their last quorum while the lighthouse is unreachable (milliseconds). A
+# joining replica may wait this long if all others disappear, so keep it below the trainers' quorum timeout
+# (10 minutes). 0 requests a quorum before every step. Default 45000.
 standing_lease_ms: 45000
 
-# --- when a replica counts as failed ---
-# A process that dies is known at once, from the kernel. These are for what the kernel cannot tell: a lost
-# host, a cut network, a stopped process.
+# --- Detection of lost hosts, partitions, and suspended processes (exits are detected immediately) ---
 
-# Time between two heartbeats (milliseconds). The trainers are told it when they connect. Those of 8,000 ranks cost
-# the lighthouse a third of a core at 100, and less than half of that at 250. Default 100.
+# Time between heartbeats (milliseconds), sent to trainers when they connect. With thousands of ranks, a
+# longer interval reduces the lighthouse's CPU usage. Default 100.
 heartbeat_interval_ms: 100
 
-# Silence after which a replica has failed (milliseconds), when a listener process sends its heartbeats.
-# At least 3 intervals. Default 1000.
+# Heartbeat timeout for replicas with a monitor process (milliseconds). At least 3 intervals. Default 1000.
 heartbeat_timeout_ms: 1000
 
-# The same when a thread of the trainer sends them, which waits for the interpreter lock (milliseconds).
-# At least heartbeat_timeout_ms. Default 5000.
+# Heartbeat timeout for replicas with a heartbeat thread, which the GIL can delay (milliseconds). At least
+# heartbeat_timeout_ms. Default 5000.
 thread_heartbeat_timeout_ms: 5000
 
-# How long a replica may take to come back when its connection broke (milliseconds).
-# Less than heartbeat_timeout_ms. Default 300.
+# Time allowed to reconnect (milliseconds). Less than heartbeat_timeout_ms. Default 300.
 disconnect_grace_ms: 300
 
-# --- what it keeps and says ---
+# --- State, dashboard, and logging ---
 
-# Directory that remembers the number of this lighthouse's last start; each lighthouse needs its own.
-# Default null: a directory under the user's state directory.
+# Stores the lighthouse's start counter. Each lighthouse needs its own. Default null: under the user's state
+# directory.
 state_dir: null
 
-# TCP port for the page and the HTTP API of docs/reference/http-api.md; 0: none. Default 0.
-# Needs: pip install '.[web]' in the clone.
+# TCP port for the dashboard and HTTP API (docs/reference/http-api.md). Requires pip install '.[web]'.
+# Default 0: disabled.
 http_port: 0
 
-# IP address for them: 127.0.0.1 for this machine alone; others must say the token that is logged at the start.
+# IP address for the dashboard and HTTP API. Other machines need the token that is logged at startup.
 # Default 127.0.0.1.
 http_host: 127.0.0.1
 
-# text for people, json for machines (one object a line). Default text.
+# text or json (one object per line). Default text.
 log_format: text
 
 # debug, info, warning or error. Default info.

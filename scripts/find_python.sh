@@ -20,10 +20,10 @@ if ! find_python; then
     if ! find_python; then
         from=${PYTHON:-python3}
         "$from" -c 'import sys; sys.exit(sys.version_info < (3, 10))' || {
-            echo "ProcGuard needs Python 3.10 or newer; say PYTHON=python3.11 $0 ..." >&2
+            echo "ProcGuard requires Python 3.10 or newer; run PYTHON=python3.11 $0 ..." >&2
             exit 2
         }
-        echo "Setting up $here/.venv: about a minute, once." >&2
+        echo "Setting up $here/.venv (first run only, about a minute)." >&2
         python=$here/.venv/bin/python
         { [ -x "$python" ] || "$from" -m venv "$here/.venv"; } >&2
         "$python" -m pip install --quiet --disable-pip-version-check --editable "$here[web]" >&2

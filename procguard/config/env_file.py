@@ -40,17 +40,17 @@ def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
     try:
         if not path.is_file():
             wrong = "is not a file" if path.exists() else "does not exist"
-            return {}, [f"{wrong}; name a file of lines NAME=value, or leave the key out"]
+            return {}, [f"{wrong}; specify a file of NAME=value lines, or remove env_file"]
         with path.open("rb") as file:
             content = file.read(FILE_BYTES_MAX + 1)
     except OSError as error:
-        return {}, [f"cannot be read ({error.strerror}); change its permissions, or name another file"]
+        return {}, [f"cannot be read ({error.strerror}); check its permissions"]
     if len(content) > FILE_BYTES_MAX:
-        return {}, [f"is larger than {FILE_BYTES_MAX} bytes; that cannot be a file of variables"]
+        return {}, [f"is larger than {FILE_BYTES_MAX} bytes; check that it is an environment file"]
     try:
         return parsed(decode_text(content))
     except EncodingError as error:
-        return {}, [f"has a mistake in line {error.line}: {error}"]
+        return {}, [f"has an error on line {error.line}: {error}"]
 
 
 def parsed(text: str) -> tuple[dict[str, str], list[str]]:
@@ -59,7 +59,7 @@ def parsed(text: str) -> tuple[dict[str, str], list[str]]:
     mistakes = []
     for line, name, value, wrong in _assignments(text):
         if wrong:
-            mistakes.append(f"has a mistake in line {line}: {wrong}")
+            mistakes.append(f"has an error on line {line}: {wrong}")
         else:
             variables[name] = value
     return variables, mistakes
@@ -75,7 +75,7 @@ def _assignments(text: str) -> Iterator[tuple[int, str, str, str]]:
         line, counted = line + text.count("\n", counted, at), at
         name = _NAME.match(text, at)
         if name is None:
-            yield line, "", "", "no assignment; write NAME=value, or # before a comment"
+            yield line, "", "", "expected NAME=value; start comments with #"
             at = _end_of_line(text, at)
             continue
         quoted = _QUOTED.match(text, name.end())
@@ -84,7 +84,7 @@ def _assignments(text: str) -> Iterator[tuple[int, str, str, str]]:
                 line,
                 name[1],
                 "",
-                "a quote that nothing closes; close it, or put the value in the other kind",
+                "unterminated quote; add the closing quote",
             )
             at = _end_of_line(text, at)
         elif quoted is None:
@@ -97,7 +97,7 @@ def _assignments(text: str) -> Iterator[tuple[int, str, str, str]]:
                 line,
                 name[1],
                 value,
-                "" if ended else "more after the closing quote; put all of it in quotes",
+                "" if ended else "unexpected text after the closing quote; quote the entire value",
             )
             at = ended.end() if ended else _end_of_line(text, quoted.end())
 

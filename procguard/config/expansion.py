@@ -40,11 +40,11 @@ def expand_variables(text: str, environ: Mapping[str, str]) -> str:
         if name in environ:
             return ""
         raise ValueError(
-            f"needs the variable {name}, which is not set; set it, or write ${{{name}:-DEFAULT}}"
+            f"uses the environment variable {name}, which is not set; set it, or write ${{{name}:-DEFAULT}}"
         )
 
     if _OPEN.search(_REFERENCE.sub("", text)):
-        raise ValueError("has a ${ that is no ${NAME} or ${NAME:-TEXT}; write $${ where none is meant")
+        raise ValueError("has an invalid ${ reference; use ${NAME} or ${NAME:-TEXT}, or $${ for a literal ${")
     return _REFERENCE.sub(value, text)
 
 
@@ -52,12 +52,12 @@ def expand_path(text: str, folder: Path, environ: Mapping[str, str]) -> str:
     """An absolute path. Raises ``ValueError`` with the phrase for the user."""
     expanded = expand_variables(text, environ)
     if "\0" in expanded:
-        raise ValueError("has a NUL character, which no path can have; remove it")
+        raise ValueError("contains a NUL character; remove it")
     if expanded == "~" or expanded.startswith("~/"):
         home = environ.get("HOME") or os.path.expanduser("~")
         expanded = home + expanded[1:]
     elif expanded.startswith("~"):
         expanded = os.path.expanduser(expanded)
     if not expanded:
-        raise ValueError("is empty once its variables are filled in; set them, or leave the key out")
+        raise ValueError("is empty after expanding environment variables; set them, or remove the key")
     return os.path.normpath(folder / expanded)

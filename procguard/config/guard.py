@@ -44,7 +44,9 @@ _TOKEN = re.compile(r"[A-Za-z0-9._~-]{16,200}")
 
 def _adapter_type(text: str) -> str:
     if text not in BUILT_IN_ADAPTERS and not _CLASS.fullmatch(text):
-        raise ValueError('must be mock, zmq, lighthouse, or a class of your own as "package.module:Class"')
+        raise ValueError(
+            'must be mock, zmq, lighthouse, or a custom class in the form "package.module:Class"'
+        )
     return text
 
 
@@ -66,7 +68,7 @@ def token_text(text: str) -> str:
     """A token that fits a header, a cookie and a URL. Raises ``ValueError``."""
     if not _TOKEN.fullmatch(text):
         raise ValueError(
-            "must be 16 to 200 letters, digits and - . _ ~, such as `openssl rand -hex 32` prints"
+            "must be 16 to 200 letters, digits, or - . _ ~; generate one with `openssl rand -hex 32`"
         )
     return text
 
@@ -97,7 +99,7 @@ def _log_format(text: str) -> str:
             logging.PercentStyle(text).validate()
         except ValueError:
             raise ValueError(
-                "must be text, json, or a format of Python's logging, such as '%(asctime)s %(message)s'"
+                "must be text, json, or a Python logging format such as '%(asctime)s %(message)s'"
             ) from None
     return text
 
@@ -195,7 +197,7 @@ class WebConfig(_Section):
 
 
 class GuardConfig(_Section):
-    """All of the file; built by ``config.ConfigLoader``."""
+    """A complete guard configuration, created by ``ConfigLoader``."""
 
     model_config = ConfigDict(title="the guard")
 
@@ -274,8 +276,7 @@ def _timeout_too_short(monitoring: MonitoringConfig) -> Iterator[Broken]:
             ("monitoring", "heartbeat_timeout"),
             monitoring.heartbeat_timeout,
             f"must be at least {INTERVALS_PER_TIMEOUT_MIN} times monitoring.interval = "
-            f"{monitoring.interval:g}, or a beat or two that come late are taken for a hang; raise it to "
-            f"{least_s:g}",
+            f"{monitoring.interval:g} to tolerate late heartbeats; raise it to {least_s:g}",
         )
 
 
@@ -284,8 +285,8 @@ def _forgotten_moves(recovery: RecoveryConfig, state: StateConfig) -> Iterator[B
         yield Broken(
             ("state", "auto_save"),
             state.auto_save,
-            "must be true where recovery.task_reassignment = true: a guard that is killed forgets who got a "
-            "task, and the next one gives it to another worker too; set one of the two back",
+            "must be true when recovery.task_reassignment = true, or a guard crash could assign a task "
+            "twice; enable auto_save or disable task_reassignment",
         )
 
 
@@ -294,9 +295,7 @@ def _unknown_adapter_keys(communication: CommunicationConfig) -> Iterator[Broken
     try:
         config.model_dump(mode="json")
     except (ValueError, RecursionError):
-        phrase = (
-            "holds itself, or is nested too deeply, or holds what is no plain value; write it out plainly"
-        )
+        phrase = "is recursive, nested too deeply, or not JSON-serializable; use plain values"
         yield Broken(("communication", "adapter_config"), config.model_extra, phrase)
         return
     known = ADAPTER_KEYS.get(kind)
@@ -305,9 +304,13 @@ def _unknown_adapter_keys(communication: CommunicationConfig) -> Iterator[Broken
         if known is not None and key not in known:
             yield Broken(path, value, f"is not a key of the {kind} adapter; {nearest(key, list(known))}")
         elif known is not None and key == "keys" and not (isinstance(value, str) and value):
-            yield Broken(path, value, "must be the path of a key file; leave it out where none is asked for")
+            yield Broken(
+                path,
+                value,
+                "must be the path of a key file; omit it if the lighthouse does not require authentication",
+            )
         elif known is not None and key == "job_id" and not _is_name(value):
-            yield Broken(path, value, f"must be the name of a job: text of 1 to {_NAME_BYTES_MAX} bytes")
+            yield Broken(path, value, f"must be a job name of 1 to {_NAME_BYTES_MAX} bytes")
 
 
 def _is_name(value: object) -> bool:
@@ -324,22 +327,24 @@ def _doubles(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
             yield Broken(
                 ("workers", index, "worker_id"),
                 worker.worker_id,
-                f"is already the name of workers[{earlier}]; give one of the two another name",
+                f"is already used by workers[{earlier}]; worker IDs must be unique",
             )
         for number, task in enumerate(worker.tasks):
             holder = owner.get(("task", task))
             owner.setdefault(("task", task), worker.worker_id)
             if holder is not None:
                 mine = holder == worker.worker_id
-                whose = "stands twice in this list" if mine else f"is a task of {holder} too"
+                whose = "is listed twice" if mine else f"is also assigned to {holder}"
                 path = ("workers", index, "tasks", number)
-                yield Broken(path, task, f"{whose}; a task is one worker's: remove one of the two")
+                yield Broken(path, task, f"{whose}; assign each task only once")
         for key in ("pid_file", "log_file"):
             path_text = getattr(worker, key)
             holder = owner.setdefault((key, path_text), worker.worker_id) if path_text else worker.worker_id
             if holder != worker.worker_id:
                 yield Broken(
-                    ("workers", index, key), path_text, f"is the {key} of {holder} too; give each its own"
+                    ("workers", index, key),
+                    path_text,
+                    f"is also the {key} of {holder}; use a separate file per worker",
                 )
 
 
@@ -351,15 +356,15 @@ def _mixed_outputs(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Brok
             continue
         log_file = Path(worker.log_file)
         error_file = error_file_of(log_file)
-        for path, own in ((log_file, "log_file"), (error_file, "file for stderr")):
+        for path, own in ((log_file, "log_file"), (error_file, "stderr file")):
             holder, theirs = owner.setdefault(path, (worker.worker_id, own))
             if holder == worker.worker_id:
                 continue
             if own != theirs or path == error_file:
                 which = f"sends stderr to {str(path)!r}, which " if path == error_file else ""
                 phrase = (
-                    f"{which}is the {theirs} of {holder} too; "
-                    "give each a name that differs in more than its ending"
+                    f"{which}is also the {theirs} of {holder}; use names that differ in more than the "
+                    "extension"
                 )
                 yield Broken(("workers", index, "log_file"), worker.log_file, phrase)
             break  # two that log into one file are told by ``_doubles``, and their stderr goes with it
@@ -371,8 +376,8 @@ def _unknown_dependencies(workers: Sequence[tuple[int, WorkerConfig]], known: li
         for number, name in enumerate(worker.depends_on):
             if name not in there:
                 path = ("workers", index, "depends_on", number)
-                remedy = nearest(name, known, "its workers are")
-                yield Broken(path, name, f"is not a worker of this file; {remedy}")
+                remedy = nearest(name, known, "defined workers:")
+                yield Broken(path, name, f"is not a defined worker; {remedy}")
 
 
 def _cycles(workers: Sequence[tuple[int, WorkerConfig]], first: Mapping[str, int]) -> Iterator[Broken]:
@@ -386,7 +391,7 @@ def _cycles(workers: Sequence[tuple[int, WorkerConfig]], first: Mapping[str, int
             words = " -> ".join(circle)
             index = first[circle[0]]
             listed = next(worker.depends_on for at, worker in workers if at == index)
-            phrase = f"closes a circle in which each waits for the next: {words}; remove one of these"
+            phrase = f"creates a dependency cycle: {words}; remove one of these dependencies"
             yield Broken(("workers", index, "depends_on"), list(listed), phrase)
             for name in circle:
                 waits_for.pop(name, None)
@@ -400,6 +405,6 @@ def _delays(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
             yield Broken(
                 ("workers", index, "restart_delay_max"),
                 worker.restart_delay_max,
-                f"is less than restart_delay = {worker.restart_delay:g}, from which the delay only grows; "
-                f"raise it to {worker.restart_delay:g} or more",
+                f"is less than restart_delay = {worker.restart_delay:g}; raise it to "
+                f"{worker.restart_delay:g} or more",
             )

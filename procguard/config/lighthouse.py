@@ -50,8 +50,8 @@ def _bind_address(text: str) -> str:
         ipaddress.ip_address(text)
     except ValueError:
         raise ValueError(
-            "must be an IP address of this machine: 127.0.0.1 or ::1 for this machine alone, "
-            "0.0.0.0 or :: for all its networks; a port may follow, as in [::]:29510"
+            "must be an IP address of this machine; use 127.0.0.1 or ::1 for loopback, or 0.0.0.0 or :: "
+            "for all interfaces, optionally with a port as in [::]:29510"
         ) from None
     return text
 
@@ -68,10 +68,7 @@ Milliseconds = Annotated[int, Field(ge=1, le=DURATION_MS_MAX)]
 
 
 class LighthouseConfig(BaseModel):
-    """Settings of one lighthouse; ``configs/lighthouse.yaml`` explains each of them.
-
-    Built through ``load_lighthouse_config``, which turns pydantic's errors into ``ConfigError``.
-    """
+    """Lighthouse settings, created by ``load_lighthouse_config``. See ``configs/lighthouse.yaml``."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, title="the lighthouse")
 
@@ -95,7 +92,7 @@ class LighthouseConfig(BaseModel):
     @model_validator(mode="after")
     def _relations_hold(self) -> LighthouseConfig:
         if broken := list(_broken_relations(self)):
-            raise PydanticCustomError("relations", "impossible together", {"broken": broken})
+            raise PydanticCustomError("relations", "conflicting settings", {"broken": broken})
         return self
 
 
@@ -112,28 +109,27 @@ def _broken_relations(config: LighthouseConfig) -> Iterator[_Broken]:
     if timeout < least:
         yield _Broken(
             ("heartbeat_timeout_ms", "heartbeat_interval_ms"),
-            f"the timeout must be at least {INTERVALS_PER_TIMEOUT_MIN} intervals, or a beat or two that come "
-            f"late are taken for a death; raise the timeout to {least}",
+            f"the timeout must be at least {INTERVALS_PER_TIMEOUT_MIN} intervals to tolerate late "
+            f"heartbeats; raise the timeout to {least}",
         )
     if config.thread_heartbeat_timeout_ms < timeout:
         yield _Broken(
             ("thread_heartbeat_timeout_ms", "heartbeat_timeout_ms"),
-            "a thread of the trainer waits for the interpreter lock, so its timeout cannot be the shorter; "
-            f"raise it to {timeout}",
+            "the thread timeout cannot be shorter, because the GIL can delay a heartbeat thread; raise it "
+            f"to {timeout}",
         )
     if config.disconnect_grace_ms >= timeout:
         yield _Broken(
             ("disconnect_grace_ms", "heartbeat_timeout_ms"),
-            "the grace after a lost connection must end before the timeout, or it has no effect; "
-            f"lower it below {timeout}",
+            "the disconnect grace period must be shorter than the heartbeat timeout; lower it below "
+            f"{timeout}",
         )
     if config.keys is None and not config.insecure and not ipaddress.ip_address(config.bind).is_loopback:
         yield _Broken(
             ("bind", "insecure"),
-            "other machines could reach the lighthouse, and it asks nobody for a key; make keys with "
-            "`procguard keys new DIR --members a b c` and name them with --keys DIR; or say with --insecure "
-            "(in YAML insecure: true, as a variable PROCGUARD_LIGHTHOUSE_INSECURE=1) that the network is "
-            "trusted; or bind 127.0.0.1",
+            "a non-loopback address requires authentication; create keys with `procguard keys new DIR "
+            "--members a b c` and pass --keys DIR, or bind 127.0.0.1. On a trusted network, pass "
+            "--insecure (insecure: true in YAML, or PROCGUARD_LIGHTHOUSE_INSECURE=1)",
         )
 
 
@@ -147,10 +143,15 @@ def load_lighthouse_config(
     overrides: Mapping[str, object] | None = None,
     environ: Mapping[str, str] = os.environ,
 ) -> LighthouseConfig:
-    """The configuration in the file at ``path``, under the variables of ``environ``, under ``overrides``.
+    """Load the lighthouse configuration from a file, environment variables, and overrides.
 
-    ``overrides`` are the flags of the command line by configuration key; None is a flag not given.
-    Raises ``ConfigError``.
+    Args:
+        path: Optional YAML file, which has the lowest precedence.
+        overrides: Values by configuration key, which have the highest precedence. None values are ignored.
+        environ: Source of the ``PROCGUARD_LIGHTHOUSE_<KEY>`` environment variables.
+
+    Raises:
+        ConfigError: A setting is invalid. The message has one line per error.
     """
     settings: dict[str, _Setting] = {}
     file = _from_file(path)
@@ -188,15 +189,15 @@ def _move_port_out_of_bind(source: dict[str, _Setting]) -> Iterator[str]:
     other = source.setdefault("port", port)
     if other.value != port.value:
         yield (
-            f"bind = {bind.value!r} ({bind.place}) and port = {shown(other.value)} ({other.place}): "
-            "two different ports; name the port in one of the two places"
+            f"bind = {bind.value!r} ({bind.place}) and port = {shown(other.value)} ({other.place}): two "
+            "different ports; specify the port only once"
         )
 
 
 def _from_file(path: Path | None) -> dict[str, _Setting]:
     if path is None:
         return {}
-    file = read_yaml(path, remedy="correct --config or leave it out")
+    file = read_yaml(path, remedy="check the --config path")
     return {key: _Setting(value, file.place((key,))) for key, value in file.content.items()}
 
 

@@ -59,17 +59,17 @@ M = TypeVar("M", bound=BaseModel)
 
 
 class ConfigLoader:
-    """Reads the guard's YAML file.
+    """Loads and validates a guard configuration file.
 
     Args:
-        path: the file.
-        environ: where ``${VAR}`` is looked up.
-        look_at_machine: whether a program that is not found, a folder that is missing and the like are
-            problems; False is for a file that is meant for another machine.
-        replaces: the running configuration, for a reload. A file that looks truncated is then an error.
+        path: Path of the YAML file.
+        environ: Environment variables used to expand ``${VAR}``.
+        look_at_machine: Check that executables and directories exist. Pass False to validate a file that is
+            meant for another machine.
+        replaces: The running configuration, for a reload. A file that looks truncated is then an error.
 
     Attributes:
-        warnings: settings that are valid but probably unintended, from the last ``load`` or ``check``.
+        warnings: Settings that are valid but probably unintended, from the last ``load`` or ``check``.
     """
 
     def __init__(
@@ -89,10 +89,10 @@ class ConfigLoader:
         self._problems: list[Problem] = []
 
     def load(self) -> GuardConfig:
-        """The settings of the file; its paths are absolute, and its variables filled in.
+        """Return the configuration, with absolute paths and expanded environment variables.
 
         Raises:
-            ConfigError: a line for each problem.
+            ConfigError: The file is invalid. The message has one line per error.
         """
         config, problems = self.check()
         if config is None:
@@ -102,10 +102,10 @@ class ConfigLoader:
         return config
 
     def check(self) -> tuple[GuardConfig | None, list[Problem]]:
-        """The settings, or None and all that is wrong. Raises nothing."""
+        """Return ``(config, [])`` for a valid file, or ``(None, problems)`` for an invalid one."""
         self._problems, self.warnings = [], []
         try:
-            self._file = read_yaml(self.path, remedy="name the guard's YAML file")
+            self._file = read_yaml(self.path, remedy="check the path of the guard configuration file")
         except ConfigError as error:
             return None, [Problem("", "", str(error))]
         content = dict(self._file.content)
@@ -131,12 +131,12 @@ class ConfigLoader:
         return GuardConfig(workers=tuple(worker for _, worker in workers), **sections), []
 
     def state_file(self) -> Path:
-        """Where the guard of this file remembers, for those who look for one that runs.
+        """Return the path of the state file without validating the other settings.
 
         Raises:
-            ConfigError: the file cannot be read, or this key not be understood; nothing else in it matters.
+            ConfigError: The file cannot be read, or ``state.state_file`` is invalid.
         """
-        content = dict(read_yaml(self.path, remedy="name the guard's YAML file").content)
+        content = dict(read_yaml(self.path, remedy="check the path of the guard configuration file").content)
         self._problems = []
         self._expand(content, ("state", "state_file"), self._absolute)
         if self._problems:
@@ -148,12 +148,14 @@ class ConfigLoader:
         )
 
     def state_file_varies(self) -> bool:
-        """Whether a variable is part of its path, so that this file can serve several guards.
+        """Return whether the state file path depends on an environment variable.
 
         Raises:
-            ConfigError: the file cannot be read.
+            ConfigError: The file cannot be read.
         """
-        state = read_yaml(self.path, remedy="name the guard's YAML file").content.get("state")
+        state = read_yaml(self.path, remedy="check the path of the guard configuration file").content.get(
+            "state"
+        )
         return isinstance(state, dict) and "${" in str(state.get("state_file"))
 
     def _reject_truncated(self, content: Mapping[str, object]) -> None:
@@ -205,7 +207,10 @@ class ConfigLoader:
             self._tell(("workers",), entries, "must be a list; write each worker as - worker_id: NAME")
             return [], []
         if len(entries) > WORKERS_COUNT_MAX:
-            phrase = f"holds {len(entries)} workers; a guard takes {WORKERS_COUNT_MAX}: start several guards"
+            phrase = (
+                f"has {len(entries)} workers, but the limit is {WORKERS_COUNT_MAX}; split them across "
+                "several guards"
+            )
             self._tell(("workers",), entries, phrase)
             return [], []
         workers, unread = [], []

@@ -32,15 +32,15 @@ _short = reprlib.Repr()  # for values in messages, which may come from a hostile
 _short.maxlevel, _short.maxstring, _short.maxother = 2, 80, 80
 
 _PHRASES = {
-    "int_type": "must be a whole number",
+    "int_type": "must be an integer",
     "float_type": "must be a number",
     "finite_number": "must be a finite number",
     "bool_type": "must be true or false",
-    "string_type": "must be text; put it in quotes",
+    "string_type": "must be a string; put it in quotes",
     "tuple_type": "must be a list, such as [a, b]",
-    "dict_type": "must be lines of the form key: value",
-    "model_type": "must be lines of the form key: value",
-    "model_attributes_type": "must be lines of the form key: value",
+    "dict_type": "must be a mapping (key: value)",
+    "model_type": "must be a mapping (key: value)",
+    "model_attributes_type": "must be a mapping (key: value)",
 }
 
 
@@ -71,7 +71,7 @@ def path_text(path: KeyPath) -> str:
     return text
 
 
-def nearest(key: str, known: list[str], all_of_them: str = "the keys are") -> str:
+def nearest(key: str, known: list[str], all_of_them: str = "valid keys:") -> str:
     """The known one that was probably meant, or all of them, as a remedy."""
     near = difflib.get_close_matches(key, known, n=1)
     return f"did you mean {near[0]}?" if near else f"{all_of_them} {', '.join(known[:KEYS_SHOWN_MAX])}"
@@ -106,7 +106,7 @@ def problem_of(details: ErrorDetails, model: type[BaseModel], place: Place, path
     if kind == "extra_forbidden":
         owner = model_at(model, inside[:-1])
         known = list(owner.model_fields) if owner else []
-        whose = (owner.model_config.get("title") if owner else None) or "this part"
+        whose = (owner.model_config.get("title") if owner else None) or "this section"
         return problem_at(
             at, details["input"], f"is not a key of {whose}; {nearest(str(at[-1]), known)}", place
         )

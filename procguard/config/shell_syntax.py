@@ -27,7 +27,7 @@ _PATH = re.compile(r"[\w./~*][\w./~*-]*")
 _QUOTING = set("'\"\\")
 _ASSIGNMENT = re.compile(r"[A-Za-z_][A-Za-z0-9_]*=")
 _SHELLS = {"sh", "bash", "dash", "zsh", "ksh", "fish"}
-_IN_A_SHELL = "write it as sh -c '...'"
+_IN_A_SHELL = "use sh -c '...'"
 
 
 def without_line_joints(command: str) -> str:
@@ -45,7 +45,7 @@ def leading_assignment(command: str) -> str:
     """Describe the error if the command starts with ``NAME=value``, which cannot be executed."""
     first = _WORD.search(command)
     if first and _ASSIGNMENT.match(first[0]):
-        return f"begins with the variable {first[0]!r}; put it under env:, or {_IN_A_SHELL}"
+        return f"starts with the assignment {first[0]!r}; move it to env, or {_IN_A_SHELL}"
     return ""
 
 
@@ -60,25 +60,26 @@ def shells_own(command: str, which: Callable[[str], str | None] = shutil.which) 
         return problem
     for word in words:
         if _OPERATOR.fullmatch(word) and not set(word) & _QUOTING:
-            where = ", or put the folder under working_dir:" if words[0] == "cd" else ""
-            return f"holds {word!r}, which only a shell understands; {_IN_A_SHELL}{where}"
+            where = ", or set working_dir" if words[0] == "cd" else ""
+            return f"contains {word!r}, which is passed literally; for shell syntax, {_IN_A_SHELL}{where}"
     if any(word.startswith("\\ ") for word in words):
-        return "holds a backslash before a blank; YAML has joined the lines by itself: remove the backslashes"
+        return "contains a backslash before a space; YAML already joins the lines, so remove the backslashes"
     if second := _second_command(command, which):
         return (
-            f"has another line, which begins with {second!r} and would be arguments of the first; for "
-            f"several commands {_IN_A_SHELL}, for a single one indent its further lines"
+            f"has a line starting with {second!r}, which is passed as arguments; to run several commands, "
+            f"{_IN_A_SHELL}, or indent continuation lines"
         )
     if any(word.rpartition("/")[2] in _SHELLS for word in words):
         return ""  # which reads the rest
     unquoted = re.sub(r"'[^']*'|\\.", "", command)
     if found := _SUBSTITUTION.search(unquoted):
-        return f"holds {found[0]!r}, which only a shell understands; {_IN_A_SHELL}"
+        return f"contains {found[0]!r}, which is passed literally; for shell syntax, {_IN_A_SHELL}"
     for before, word in pairwise(["", *words]):
         is_glob = ("*." in word or "/*" in word) and _PATH.fullmatch(word) and not before.startswith("-")
         if (is_glob or _VARIABLE.search(word)) and not set(word) & _QUOTING:
             return (
-                f"holds {word!r}, which only a shell fills in; {_IN_A_SHELL}, or quote it to pass it as it is"
+                f"contains {word!r}, which is passed literally; to expand it, {_IN_A_SHELL}, or quote it "
+                "to silence this warning"
             )
     return ""
 

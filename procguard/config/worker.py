@@ -55,9 +55,11 @@ def _words(command: Any) -> Any:
     try:
         words = shlex.split(command)
     except ValueError as error:
-        raise ValueError(f"cannot be split into words ({str(error).lower()}); close what is open") from None
+        raise ValueError(
+            f"cannot be parsed ({str(error).lower()}); check its quotes and backslashes"
+        ) from None
     if not words:
-        raise ValueError("is empty; write what to run, such as python train.py")
+        raise ValueError("is empty; specify a command such as python train.py")
     if problem := leading_assignment(command):
         raise ValueError(problem)
     return tuple(words)
@@ -65,40 +67,41 @@ def _words(command: Any) -> Any:
 
 def _program_named(command: tuple[str, ...]) -> tuple[str, ...]:
     if not command or not command[0]:
-        raise ValueError("names no program; write what to run, such as [python, train.py]")
+        raise ValueError("has no executable; specify a command such as [python, train.py]")
     if any("\0" in word for word in command):
-        raise ValueError("holds a NUL character, which no program can be given; remove it")
+        raise ValueError("contains a NUL character; remove it")
     return command
 
 
 def _name(text: str) -> str:
     if not _NAME.fullmatch(text):
         raise ValueError(
-            "cannot be a name; write 1 to 128 letters, digits, and _ . : - after the first, such as trainer-0"
+            "is not a valid name; use 1 to 128 letters, digits, or _ . : - (not starting with . : -), such "
+            "as trainer-0"
         )
     return text
 
 
 def _task(text: str) -> str:
     if not text or "\0" in text or len(text.encode(errors="replace")) > TASK_BYTES_MAX:
-        raise ValueError(f"cannot be a task; write 1 to {TASK_BYTES_MAX} bytes without NUL, such as shard-0")
+        raise ValueError(
+            f"is not a valid task ID; use 1 to {TASK_BYTES_MAX} bytes without NUL, such as shard-0"
+        )
     return text
 
 
 def _path(text: str) -> str:
     if not text or "\0" in text:
-        raise ValueError("must be a path; leave the key out or write null where none is meant")
+        raise ValueError("must be a path; omit the key or use null for the default")
     return text
 
 
 def _variables(env: dict[str, str]) -> dict[str, str]:
     for name, value in env.items():
         if not _VARIABLE.fullmatch(name):
-            raise ValueError(
-                f"has the name {name!r}, which no variable can have; write letters, digits and _"
-            )
+            raise ValueError(f"has an invalid variable name {name!r}; use letters, digits, and _")
         if "\0" in value:
-            raise ValueError(f"gives {name} a NUL character; remove it")
+            raise ValueError(f"has a NUL character in {name}; remove it")
     return env
 
 
@@ -119,8 +122,8 @@ def _signal_name(text: str) -> str:
     name = text.upper() if text.upper().startswith("SIG") else f"SIG{text.upper()}"
     if name not in STOP_SIGNALS:
         near = difflib.get_close_matches(name, sorted(STOP_SIGNALS), n=1)
-        remedy = f"did you mean {near[0]}?" if near else "write SIGTERM, SIGINT, SIGQUIT, SIGUSR1 or SIGKILL"
-        raise ValueError(f"is not a signal that ends a process; {remedy}")
+        remedy = f"did you mean {near[0]}?" if near else "use SIGTERM, SIGINT, SIGQUIT, SIGUSR1, or SIGKILL"
+        raise ValueError(f"is not a valid stop signal; {remedy}")
     return name
 
 
@@ -141,7 +144,7 @@ class LogRotation(BaseModel):
 
 
 class WorkerConfig(BaseModel):
-    """One worker; ``configs/procguard_config.yaml`` explains each key."""
+    """The settings of one worker. See ``configs/procguard_config.yaml`` for every key."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, title="a worker")
 
@@ -217,11 +220,11 @@ def parse_worker(worker_id: str, config: WorkerConfig | Mapping[str, Any]) -> Wo
     if isinstance(config, WorkerConfig):
         if config.worker_id != worker_id:
             raise UsageError(
-                f"{worker_id}: its settings say worker_id = {config.worker_id!r}; make them the same"
+                f"{worker_id}: the configuration has worker_id = {config.worker_id!r}; the two IDs must match"
             )
         return config
     if not isinstance(config, Mapping):
-        raise UsageError(f"{worker_id}: {type(config).__name__} is no mapping of settings")
+        raise UsageError(f"{worker_id}: expected a mapping or WorkerConfig, got {type(config).__name__}")
     variables: dict[str, str] = {}
     for path in named_in(config):
         more, mistakes = read_env_file(Path(path))

@@ -48,7 +48,7 @@ def _out_of_reach(path: Path) -> str:
     try:
         path.stat()
     except PermissionError:
-        return "lies in a folder that this user may not enter; change its permissions, or name another path"
+        return "is in a directory that this user cannot access; check its permissions"
     except OSError:  # it is not there, which is told in other words
         pass
     return ""
@@ -58,11 +58,11 @@ def _no_folder(folder: Path) -> str:
     if phrase := _out_of_reach(folder):
         return phrase
     if not folder.exists():
-        return "does not exist; make it, or name another folder"
+        return "does not exist; create the directory or correct the path"
     if not folder.is_dir():
-        return "is not a folder; name one"
+        return "is not a directory; correct the path"
     if not os.access(folder, os.X_OK):
-        return "cannot be entered by this user; change its permissions, or name another folder"
+        return "is not accessible to this user; check its permissions"
     return ""
 
 
@@ -74,17 +74,18 @@ def _no_program(worker: WorkerConfig, folder: Path) -> str:
         if shutil.which(program, path=search):
             return ""
         has_python3 = program == "python" and shutil.which("python3", path=search)
-        remedy = "write python3" if has_python3 else "write the program's whole path"
+        remedy = "use python3" if has_python3 else "use the full path of the executable"
         return f"starts with {program}, which is not found in PATH = {shown(search)}; {remedy}"
     path = folder / program
     if phrase := _out_of_reach(path):
         return f"starts with {program}, which {phrase}"
     if not path.exists():
-        hint = "; ~ means nothing in a command" if program.startswith("~") else ""
-        return f"starts with {program}, and there is no file {path}{hint}; correct the path"
+        hint = "; ~ is not expanded in commands" if program.startswith("~") else ""
+        return f"starts with {program}, but {path} does not exist{hint}; correct the path"
     if path.is_dir() or not os.access(path, os.X_OK):
         return (
-            f"starts with {program}, which is not executable; chmod +x {path}, or name its interpreter first"
+            f"starts with {program}, which is not executable; run chmod +x {path}, or start the command "
+            "with its interpreter"
         )
     return ""
 
@@ -100,19 +101,17 @@ def not_writable(path: Path, *, makes_folders: bool) -> str:
     if phrase := _out_of_reach(path):
         return phrase
     if path.is_dir():
-        return "is a folder; name a file in it"
+        return "is a directory; specify a file"
     if path.exists():
         writable = os.access(path, os.W_OK)
-        return (
-            "" if writable else "cannot be written by this user; change its permissions, or name another file"
-        )
+        return "" if writable else "is not writable by this user; check its permissions"
     folder = path.parent
     while makes_folders and not folder.exists() and folder != folder.parent:
         folder = folder.parent
     if not folder.exists():
-        return f"cannot be made: there is no folder {folder}; make it, or name another file"
+        return f"cannot be created: {folder} does not exist; create the directory or correct the path"
     if not folder.is_dir():
-        return f"cannot be made: {folder} is not a folder; name another file"
+        return f"cannot be created: {folder} is not a directory; correct the path"
     if not os.access(folder, os.W_OK | os.X_OK):
-        return f"cannot be made: this user may not write in {folder}; name another file"
+        return f"cannot be created: {folder} is not writable by this user; check its permissions"
     return ""

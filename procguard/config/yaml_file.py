@@ -31,12 +31,8 @@ _MERGE = "tag:yaml.org,2002:merge"
 _REMEDIES = {
     r"found character '\t'": "use spaces instead of tabs",
     "found character": "put the value in quotes",
-    "mapping values are not allowed here": (
-        "put a value that holds ': ' in quotes, or line this key up with those that belong with it"
-    ),
-    "expected <block end>, but found": (
-        "line this up with the lines that belong with it, or put quotes around the whole value"
-    ),
+    "mapping values are not allowed here": ("quote values that contain ': ', or check the indentation"),
+    "expected <block end>, but found": ("check the indentation, or quote the entire value"),
 }
 """By how PyYAML's message begins; the first that fits."""
 
@@ -116,10 +112,10 @@ class _StrictLoader(yaml.SafeLoader):
         own = [pair for pair in node.value if pair[0].tag != _MERGE]
         for key, _ in own:
             if key.tag != "tag:yaml.org,2002:str":
-                written = shown(key.value) if isinstance(key, yaml.ScalarNode) else f"that is a {key.id}"
-                raise _at(key, f"the key {written} is no text; a key is a plain word")
+                written = shown(key.value) if isinstance(key, yaml.ScalarNode) else f"of type {key.id}"
+                raise _at(key, f"the key {written} is not a string; put it in quotes")
             if key.value in seen:
-                raise _at(key, f"the key {key.value} is already set above; remove one of the two")
+                raise _at(key, f"the key {key.value} is already set; remove the duplicate")
             seen.add(key.value)
         if merges:
             node.value = [*own, *self._brought_in(node, merges, seen)]
@@ -133,14 +129,14 @@ class _StrictLoader(yaml.SafeLoader):
         for key, value in merges:
             for source in value.value if isinstance(value, yaml.SequenceNode) else [value]:
                 if not isinstance(source, yaml.MappingNode) or id(source) in self._merging:
-                    raise _at(key, "<< takes another mapping, or a list of them, such as <<: *common")
+                    raise _at(key, "<< requires a mapping or a list of mappings, such as <<: *common")
                 self.flatten_mapping(source)
                 new = [pair for pair in source.value if pair[0].value not in seen]
                 seen.update(name.value for name, _ in new)
                 pairs += new
                 self._merged_count += len(new)
                 if self._merged_count > MERGED_COUNT_MAX:
-                    raise _at(key, f"merge keys bring in more than {MERGED_COUNT_MAX} keys")
+                    raise _at(key, f"merge keys expand to more than {MERGED_COUNT_MAX} keys")
         self._merging.remove(id(node))
         return pairs
 
@@ -202,13 +198,13 @@ def read_yaml(path: Path, remedy: str) -> YamlFile:
         ) from None
     except (yaml.YAMLError, ValueError, LookupError, AttributeError) as error:
         # Besides its own errors, PyYAML lets through what Python says to a scalar of the wrong tag (!!int x).
-        raise ConfigError(f"{path}: not readable as YAML: {' '.join(str(error).split())}") from None
+        raise ConfigError(f"{path}: invalid YAML: {' '.join(str(error).split())}") from None
     except RecursionError:
         raise ConfigError(f"{path}: nested too deeply for a configuration") from None
     if root is None or content is None:
         return YamlFile(path, {}, None)
     if not isinstance(content, dict):
-        raise ConfigError(f"{path}: holds {shown(content)}; write lines of the form key: value")
+        raise ConfigError(f"{path}: expected a mapping (key: value), got {shown(content)}")
     return YamlFile(path, content, root)
 
 
@@ -219,5 +215,7 @@ def _read_bounded(path: Path, remedy: str) -> bytes:
     except OSError as error:
         raise ConfigError(f"{path}: cannot be read ({error.strerror}); {remedy}") from None
     if len(text) > FILE_BYTES_MAX:
-        raise ConfigError(f"{path}: is larger than {FILE_BYTES_MAX} bytes; that cannot be a configuration")
+        raise ConfigError(
+            f"{path}: is larger than {FILE_BYTES_MAX} bytes; check that it is a configuration file"
+        )
     return text

@@ -53,7 +53,10 @@ def checked(
         except ConfigError as error:
             problems = [Problem(str(file), "communication.adapter_type", str(error))]
         if config.web.enabled and (missing := [name for name in WEB_MODULES if find_spec(name) is None]):
-            text = f"web.enabled = true needs {missing[0]}; pip install 'procguard[web]', or set it to false"
+            text = (
+                f"web.enabled = true requires {missing[0]}; run pip install 'procguard[web]', or set it to "
+                "false"
+            )
             problems.append(Problem(str(file), "web.enabled", text))
         if config.web.enabled and config.web.certfile:
             try:

@@ -16,7 +16,9 @@ from procguard.guard.process.events import WorkerEnded, WorkerEvent, WorkerStart
 from procguard.guard.recovery.failures import OutcomeKind, RecoveryOutcome
 
 EVENTS_KEPT_MAX = 1_000
-UNKILLABLE_TEXT = "outlives SIGKILL; no longer waited for (see its /proc entry: state D waits for a device)"
+UNKILLABLE_TEXT = (
+    "is still running after SIGKILL, probably in uninterruptible sleep (state D); no longer waiting for it"
+)
 _LIVING = (
     HealthStatus.HEALTHY,
     HealthStatus.STARTING,
@@ -74,7 +76,7 @@ class EventLog:
             self.add("gave_up", outcome.reason)
         elif outcome.failed:
             for worker_id, why in outcome.left_out:
-                self.add("left_out", f"stays out: {why}", worker_id)
+                self.add("left_out", f"not restarted: {why}", worker_id)
             self.add("recovery", outcome.text)
 
     def _add(self, kind: str, text: str, worker_id: str | None, at: float | None = None) -> None:

@@ -80,7 +80,7 @@ class EventRouter:
                 self._adapter.register_worker(worker_id)
         elif isinstance(event, WorkerEnded):
             log = _log.info if event.exit.kind in (ExitKind.CLEAN, ExitKind.OPERATOR) else _log.warning
-            log("%s has ended: %s", worker_id, event.exit.text)
+            log("%s exited: %s", worker_id, event.exit.text)
             if event.exit.kind is ExitKind.CLEAN:
                 self._recovery.worker_finished(worker_id)
         elif isinstance(event, WorkerUnkillable):
@@ -114,7 +114,9 @@ class EventRouter:
         now_pids = {worker_id: status.pid for worker_id, status in self._workers.statuses().items()}
         hung = {}
         for failure in failures:
-            self._event_log.add("told", f"told from outside: {failure.reason}", failure.worker_id)
+            self._event_log.add(
+                "told", f"failure reported by the adapter: {failure.reason}", failure.worker_id
+            )
             # Not of a process that has been replaced since. A pid of 0 says nothing.
             if failure.worker_id in now_pids and failure.pid in (0, now_pids[failure.worker_id]):
                 hung[failure.worker_id] = failure.reason
@@ -126,4 +128,4 @@ class EventRouter:
         try:
             self._recovery.report_failure(pids, pids=pids, hung=hung)
         except UsageError as error:  # none of them is known any more
-            _log.warning("No recovery: %s", error)
+            _log.warning("Skipping recovery: %s", error)

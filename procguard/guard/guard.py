@@ -67,19 +67,17 @@ OPEN_FILES_WANTED = 1 << 16
 
 
 class ProcGuard:
-    """One guard.
+    """Supervises the worker processes defined in a configuration file.
+
+    Call :meth:`run` to perform all steps, or first call :meth:`load_config`, :meth:`setup_logging`,
+    :meth:`initialize_components`, and :meth:`start_workers` in that order. After initialization, the
+    components are available as ``state_manager``, ``process_manager``, ``process_monitor``,
+    ``failure_handler``, and ``communication_adapter``.
 
     Args:
-        config_path: the YAML file.
-        checkpoint_adapter: called before workers are stopped for a recovery, and after they have restarted.
-        web: serve the HTTP API and the dashboard regardless of ``web.enabled``.
-
-    The methods are called in the order in which they stand, or ``run`` alone, which calls those that were
-    not.
-
-    Attributes:
-        config, state_manager, process_manager, process_monitor, failure_handler, communication_adapter: there
-            once they have been loaded and initialized.
+        config_path: Path of the YAML configuration file.
+        checkpoint_adapter: Called before a recovery stops workers and after it restarts them.
+        web: Serve the HTTP API and the dashboard regardless of ``web.enabled``.
     """
 
     def __init__(
@@ -112,7 +110,7 @@ class ProcGuard:
         self._logging_is_set_up = False
 
     def load_config(self) -> GuardConfig:
-        """Read and check the file. Raises ``ConfigError`` with a line for each problem."""
+        """Load and validate the configuration file. Raises ``ConfigError`` with one line per error."""
         self._config_file = anchored(Path(self.config_path))
         loader = ConfigLoader(self.config_path)
         self.config = loader.load()
@@ -120,7 +118,7 @@ class ProcGuard:
         return self.config
 
     def setup_logging(self) -> None:
-        """Have ProcGuard's log written as the file says, until ``close``."""
+        """Apply the ``logging`` section until :meth:`close` is called."""
         if not self._logging_is_set_up:
             wanted = self._loaded().logging
             fd = self._stack.enter_context(log_file(wanted.file))
@@ -128,11 +126,11 @@ class ProcGuard:
             self._logging_is_set_up = True
 
     def initialize_components(self) -> None:
-        """Make all components; nothing is started.
+        """Create the components without starting them.
 
         Raises:
-            StateError: the state cannot be used, or another guard uses it.
-            UsageError: an adapter that cannot be made.
+            StateError: The state file is unusable or is locked by another guard.
+            UsageError: The communication adapter cannot be created.
         """
         if self._initialized:
             return
@@ -216,14 +214,17 @@ class ProcGuard:
         self._initialized = True
 
     def start_workers(self) -> bool:
-        """Take over the workers that live, finish what an earlier guard began, and start the others.
+        """Adopt running workers, resume any interrupted recovery, and start the remaining workers.
 
-        Returns whether all who are to run do, or are about to. Called again, it does nothing.
+        Later calls have no effect.
+
+        Returns:
+            True unless recovery failed or was interrupted, or a start failed with recovery disabled.
 
         Raises:
-            StateError: another guard's socket is in the way.
-            GuardError: the page cannot be served.
-            UsageError: the adapter cannot be initialized, or a module for the page is missing.
+            StateError: Another guard is using the control socket.
+            GuardError: The web server cannot start.
+            UsageError: The adapter cannot be initialized, or the ``web`` extra is not installed.
         """
         self.initialize_components()
         if self._started:
@@ -236,35 +237,39 @@ class ProcGuard:
             return bool(outcome)
 
     def reload(self) -> ReloadResult:
-        """Read the file again, and have its workers run as it says now; from any thread, but for callbacks.
+        """Reload the configuration file, and start, stop, or restart workers to match it.
 
-        Who has not changed goes on. Of the other sections nothing changes until the guard is started anew.
+        Unchanged workers keep running. Changes outside ``workers`` require a guard restart. Thread-safe,
+        but must not be called from a callback.
 
         Raises:
-            ConfigError: something is wrong with the file, and nothing has changed; a line for each problem.
-            GuardError: the guard is about to end.
+            ConfigError: The file is invalid or empty. No changes are applied.
+            GuardError: The guard has not started or is shutting down.
         """
         with self._reloading:
             if not self._started or self._stop_asked.is_set():
                 raise GuardError(
-                    "the guard is not there yet, or about to end; it reads the file when it starts"
+                    "cannot reload while the guard is starting or shutting down; the file is read at startup"
                 )
             after, problems = checked(self._config_file, replaces=self._loaded(), warn=_log.warning)
             if after is None or problems:
-                self.event_log.add("reload", "the configuration has mistakes; nothing has changed")
+                self.event_log.add("reload", "reload rejected: the configuration is invalid")
                 raise ConfigError(one_line_each(problems))
             result = self._reload.apply(self._loaded(), after)
             self.config = self._loaded().model_copy(update={"workers": after.workers})
             if not self._stop_asked.is_set():  # else the next guard does what this one did not come to
                 self._reload.finish()
-        self.event_log.add("reload", f"the configuration was read again: {result}")
+        self.event_log.add("reload", f"configuration reloaded: {result}")
         result.log()
         self._jobs.call(self._stop_if_complete)
         return result
 
     def run(self) -> int:
-        """Guard until the end; the exit code. On the main thread it ends at SIGTERM, SIGINT and the end of
-        its terminal, and reads its file again at any other SIGHUP. Under nohup it outlives its terminal."""
+        """Supervise the workers until they finish or the guard is stopped, and return the exit code.
+
+        On the main thread, SIGTERM, SIGINT, and a terminal hangup (except under ``nohup``) stop the guard.
+        Any other SIGHUP reloads the configuration.
+        """
         self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
         with contextlib.ExitStack() as at_exit:
             at_exit.enter_context(
@@ -274,7 +279,7 @@ class ProcGuard:
             self._loaded()
             self.setup_logging()
             self.initialize_components()
-            _log.info("Guard of %d workers, %s", len(self._loaded().workers), self.config_path)
+            _log.info("Supervising %d workers from %s", len(self._loaded().workers), self.config_path)
             self._jobs.call(self._start_all)
             while not self._stop_asked.is_set():
                 self._wake.wait(min(LOOK_INTERVAL_S, self._service.watchdog_interval_s or LOOK_INTERVAL_S))
@@ -283,7 +288,7 @@ class ProcGuard:
                 self.state_manager.check_lock()
                 self._check_storage()
                 self._terminal.look()
-            self._service.stopping(self._reason or "asked to stop")
+            self._service.stopping(self._reason or "stop requested")
             self._log_stop()
         return self._exit_code
 
@@ -309,19 +314,19 @@ class ProcGuard:
         configs = [config for worker_id in living if (config := self._worker_configs.get(worker_id))]
         longest_s = max((config.stop_timeout for config in configs), default=0)
         waits = f"; {', '.join(living[:NAMES_TOLD_MAX])}{', ...' if len(living) > NAMES_TOLD_MAX else ''} "
-        waits += f"may take up to {longest_s:g} s to end, and no time at all if the guard is told once more"
+        waits += f"may take up to {longest_s:g} s to exit; repeat the signal to kill immediately"
         level = logging.ERROR if self._exit_code else logging.INFO
-        _log.log(level, "Guard stops: %s%s", self._reason or "asked to", waits if living else "")
+        _log.log(level, "Shutting down: %s%s", self._reason or "stop requested", waits if living else "")
 
     def stop(self) -> None:
-        """Have ``run`` stop all workers and return; from any thread. Said again: with SIGKILL at once."""
+        """Make :meth:`run` stop all workers and return. A second call sends SIGKILL. Thread-safe."""
         if self._stop_asked.is_set() and self._started:
             threading.Thread(target=self._force, name="procguard-force").start()
         self._stop_asked.set()
         self._wake.set()
 
     def close(self) -> None:
-        """Stop all workers and let go of everything. Idempotent."""
+        """Stop all workers and release all resources. Idempotent."""
         self._stop_asked.set()
         with (
             contextlib.ExitStack() as parts
@@ -373,7 +378,8 @@ class ProcGuard:
             from procguard.web.guard_server import guard_server  # half a second, for those who ask for it
         except ImportError as error:
             raise ConfigError(
-                f"web.enabled = true needs {error.name}; pip install 'procguard[web]', or set it to false"
+                f"the web server (web.enabled, --web) requires {error.name}; run pip install "
+                "'procguard[web]', or disable it"
             ) from None
         config, launchers = self._loaded(), self.remote_workers.launchers
         folder, has_started = self.process_manager.state_dir, self._has_taken_over.is_set
@@ -391,7 +397,8 @@ class ProcGuard:
         for worker_id in adopted:
             if self.process_manager.get_worker_status(worker_id).outdated:
                 _log.warning(
-                    "%s runs with an older configuration; `procguard reload` applies the present one",
+                    "%s is running with an outdated configuration; run `procguard reload` to apply the "
+                    "current one",
                     worker_id,
                 )
         if adopted:
@@ -411,7 +418,7 @@ class ProcGuard:
         except ProcGuardError as error:
             self._end(EXIT_FAILED, str(error))
         except Exception as error:
-            self._end(EXIT_FAILED, f"a bug in ProcGuard, please report it: {type(error).__name__}: {error}")
+            self._end(EXIT_FAILED, f"internal error, please report this bug: {type(error).__name__}: {error}")
             raise
         self._stop_if_complete()
 
@@ -425,10 +432,11 @@ class ProcGuard:
         if outcome.kind is OutcomeKind.GAVE_UP:
             if self.remote_workers.statuses():  # whose page and commands are needed now more than ever
                 _log.error(
-                    "This guard stays for its launchers; `procguard start --all` has the workers run again"
+                    "The guard keeps running for its remote workers; run `procguard start --all` to "
+                    "restart them"
                 )
             else:
-                self._end(outcome.exit_code or EXIT_FAILED, f"recovery gave up: {outcome.reason}")
+                self._end(outcome.exit_code or EXIT_FAILED, f"recovery failed: {outcome.reason}")
         self._jobs.call(self._stop_if_complete)
 
     def _stop_if_complete(self) -> None:
@@ -449,7 +457,7 @@ class ProcGuard:
             self.reload()
         except ProcGuardError as error:
             for line in str(error).splitlines():
-                _log.error("Nothing has changed: %s", line)
+                _log.error("Reload rejected: %s", line)
 
     def _signalled(self, number: int) -> None:
         if number == signal.SIGHUP and not self._terminal.hung_up:
@@ -459,7 +467,7 @@ class ProcGuard:
         if number == signal.SIGHUP and (self._outlives_terminal or self._stop_asked.is_set()):
             return  # a shell that ends says it, and the kernel after it: nobody has asked for force
         if not self._stop_asked.is_set():
-            self._reason = f"by {signal.Signals(number).name}"
+            self._reason = f"received {signal.Signals(number).name}"
         self.stop()
 
     def _force(self) -> None:

@@ -36,47 +36,65 @@ class _Refusal(click.ClickException):
 
 @click.command(context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="procguard")
-@click.option("--worker-id", envvar="WORKER_ID", required=True, help="The worker's name at the manager.")
+@click.option("--worker-id", envvar="WORKER_ID", required=True, help="Unique name of the worker.")
 @click.option(
     "--manager-url", envvar="MANAGER_URL", default=DEFAULT_URL, show_default=True,
-    help="The manager's address.",
+    help="URL of the guard's HTTP API.",
 )  # fmt: skip
 @click.option(
-    "--command", envvar="COMMAND", required=True, help='What to run, such as "python train.py --epochs 100".'
-)
-@click.option("--working-dir", envvar="WORKING_DIR", help="Where the command runs.  [default: here]")
-@click.option(
-    "--env", metavar="NAME=VALUE", multiple=True, help="A variable for the worker; may be repeated."
-)
-@click.option(
-    "--max-restarts", type=int, help="Restarts within 5 minutes before it is given up.  [default: 5]"
+    "--command",
+    envvar="COMMAND",
+    required=True,
+    help='Command to run, such as "python train.py --epochs 100".',
 )
 @click.option(
-    "--restart-delay", type=float, help="Seconds before the second restart; then it doubles.  [default: 1]"
+    "--working-dir",
+    envvar="WORKING_DIR",
+    help="Working directory of the command.  [default: current directory]",
 )
-@click.option("--stop-timeout", type=float, help="Seconds from SIGTERM to SIGKILL.  [default: 10]")
-@click.option("--health-check-url", help="Of the worker: anything but an answer of 200 counts as ill.")
 @click.option(
-    "--autostart/--no-autostart", default=True, help="Start the worker at once, or by command only."
+    "--env",
+    metavar="NAME=VALUE",
+    multiple=True,
+    help="Set an environment variable for the worker. Can be repeated.",
+)
+@click.option("--max-restarts", type=int, help="Maximum number of restarts within 5 minutes.  [default: 5]")
+@click.option(
+    "--restart-delay",
+    type=float,
+    help="Seconds to wait before the second restart. Doubles with each further restart.  [default: 1]",
+)
+@click.option(
+    "--stop-timeout", type=float, help="Seconds to wait after SIGTERM before sending SIGKILL.  [default: 10]"
+)
+@click.option(
+    "--health-check-url", help="URL to poll for worker health. A status outside 200-399 fails the check."
+)
+@click.option(
+    "--autostart/--no-autostart",
+    default=True,
+    help="Start the worker immediately, or wait for a start command.",
 )
 @click.option(
     "--zombie-detection/--no-zombie-detection", default=True,
-    help="Whether a worker that does nothing for 10 s has failed.",
+    help="Treat a worker that is idle for 10 seconds as failed.",
 )  # fmt: skip
 @click.option(
     "--token", envvar=TOKEN_VARIABLE,
-    help="The manager's token, needed from another machine. Others see it in the list of processes: rather "
-    f"set {TOKEN_VARIABLE}.",
+    help=(f"API token, required if the guard is on another machine. Prefer {TOKEN_VARIABLE}, because command "
+    "lines are visible to other users."),
 )  # fmt: skip
 def main(**options: Any) -> None:
-    """Run one worker on this machine for a ProcGuard manager on another.
+    """Run a worker on this machine under the control of a remote guard.
 
-    The worker is started, watched and restarted here, and is commanded from there. It runs on while the
-    manager is away. Ctrl-C stops it.
+    The worker is monitored and restarted locally, and keeps running if the guard is unreachable. Press
+    Ctrl-C to stop it.
 
-    \b
-    Variables: WORKER_ID, MANAGER_URL, COMMAND, WORKING_DIR, PROCGUARD_TOKEN. An option wins.
-    Its output is in logs/WORKER_ID.log and .err, the launcher's own in logs/WORKER_ID.launcher.log.
+    Options override the environment variables WORKER_ID, MANAGER_URL, COMMAND, WORKING_DIR, and
+    PROCGUARD_TOKEN.
+
+    Worker output goes to logs/WORKER_ID.log and logs/WORKER_ID.err. The launcher logs to
+    logs/WORKER_ID.launcher.log.
     """
     os.environ.pop(TOKEN_VARIABLE, None)  # not for the worker
     try:
@@ -121,5 +139,5 @@ def worker_config(options: dict[str, Any]) -> WorkerConfig:
 def _variable(text: str) -> tuple[str, str]:
     name, equals, value = text.partition("=")
     if not equals or not name:
-        raise UsageError(f"--env: {text!r} is no variable; write NAME=VALUE")
+        raise UsageError(f"--env: {text!r} is invalid; use NAME=VALUE")
     return name, value

@@ -40,7 +40,7 @@ EVENTS_WAITING_MAX = 1_000
 """While the guard is away; beyond that the oldest are dropped."""
 GUARD_DECIDES_S = 300.0
 """A guard in touch that has left a failed worker alone for so long means it."""
-INTERRUPTED = "the launcher was restarted; nobody can say whether the signal was sent"
+INTERRUPTED = "the launcher was restarted; the signal may not have been sent"
 _FINAL = (StopReason.OPERATOR, StopReason.GAVE_UP, StopReason.SHUTDOWN)
 """Who stops a worker for these reasons wants it to stay down."""
 
@@ -287,9 +287,9 @@ class LauncherCore:
         )
         if not (event.lives or self.record.pending):
             if not record.wanted:
-                self._effects.append(Say("the worker stays stopped until somebody starts it"))
+                self._effects.append(Say("the worker is stopped; run `procguard start` to start it"))
             elif record.finished:
-                self._effects.append(Say("the worker has finished; a command starts it again"))
+                self._effects.append(Say("the worker has finished; run `procguard start` to restart it"))
             else:
                 self._start(0.0)
         for command in self.record.pending:

@@ -52,7 +52,7 @@ def parse_url(text: str) -> ManagerUrl:
             raise ValueError
     except (ValueError, KeyError):
         raise UsageError(
-            f"--manager-url: {text!r} is no URL of a manager; write one such as http://manager-host:5000"
+            f"--manager-url: {text!r} is not a valid URL; use a URL such as http://manager-host:5000"
         ) from None
     return ManagerUrl(parts.scheme, parts.hostname, port, parts.path.rstrip("/"))
 
@@ -103,8 +103,8 @@ class GuardLink:
             return kind.model_validate_json(answer)
         except ValidationError:
             raise UsageError(
-                f"{self._url} is no ProcGuard manager, or one of another version; give the manager's URL, as "
-                "it was printed when the manager started"
+                f"{self._url} is not a compatible ProcGuard guard; set --manager-url to the URL that the "
+                "guard logged at startup"
             ) from None
 
     def close(self) -> None:
@@ -133,20 +133,23 @@ class GuardLink:
     def _unreachable(self, error: Exception) -> Exception:
         if isinstance(error, http.client.BadStatusLine) and not isinstance(error, ConnectionError):
             return UsageError(
-                f"{self._url}: what answers there does not speak HTTP; give the manager's URL, as it was "
-                "printed when the manager started"
+                f"{self._url}: the response is not HTTP; set --manager-url to the URL that the guard "
+                "logged at startup"
             )
-        why = "no answer in time" if isinstance(error, TimeoutError) else ""
+        why = "timed out" if isinstance(error, TimeoutError) else ""
         why = why or getattr(error, "strerror", None) or str(error) or type(error).__name__
-        return GuardUnreachable(f"no manager at {self._url} ({why})")
+        return GuardUnreachable(f"cannot reach the guard at {self._url} ({why})")
 
     def _tls_error(self, error: ssl.SSLError) -> UsageError:
         if isinstance(error, ssl.SSLCertVerificationError):
             return UsageError(
-                f"{self._url}: its certificate is not trusted ({error.verify_message}); name the file of the "
-                "authority that signed it in the variable SSL_CERT_FILE"
+                f"{self._url}: its certificate is not trusted ({error.verify_message}); set SSL_CERT_FILE "
+                "to the CA certificate"
             )
-        return UsageError(f"{self._url}: no TLS connection ({error.reason}); is it http:// perhaps?")
+        return UsageError(
+            f"{self._url}: TLS handshake failed ({error.reason}); check whether the URL should start with "
+            "http://"
+        )
 
     def _refusal(self, status: int, answer: bytes) -> Exception:
         text = _text_of(answer)
@@ -156,16 +159,16 @@ class GuardLink:
             return Conflict(text)
         if status in (401, 403):
             return UsageError(
-                f"{self._url} refuses this launcher: {_text_of(answer, 'what') or f'status {status}'}; set "
-                f"{TOKEN_VARIABLE} to the token that the manager printed when it started"
+                f"{self._url} rejected this launcher: {_text_of(answer, 'what') or f'status {status}'}; "
+                f"set {TOKEN_VARIABLE} to the guard's API token"
             )
         if status in _PASSING or (text and status >= 500):
             return GuardUnreachable(f"{self._url}: {text or f'status {status}'}")
         if text and status != 404:
             return UsageError(f"{self._url}: {text}")
         return UsageError(
-            f"{self._url} is no ProcGuard manager (it answers with status {status}); give the manager's URL, "
-            "as it was printed when the manager started"
+            f"{self._url} is not a ProcGuard guard (HTTP status {status}); set --manager-url to the URL "
+            "that the guard logged at startup"
         )
 
 

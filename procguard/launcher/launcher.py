@@ -68,7 +68,7 @@ TIMEOUT_S_MAX = 120.0
 LAST_WORDS_S = 2.0
 """For the news and the output that the guard does not have when the launcher ends."""
 LOOK_INTERVAL_S = 5.0
-BECAUSE = "its launcher was told to end"
+BECAUSE = "its launcher is shutting down"
 SHORT_WAIT_S = 0.01
 """An answer without a command comes sooner only from a server that is about to end."""
 _CHARS_MAX = 2_000
@@ -145,7 +145,7 @@ class Launcher:
                 self._begin()
                 while not self._stop_asked.is_set():
                     self._wait()
-                _log.info("The launcher ends, and %s with it", self._worker_id)
+                _log.info("Shutting down and stopping %s", self._worker_id)
             finally:
                 self.close()
         return self._exit_code
@@ -183,7 +183,7 @@ class Launcher:
         lives = bool(self._manager.adopt())
         if lives:
             pid = self._manager.get_worker_status(self._worker_id).pid
-            _log.info("%s runs since an earlier launcher (pid %s)", self._worker_id, pid)
+            _log.info("Adopted %s from an earlier launcher (pid %s)", self._worker_id, pid)
         try:
             self._register(self._new_link(), FIRST_ANSWER_S)
         except GuardUnreachable as error:
@@ -242,7 +242,7 @@ class Launcher:
                 self._answer_later(future, effect.epoch, effect.number)
             case core.Signal():
                 sent = self._manager.kill_worker(self._worker_id, effect.signal)
-                error = "" if sent else f"{self._worker_id} has no process"
+                error = "" if sent else f"{self._worker_id} is not running"
                 self._jobs.call(
                     lambda: self._step(core.CommandDone(effect.epoch, effect.number, sent, error))
                 )
@@ -250,7 +250,7 @@ class Launcher:
     def _begin_start(self, start: core.Start) -> None:
         if others := ", ".join(sorted(start.environment.keys() - REMOTE_VARIABLES)):
             _log.warning(
-                "%s starts without its manager's variables %s; name those that it needs with --env",
+                "Starting %s without the guard's environment variables %s; pass any that it needs with --env",
                 self._worker_id,
                 others[:_CHARS_MAX],
             )
@@ -291,12 +291,12 @@ class Launcher:
                 self._obituaries.started(event.pid)
             happened = self._event(EventKind.STARTED, pid=event.pid, adopted=event.adopted, at=event.at)
         elif isinstance(event, WorkerEnded):
-            _log.info("%s has ended: %s", self._worker_id, event.exit.text)
+            _log.info("%s exited: %s", self._worker_id, event.exit.text)
             if self._obituaries:
                 self._obituaries.ended(event.exit)
             happened = self._event(EventKind.ENDED, exit=_exit_report(event.exit), at=event.at)
         else:
-            _log.error("%s (pid %s) outlives SIGKILL", self._worker_id, event.pid)
+            _log.error("%s (pid %s) is still running after SIGKILL", self._worker_id, event.pid)
             happened = self._event(EventKind.UNKILLABLE, pid=event.pid, at=event.at)
         self._step(core.Happened(happened))
 
@@ -395,7 +395,7 @@ class Launcher:
                 has_command = self._exchange(link, guard.heartbeat_interval_s)
                 if self._trouble:
                     self._trouble = ""
-                    _log.info("In touch with %s again", self._url)
+                    _log.info("Reconnected to %s", self._url)
                 failures = 0
                 if not has_command and time.monotonic() - begun < SHORT_WAIT_S:
                     self._ending.wait(SHORT_WAIT_S)
@@ -442,7 +442,7 @@ class Launcher:
         self._replaced_since = min(self._replaced_since, now)
         patience_s = 2 * (self._core.timeout_s or TIMEOUT_S_MAX)
         if now - self._replaced_since > patience_s and not self._stop_asked.is_set():
-            _log.error("%s runs elsewhere by now, and ends here: %s", self._worker_id, error)
+            _log.error("Stopping %s because it now runs elsewhere: %s", self._worker_id, error)
             self._exit_code = USAGE  # two launchers of one name
             self.stop()
 
@@ -451,7 +451,7 @@ class Launcher:
         trouble = type(error).__name__ if isinstance(error, GuardUnreachable) else str(error)
         if trouble != self._trouble:
             self._trouble = trouble
-            _log.warning("%s; %s runs without it, and this launcher goes on trying", error, self._worker_id)
+            _log.warning("%s; %s keeps running while the launcher retries", error, self._worker_id)
 
 
 def _exit_report(exit_: Exit) -> ExitReport:

@@ -77,7 +77,7 @@ class LogSender:
         now = time.monotonic()
         if self._skipped_bytes and now >= self._silent_until:
             _log.warning(
-                "%s: %d bytes of its output were rotated away before the manager could have them",
+                "%s: %d bytes of output were rotated out before they could be sent to the guard",
                 self._worker_id, self._skipped_bytes,
             )  # fmt: skip
             self._skipped_bytes, self._silent_until = 0, now + REPORT_INTERVAL_S

@@ -93,9 +93,9 @@ def _report(address: Address, keys: MemberKeys | None, obituary: Obituary) -> No
                     return
                 transport.reconnect()  # the other of a name's addresses, perhaps
     except ProcGuardError as error:
-        _log.warning("No lighthouse was told of the worker's end: %s", error)
+        _log.warning("Could not report the worker's exit to the lighthouse: %s", error)
         return
-    _log.warning("No lighthouse at %s has heard of the worker's end", address)
+    _log.warning("The lighthouse at %s did not acknowledge the worker's exit", address)
 
 
 def _is_ack(frame: bytes) -> bool:

@@ -33,13 +33,13 @@ class RecordFile:
             self._lock = lock_file(folder / "lock")
         except Locked as locked:
             raise UsageError(
-                f"worker_id = {worker_id!r}: a launcher of this worker runs here already (pid {locked.pid}); "
-                "stop that one, or give this one another worker id"
+                f"worker_id = {worker_id!r}: a launcher for this worker is already running (pid "
+                f"{locked.pid}); stop it, or use another --worker-id"
             ) from None
         except OSError as error:
             raise StateError(
-                f"{folder}: a launcher's files cannot be kept here ({error.strerror}); run it in a directory "
-                "that this user can write to"
+                f"{folder}: cannot store the launcher's files ({error.strerror}); run it in a writable "
+                "directory"
             ) from None
 
     def read(self, *, wanted: bool) -> LauncherRecord:
@@ -50,7 +50,7 @@ class RecordFile:
         except FileNotFoundError:
             pass
         except (OSError, ValidationError) as error:
-            _log.warning("%s cannot be read; this launcher begins anew: %s", self._path, error)
+            _log.warning("%s cannot be read; starting with an empty state: %s", self._path, error)
         boot_id = proc.boot_id()
         if record is None:
             return LauncherRecord(launcher_id=secrets.token_hex(16), wanted=wanted, boot_id=boot_id)
@@ -67,7 +67,7 @@ class RecordFile:
         except OSError as error:
             if self._is_kept:
                 _log.error(
-                    "%s cannot be written (%s): a launcher that is killed now forgets what it was told last",
+                    "%s cannot be written (%s); recent commands will be lost if the launcher is killed",
                     self._path, error.strerror,
                 )  # fmt: skip
             self._is_kept = False

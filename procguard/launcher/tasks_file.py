@@ -26,5 +26,5 @@ def tasks_environment(path: Path, tasks: Sequence[Mapping[str, Any]]) -> dict[st
         replace_file(path, json.dumps(list(tasks), indent=1).encode())
         environment[TASKS_FILE_VARIABLE] = str(path)
     except OSError as error:
-        _log.error("%s: cannot be written (%s); the worker has its tasks from the variable", path, error)
+        _log.error("%s: cannot be written (%s); tasks are passed only in PROCGUARD_TASKS", path, error)
     return environment

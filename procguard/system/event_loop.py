@@ -154,4 +154,4 @@ class EventLoop:
         try:
             call()
         except Exception:  # noqa: BLE001 - a bug of ours: logged, and the loop goes on
-            _log.exception("A bug in ProcGuard: a call on the event loop failed; please report it")
+            _log.exception("Internal error in an event loop callback; please report this bug")

@@ -82,7 +82,7 @@ class LineWriter(logging.Handler):
             self._lost += 1
 
     def _gap(self) -> logging.LogRecord:
-        text = f"{self._lost} lines of this log are lost: nobody was reading it"
+        text = f"Dropped {self._lost} log lines because the log destination was blocked"
         return logging.makeLogRecord({"levelno": logging.WARNING, "levelname": "WARNING", "msg": text})
 
     def _put(self, record: logging.LogRecord) -> bool:
@@ -163,7 +163,7 @@ def log_file(path: str | None) -> Iterator[int]:
             fd = open_for_appending(Path(path), LOG_FILE_MODE)
     except OSError as error:
         raise StateError(
-            f"logging.file: {path} cannot be written ({error.strerror}); name another file"
+            f"logging.file: {path} cannot be written ({error.strerror}); specify a writable file"
         ) from None
     try:
         yield fd

@@ -268,7 +268,7 @@ def pid_of(pidfd: int) -> int:
             return int(value)
         if name == b"Pid" and int(value) < 0:
             raise ProcessLookupError(f"the process of pidfd {pidfd} has been reaped")
-    raise OSError(f"descriptor {pidfd} is no pidfd of a process that this /proc shows")
+    raise OSError(f"descriptor {pidfd} is not a pidfd of a process visible in /proc")
 
 
 def has_ended(pidfd: int) -> bool:

@@ -30,7 +30,7 @@ def listening_socket(
     Raises:
         ConfigError: that cannot be; names the setting, its value and the remedy.
     """
-    remedy = "name an address of this machine, or 0.0.0.0 for all"
+    remedy = "use an address of this machine, or 0.0.0.0 for all interfaces"
     try:
         (family, kind, _, _, address), *_ = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
         listener = socket.socket(family, kind)
@@ -44,11 +44,11 @@ def listening_socket(
         listener.close()
         if error.errno == errno.EADDRINUSE:
             raise ConfigError(
-                f"{port_key} = {port} is in use on {host}; choose another one, or end the program that has "
-                f"it (`ss -ltnp 'sport = :{port}'` shows it)"
+                f"{port_key} = {port} is in use on {host}; choose another port, or stop the process that "
+                f"uses it (see `ss -ltnp 'sport = :{port}'`)"
             ) from None
         if error.errno == errno.EACCES:
-            raise ConfigError(f"{port_key} = {port} is for root only; choose one above 1023") from None
+            raise ConfigError(f"{port_key} = {port} requires root; choose a port above 1023") from None
         raise ConfigError(f"{host_key} = {host!r}: {error.strerror}; {remedy}") from None
     return listener
 

@@ -28,5 +28,8 @@ def signal_number(name: str | int, setting: str) -> int:
         return int(text)
     known = signal.Signals.__members__.get(text if text.startswith("SIG") else f"SIG{text}")
     if known is None:
-        raise UsageError(f"{setting}: {str(name)[:40]!r} is no signal; write one such as SIGTERM, TERM or 15")
+        raise UsageError(
+            f"{setting}: {str(name)[:40]!r} is not a valid signal; use a name or number such as SIGTERM, "
+            "TERM, or 15"
+        )
     return int(known)

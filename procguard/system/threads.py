@@ -65,7 +65,7 @@ class JobThread:
             try:
                 job()
             except Exception:  # noqa: BLE001  # a bug of ours: told in full, and the rest goes on
-                _log.exception("A bug in ProcGuard; please report it")
+                _log.exception("Internal error; please report this bug")
             del job  # or it would be held until the next one
 
 

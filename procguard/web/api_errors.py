@@ -43,11 +43,11 @@ class ApiError(Exception):
 
 
 _STATUSES: tuple[tuple[type[Exception], int, str], ...] = (
-    (NotRegistered, 410, "the guard does not know this launcher"),
-    (Conflict, 409, "somebody else has what was asked for"),
-    (UsageError, 422, "the request cannot be done as it is"),
-    (LighthouseError, 502, "the lighthouse did not do it"),
-    (GuardError, 503, "the guard does not do it now"),
+    (NotRegistered, 410, "the launcher is not registered"),
+    (Conflict, 409, "the resource is in use"),
+    (UsageError, 422, "the request is invalid"),
+    (LighthouseError, 502, "the lighthouse request failed"),
+    (GuardError, 503, "the guard is unavailable"),
 )
 """The first row that fits counts."""
 
@@ -70,10 +70,10 @@ def validation_error(errors: Sequence[Any]) -> ApiError:
         place, why = errors[0]["loc"][-1], errors[0].get("ctx", {}).get("error", "")
         return no_json(f"{why}, character {place}")
     found = [f"{'.'.join(map(str, error['loc']))}: {error['msg']}" for error in errors[:FAULTS_SHOWN_MAX]]
-    what = "a body or a parameter is not as this route wants it"
-    return ApiError(422, what, "; ".join(found), "see /docs for what each route takes")
+    what = "invalid request body or parameter"
+    return ApiError(422, what, "; ".join(found), "see /docs for the request schema")
 
 
 def no_json(why: str) -> ApiError:
     """A body that cannot be read."""
-    return ApiError(422, "the body is no JSON", why, "see /docs for what each route takes")
+    return ApiError(422, "the body is not valid JSON", why, "see /docs for the request schema")

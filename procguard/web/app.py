@@ -62,7 +62,7 @@ def make_app(routers: Sequence[APIRouter]) -> FastAPI:
     return app
 
 
-_FAULT = {"model": ErrorBody, "description": "What went wrong, why, and what to do"}
+_FAULT = {"model": ErrorBody, "description": "The error, its cause, and a suggested fix"}
 _FILES = {
     "/": PAGE / "index.html",
     "/docs": API_PAGE / "index.html",
@@ -128,15 +128,17 @@ async def _no_route(request: Request, error: Exception) -> Response:
     path, method = request.url.path[:200], request.method
     if error.status_code == 405:
         allowed = (error.headers or {}).get("Allow", "")
-        remedy = f"it takes {allowed}" if allowed else "see /docs"
-        return _answer(ApiError(405, f"{path} takes no {method}", "", remedy, {"Allow": allowed}))
+        remedy = f"use {allowed}" if allowed else "see /docs"
+        return _answer(ApiError(405, f"{path} does not support {method}", "", remedy, {"Allow": allowed}))
     if error.status_code == 400:
-        return _answer(no_json("it is nested too deeply, or no UTF-8"))
+        return _answer(no_json("it is nested too deeply or is not UTF-8"))
     return _answer(
-        ApiError(404, f"there is no {path}", "no route has this path", "see /docs for what there is")
+        ApiError(404, f"{path} not found", "no route matches this path", "see /docs for the available routes")
     )
 
 
 async def _bug(request: Request, error: Exception) -> Response:
     """The gate logs it."""
-    return _answer(ApiError(500, "a bug in ProcGuard", "its log says more", "please report it"))
+    return _answer(
+        ApiError(500, "internal server error", "see the server log for details", "please report this bug")
+    )

@@ -14,4 +14,4 @@ def check_workers(guard: GuardApi, worker_ids: Sequence[str]) -> None:
     known = set(there)
     if unknown := [worker_id for worker_id in worker_ids if worker_id not in known]:
         what, _, remedy = unknown_worker(unknown[0], there).partition("; ")
-        raise ApiError(404, what, "the guard has no worker of this name", remedy)
+        raise ApiError(404, what, "unknown worker ID", remedy)

@@ -52,12 +52,12 @@ def _serve(options: dict[str, Any]) -> int:
         config = WebConfig(enabled=True, host=options["host"], port=options["port"])
         folder = Path(options["folder"]) if options["folder"] else None
         try:
-            target = find(str(Address(*options["lighthouse"])))._replace(origin="whose page this is")
+            target = find(str(Address(*options["lighthouse"])))._replace(origin="which serves this dashboard")
             listener = socket.socket(fileno=options["listener"])
             server = WebServer(config, None, lighthouse=target, folder=folder, listener=listener)
             server.start()
         except ProcGuardError as error:
-            print(f"The lighthouse has no page: {error}", file=sys.stderr)
+            print(f"Cannot start the lighthouse dashboard: {error}", file=sys.stderr)
             return 1
         while True:
             signal.pause()

@@ -46,10 +46,10 @@ def _guard_metrics(snapshot: GuardSnapshot | None) -> Iterator[Metric]:
     if snapshot is None:
         return
     guard, workers = snapshot.guard, snapshot.workers
-    started = _gauge("guard_start_time_seconds", "When the guard started, in Unix time.")
+    started = _gauge("guard_start_time_seconds", "Guard start time in Unix seconds.")
     started.add_metric([], guard.started_at)
     yield started
-    state = _gauge("guard_state", "1 for the state that the guard is in.", "state")
+    state = _gauge("guard_state", "1 for the current state of the guard.", "state")
     for one in GuardState:
         state.add_metric([one.value], float(one == guard.state))
     yield state
@@ -65,11 +65,11 @@ def _guard_metrics(snapshot: GuardSnapshot | None) -> Iterator[Metric]:
 
 
 def _worker_metrics(workers: tuple[WorkerSnapshot, ...]) -> Iterator[Metric]:
-    up = _gauge("worker_up", "1 while a worker's process runs.", "worker_id")
-    restarts = _gauge("worker_recent_restarts", "Restarts that count for max_restarts.", "worker_id")
-    started = _gauge("worker_start_time_seconds", "When its process started, in Unix time.", "worker_id")
-    cpu = _gauge("worker_cpu_usage_ratio", "CPU that it uses; 1 is one CPU.", "worker_id")
-    memory = _gauge("worker_resident_memory_bytes", "Memory that it holds.", "worker_id")
+    up = _gauge("worker_up", "1 if the worker process is running.", "worker_id")
+    restarts = _gauge("worker_recent_restarts", "Restarts that count toward max_restarts.", "worker_id")
+    started = _gauge("worker_start_time_seconds", "Worker process start time in Unix seconds.", "worker_id")
+    cpu = _gauge("worker_cpu_usage_ratio", "Worker CPU usage, where 1 is one core.", "worker_id")
+    memory = _gauge("worker_resident_memory_bytes", "Worker resident memory in bytes.", "worker_id")
     for worker in workers:
         labels = [worker.worker_id]
         up.add_metric(labels, float(worker.pid is not None))
@@ -86,18 +86,20 @@ def _worker_metrics(workers: tuple[WorkerSnapshot, ...]) -> Iterator[Metric]:
 def _lighthouse_metrics(snapshot: Snapshot | None, has_lighthouse: bool) -> Iterator[Metric]:
     if not has_lighthouse:
         return
-    up = _gauge("lighthouse_up", "1 while the lighthouse answers.")
+    up = _gauge("lighthouse_up", "1 if the lighthouse is reachable.")
     up.add_metric([], float(snapshot is not None))
     yield up
     if snapshot is None:
         return
-    uptime = _gauge("lighthouse_uptime_seconds", "Time since it started.")
+    uptime = _gauge("lighthouse_uptime_seconds", "Seconds since the lighthouse started.")
     uptime.add_metric([], snapshot.uptime_s)
     yield uptime
     members = _gauge("lighthouse_members", "Replicas by state.", "job_id", "state")
-    size = _gauge("lighthouse_quorum_members", "Replicas in the last quorum; 0: there was none.", "job_id")
+    size = _gauge(
+        "lighthouse_quorum_members", "Replicas in the last quorum, or 0 if none has formed.", "job_id"
+    )
     age = _gauge("lighthouse_quorum_age_seconds", "Time since the last quorum formed.", "job_id")
-    notices = _counter("lighthouse_notices", "Failures and departures that were told.", "job_id")
+    notices = _counter("lighthouse_notices", "Failure and departure notifications sent.", "job_id")
     for job in snapshot.jobs:
         states = Counter(member.state for member in job.members)
         for state in MemberState:
@@ -113,9 +115,9 @@ def _lighthouse_metrics(snapshot: Snapshot | None, has_lighthouse: bool) -> Iter
 def _cost_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
     failures = _counter("job_failures", "Replicas that failed.", "job_id")
     departures = _counter("job_departures", "Replicas that left.", "job_id")
-    steps = _counter("job_lost_steps", "Steps that were given up.", "job_id")
-    lost = _counter("job_lost_seconds", "Time without a step that was kept.", "job_id")
-    ratio = _gauge("job_training_time_ratio", "Share of the time that was not lost.", "job_id")
+    steps = _counter("job_lost_steps", "Steps that were discarded.", "job_id")
+    lost = _counter("job_lost_seconds", "Seconds of training lost to failures and departures.", "job_id")
+    ratio = _gauge("job_training_time_ratio", "Effective training time ratio.", "job_id")
     for job in jobs:
         if (cost := job.cost) is not None:
             failures.add_metric([job.job_id], cost.failures)

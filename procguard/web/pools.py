@@ -30,7 +30,7 @@ class _Pool:
 
     async def run(self, call: Callable[[], T]) -> T:
         if self._under_way >= WAITING_COUNT_MAX:
-            raise ApiError(503, f"too many {self._name} are under way", remedy="try again later")
+            raise ApiError(503, f"too many {self._name} in progress", remedy="try again later")
         self._under_way += 1
         try:
             return await asyncio.get_running_loop().run_in_executor(self._threads, call)
@@ -46,7 +46,7 @@ class Pools:
 
     def __init__(self) -> None:
         self._reads = _Pool("reads", READS_COUNT)
-        self._files = _Pool("uses of files", FILES_COUNT)
+        self._files = _Pool("file operations", FILES_COUNT)
         self._commands = _Pool("commands", COMMANDS_COUNT)
 
     async def read(self, call: Callable[[], T]) -> T:

@@ -161,7 +161,7 @@ class WebServer:
         try:
             asyncio.run(self._serve(listener))
         except Exception:  # noqa: BLE001 - a bug: the guard goes on without its page, and the log says so
-            _log.exception("The web server has ended; the guard goes on. Please report it")
+            _log.exception("The web server crashed, but the guard is still running; please report this bug")
 
     async def _serve(self, listener: socket.socket) -> None:
         assert self._server is not None

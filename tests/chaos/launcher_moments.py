@@ -269,7 +269,7 @@ class World:
 
         def count() -> int:
             """It may also have met a process that had no time to prepare for it."""
-            deaths = (self.folder / "launcher.stderr").read_text().count(f"has ended: killed by {wanted}\n")
+            deaths = (self.folder / "launcher.stderr").read_text().count(f"exited: killed by {wanted}\n")
             return Counter(lines(self.folder / "diary"))[wanted] + deaths
 
         if was_sent:

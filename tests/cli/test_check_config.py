@@ -67,7 +67,7 @@ def test_what_the_page_needs_is_looked_for(path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(config_file, "WEB_MODULES", ("no_such_module",))
     found = check(path)
     assert found.exit_code == 2
-    assert "web.enabled = true needs no_such_module; pip install 'procguard[web]'" in found.stderr
+    assert "web.enabled = true requires no_such_module; run pip install 'procguard[web]'" in found.stderr
     assert check(path, "--elsewhere").exit_code == 0
 
 

@@ -116,7 +116,7 @@ def test_none_runs_with_this_file(folder: Path) -> None:
     ):
         find_guard(config=str(config))
     with pytest.raises(
-        UsageError, match=r"--config: .*missing.yaml: cannot be read \(No such file or directory\); name the"
+        UsageError, match=r"--config: .*missing.yaml: cannot be read \(No such file or directory\)"
     ):
         find_guard(config=str(folder / "missing.yaml"))
 

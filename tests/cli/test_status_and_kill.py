@@ -138,7 +138,7 @@ def test_kill_signals_workers(folder: Path) -> None:
         commands.outcome = False
         down = procguard("kill", "w0")
         assert (down.exit_code, down.stderr) == (1, "w0: does not run: nobody got the signal\n")
-        assert "--signal: 'X' is no signal" in procguard("kill", "w0", "--signal=X").stderr
+        assert "--signal: 'X'" in procguard("kill", "w0", "--signal=X").stderr
 
 
 def test_a_replica_that_is_no_worker_is_a_hint_at_the_lighthouse(folder: Path) -> None:

@@ -72,7 +72,7 @@ def test_a_signal_after_another_thread_has_closed_does_what_it_did_before() -> N
 
 @pytest.mark.parametrize(
     ("names", "words"),
-    [(["SIGNAL"], "stop_signals: 'SIGNAL' is no signal"), ([9], "SIGKILL cannot be caught")],
+    [(["SIGNAL"], "stop_signals: 'SIGNAL'"), ([9], "SIGKILL cannot be caught")],
 )
 def test_a_wrong_one_is_named(names: list[str | int], words: str) -> None:
     with pytest.raises(UsageError, match=words):

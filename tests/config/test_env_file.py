@@ -41,20 +41,20 @@ def test_what_people_write(text: str, variables: dict[str, str]) -> None:
 @pytest.mark.parametrize(
     ("text", "line", "wrong"),
     [
-        ("A=1\n\nsecret", 3, "no assignment"),
-        ("# x\n1A=secret", 2, "no assignment"),
-        ("=secret", 1, "no assignment"),
-        ("K='a\nb'\nA B=secret", 3, "no assignment"),
-        ("A=1\nB='secret", 2, "a quote that nothing closes"),
-        ('A="secret\\"', 1, "a quote that nothing closes"),
-        ("A='1'secret", 1, "more after the closing quote"),
+        ("A=1\n\nsecret", 3, "expected NAME=value"),
+        ("# x\n1A=secret", 2, "expected NAME=value"),
+        ("=secret", 1, "expected NAME=value"),
+        ("K='a\nb'\nA B=secret", 3, "expected NAME=value"),
+        ("A=1\nB='secret", 2, "unterminated quote"),
+        ('A="secret\\"', 1, "unterminated quote"),
+        ("A='1'secret", 1, "unexpected text"),
     ],
 )
 def test_a_mistake_is_told_by_its_line_and_without_what_may_be_secret(
     text: str, line: int, wrong: str
 ) -> None:
     variables, [said] = parsed(text + "\nLAST=1")
-    assert said.startswith(f"has a mistake in line {line}: {wrong}")
+    assert said.startswith(f"has an error on line {line}: {wrong}")
     assert "secret" not in said
     assert variables["LAST"] == "1", "what comes after it is read"
 
@@ -122,8 +122,8 @@ def test_all_mistakes_are_told_with_both_places(tmp_path: Path) -> None:
         f"{config}, line 9: workers[3].env_file",
     ]
     assert [line.partition("' ")[2].partition(";")[0] for line in said[:4]] == [
-        "has a mistake in line 2: no assignment",
-        "has a mistake in line 4: a quote that nothing closes",
+        "has an error on line 2: expected NAME=value",
+        "has an error on line 4: unterminated quote",
         "does not exist",
         "is not a file",
     ]
@@ -148,5 +148,7 @@ def test_a_worker_registered_from_python_has_them_too(tmp_path: Path) -> None:
     entry = {"command": "true", "env_file": str(path), "env": {"B": "2"}}
     assert parse_worker("a", entry).env == {"A": "1", "B": "2"}
     path.write_text("A")
-    with pytest.raises(UsageError, match=r"a: env_file = '.*\.env' has a mistake in line 1: no assignment"):
+    with pytest.raises(
+        UsageError, match=r"a: env_file = '.*\.env' has an error on line 1: expected NAME=value"
+    ):
         parse_worker("a", entry)

@@ -33,7 +33,7 @@ def test_variables(text: str, means: str) -> None:
 
 @pytest.mark.parametrize(
     ("text", "said"),
-    [("${NONE}", "needs the variable NONE"), ("${1}", "is no"), ("${RUN", "is no"), ("${RUN:x}", "is no")],
+    [("${NONE}", "NONE"), ("${1}", "invalid"), ("${RUN", "invalid"), ("${RUN:x}", "invalid")],
 )
 def test_what_cannot_be_filled_in(text: str, said: str) -> None:
     with pytest.raises(ValueError, match=said):
@@ -66,4 +66,4 @@ def test_whatever_is_written_is_a_text_or_a_reason(text: str) -> None:
         try:
             assert isinstance(expand(), str)
         except ValueError as error:
-            assert str(error).startswith(("needs", "has", "is empty"))
+            assert str(error).startswith(("uses", "has", "contains", "is empty"))

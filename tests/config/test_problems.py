@@ -57,17 +57,17 @@ def test_what_fits_is_the_model() -> None:
             {"inner": {"name": "x", "sise": 1}},
             "at inner.sise: inner.sise = 1 is not a key of an inner; did you mean size?",
         ),
-        ({"rato": 1.0}, "at rato: rato = 1.0 is not a key of this part; did you mean ratio?"),
+        ({"rato": 1.0}, "at rato: rato = 1.0 is not a key of this section; did you mean ratio?"),
         (
             {"zebra": 1},
-            "at zebra: zebra = 1 is not a key of this part; the keys are inner, many, named, ratio",
+            "at zebra: zebra = 1 is not a key of this section; valid keys: inner, many, named, ratio",
         ),
-        ({"many": ({"name": 5},)}, "at many[0].name: many[0].name = 5 must be text; put it in quotes"),
+        ({"many": ({"name": 5},)}, "at many[0].name: many[0].name = 5 must be a string; put it in quotes"),
         ({"many": [{"name": "x"}]}, "at many: many = [{'name': 'x'}] must be a list, such as [a, b]"),
         ({"ratio": "1"}, "at ratio: ratio = '1' must be a number"),
-        ({"inner": 5}, "at inner: inner = 5 must be lines of the form key: value"),
-        ({"named": []}, "at named: named = [] must be lines of the form key: value"),
-        ({"inner": {"name": "x", "size": True}}, "at inner.size: inner.size = True must be a whole number"),
+        ({"inner": 5}, "at inner: inner = 5 must be a mapping (key: value)"),
+        ({"named": []}, "at named: named = [] must be a mapping (key: value)"),
+        ({"inner": {"name": "x", "size": True}}, "at inner.size: inner.size = True must be an integer"),
     ],
 )
 def test_what_does_not_fit_is_one_line(content: object, said: str) -> None:

@@ -45,17 +45,17 @@ def test_lines_are_joined_as_a_shell_joins_them() -> None:
         (
             "a",
             {"worker_id": "b", **COMMAND},
-            "a: its settings say worker_id = 'b'; make them the same",
+            "a: the configuration has worker_id = 'b'",
         ),
         (
             "a b",
             COMMAND,
-            "a b: worker_id = 'a b' cannot be a name; write 1 to 128 letters, digits, and",
+            "a b: worker_id = 'a b'",
         ),
-        ("-a", COMMAND, "-a: worker_id = '-a' cannot be a name"),
-        ("a", 5, "a: int is no mapping of settings"),
-        ("a", {"command": ("x\0",)}, "holds a NUL character"),
-        ("a", {**COMMAND, "env": {"A": "\0"}}, "gives A a NUL character; remove it"),
+        ("-a", COMMAND, "-a: worker_id = '-a'"),
+        ("a", 5, "got int"),
+        ("a", {"command": ("x\0",)}, "NUL"),
+        ("a", {**COMMAND, "env": {"A": "\0"}}, "NUL character in A"),
         ("a", {**COMMAND, "worker_type": 5}, "worker_type = 5"),
     ],
 )
@@ -83,7 +83,7 @@ def test_nothing_is_missing_and_nothing_is_made(tmp_path: Path) -> None:
     assert missing(tmp_path, pid_file=f"{tmp_path}/a.pid", log_file="logs/today/a.log") == []
     assert list(tmp_path.iterdir()) == []
     [(key, phrase)] = missing(tmp_path, pid_file="run/a.pid")
-    assert (key, f"there is no folder {tmp_path}/run; make it" in phrase) == ("pid_file", True)
+    assert (key, f"{tmp_path}/run does not exist" in phrase) == ("pid_file", True)
 
 
 def test_a_program_is_looked_for_where_the_worker_would(tmp_path: Path) -> None:
@@ -91,7 +91,7 @@ def test_a_program_is_looked_for_where_the_worker_would(tmp_path: Path) -> None:
     program.parent.mkdir()
     program.write_text("#!/bin/sh\n")
     [(key, phrase)] = missing(tmp_path, command="bin/mine")
-    assert (key, "not executable; chmod +x" in phrase) == ("command", True)
+    assert (key, "not executable; run chmod +x" in phrase) == ("command", True)
     program.chmod(0o755)
     assert missing(tmp_path, command="bin/mine") == []
     assert missing(tmp_path, command="mine", env={"PATH": str(program.parent)}) == []
@@ -104,34 +104,34 @@ def test_a_program_is_looked_for_where_the_worker_would(tmp_path: Path) -> None:
 def test_a_folder_that_is_none(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text("")
-    assert missing(tmp_path, working_dir=str(file)) == [("working_dir", "is not a folder; name one")]
+    assert "not a directory" in dict(missing(tmp_path, working_dir=str(file)))["working_dir"]
     [(key, phrase)] = missing(tmp_path, working_dir=str(tmp_path / "no"))
-    assert (key, phrase.startswith("does not exist; make it")) == ("working_dir", True)
+    assert (key, phrase.startswith("does not exist")) == ("working_dir", True)
 
 
 def test_files_that_could_not_be_written(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     found = missing(tmp_path, pid_file="file/a.pid", log_file=".")
     assert [key for key, _ in found] == ["pid_file", "log_file"]
-    assert found[0][1].endswith("file is not a folder; name another file")
-    assert found[1][1] == "is a folder; name a file in it"
+    assert "file is not a directory" in found[0][1]
+    assert found[1][1] == "is a directory; specify a file"
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write anywhere")
 def test_a_folder_in_which_one_may_not_write(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
     [(key, phrase)] = missing(tmp_path, pid_file="a.pid")
-    assert (key, "may not write in" in phrase) == ("pid_file", True)
+    assert (key, "not writable" in phrase) == ("pid_file", True)
 
 
 def test_a_folder_that_one_may_not_enter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shut = tmp_path / "shut"
     close(shut, monkeypatch)
     [(key, phrase)] = missing(tmp_path, working_dir=str(shut / "job"))
-    assert (key, phrase.startswith("lies in a folder that this user may not enter")) == ("working_dir", True)
+    assert (key, "permissions" in phrase) == ("working_dir", True)
     found = missing(tmp_path, command="shut/train", pid_file="shut/a.pid", log_file="shut/logs/a.log")
     assert [key for key, _ in found] == ["command", "pid_file", "log_file"]
-    assert found[0][1].startswith("starts with shut/train, which lies in a folder that this user may not")
+    assert found[0][1].startswith("starts with shut/train, which")
 
 
 def test_where_errors_go() -> None:

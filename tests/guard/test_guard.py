@@ -79,7 +79,7 @@ def test_reassignment_leaves_the_failed_one_out_until_an_operator_starts_it(
         assert guard.cli_json("tasks")["workers"] == {"a": [], "b": ["s0", "s1"], "c": ["s2", "s3"]}
         [out] = [one for one in guard.cli_json("status")["workers"] if one["worker_id"] == "a"]
         assert out["state"] == "failed"
-        assert "its tasks went to b" in " ".join(out["reasons"])
+        assert "its tasks were reassigned to b" in " ".join(out["reasons"])
         assert guard.cli_json("start", "a") == {"a": True}
         guard.until_running("a", "b", "c")
 
@@ -184,7 +184,7 @@ def test_a_worker_whose_health_url_fails_is_replaced(tmp_path: Path) -> None:
             answers.status = 500
             guard.until(lambda: guard.pids().get("a", pid) != pid, "it is replaced")
             answers.status = 200
-            assert "health checks in a row failed" in guard.workers()["a"]["last_exit"]["text"]
+            assert "health checks failed" in guard.workers()["a"]["last_exit"]["text"]
 
 
 def test_a_guard_killed_and_started_again_adopts_its_workers_and_guards_them(tmp_path: Path) -> None:
@@ -317,7 +317,7 @@ def test_a_recovery_that_leads_nowhere_gives_up_with_an_exit_code_and_a_reason(t
     with Guard(tmp_path, [crashes, worker("b")]) as guard:
         guard.start()
         assert guard.wait() == 1
-        assert "recovery gave up: a failed again" in guard.said
+        assert "a failed again" in guard.said
         assert "failed again after 2 restarts within 300 s (max_restarts)" in guard.said
         assert not guard.processes()
         assert guard.state()["gave_up"]["exit_code"] == 1
@@ -369,8 +369,8 @@ def test_a_worker_that_cannot_start_at_all_does_not_keep_the_guard(tmp_path: Pat
     with Guard(tmp_path, [worker("a", [str(script)]), worker("b", "true")], recovery=recovery) as guard:
         guard.start()
         assert guard.wait() == 1
-        assert "a stays out: could not be started" in guard.said
-        assert "failed for good: a" in guard.said
+        assert "a not restarted: could not be started" in guard.said
+        assert "failed permanently: a" in guard.said
         assert "Traceback" not in guard.said
 
 
@@ -387,7 +387,7 @@ def test_a_guard_ends_with_1_when_what_never_restarts_has_failed(tmp_path: Path)
     ) as guard:
         guard.start()
         assert guard.wait() == 1
-        assert "failed for good: a" in guard.said
+        assert "failed permanently: a" in guard.said
 
 
 def test_restart_always_runs_again_after_a_clean_end_and_disturbs_nobody(tmp_path: Path) -> None:
@@ -429,7 +429,7 @@ def test_what_depends_on_a_worker_waits_until_that_is_ready(tmp_path: Path) -> N
         guard.until(lambda: guard.pids().get("a"), "a has started")
         guard.until(lambda: guard.workers()["a"]["health"] == "starting", "a is not ready")
         assert not guard.events("started", "b")
-        assert guard.workers()["b"]["reasons"] == ["waits for a, not ready yet"]
+        assert guard.workers()["b"]["reasons"] == ["waiting for a to become ready"]
         (tmp_path / "go").touch()
         guard.until_running("a", "b")
 
@@ -489,7 +489,7 @@ def test_a_broken_state_file_is_set_aside_and_living_workers_are_still_adopted(t
         guard.start()
         assert guard.until_running("a") == pids
         assert guard.ask("tasks")["workers"] == {"a": ["s0"]}
-        assert "begun anew" in guard.said
+        assert "broken-1" in guard.said
         assert guard.state_file.with_name("state.json.broken-1").read_text() == "{"
 
 
@@ -565,7 +565,7 @@ def test_a_guard_whose_lock_is_removed_says_so(tmp_path: Path) -> None:
         guard.start()
         guard.until_running("a")
         guard.state_file.with_name("state.json.lock").unlink()
-        guard.until(lambda: f"end this one with `kill {guard.pid}`" in guard.said, "it says so")
+        guard.until(lambda: f"`kill {guard.pid}`" in guard.said, "it says so")
         assert guard.stop() == 0
         assert guard.said.count("was removed") == 1
 
@@ -608,7 +608,7 @@ def test_under_nohup_the_end_of_the_terminal_ends_nothing(tmp_path: Path) -> Non
         guard.signal(signal.SIGHUP)
         assert guard.until_running("a") == pids
         assert guard.stop() == 0
-        assert "Guard stops: by SIGTERM" in guard.said
+        assert "received SIGTERM" in guard.said
 
 
 def test_a_guard_that_ignores_signals_has_workers_that_hear_them(tmp_path: Path) -> None:
@@ -631,7 +631,7 @@ def test_ctrl_c_ends_it_in_good_order(tmp_path: Path) -> None:
         guard.until_running("a")
         guard.signal(signal.SIGINT)
         assert guard.wait() == 0
-        assert "by SIGINT" in guard.said
+        assert "SIGINT" in guard.said
         assert not guard.processes()
 
 

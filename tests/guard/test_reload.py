@@ -165,7 +165,7 @@ def test_sighup_is_a_reload_and_tells_the_log(tmp_path: Path) -> None:
         guard.write([worker("a"), worker("b")])
         guard.signal(signal.SIGHUP)
         assert guard.until_running("a", "b")["a"] == pids["a"]
-        guard.until(lambda: "read again: started b" in guard.said, "the log says so")
+        guard.until(lambda: "started b" in guard.said, "the log says so")
         guard.config.write_text("wrokers: []")
         guard.signal(signal.SIGHUP)
         guard.until(lambda: "did you mean workers?" in guard.said, "the log says what is wrong")

@@ -35,13 +35,13 @@ def server_that_says(answer: bytes) -> Iterator[ManagerUrl]:
 @pytest.mark.parametrize(
     ("answer", "kind", "said"),
     [
-        (b'HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{"en', GuardUnreachable, "no manager at"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n", GuardUnreachable, "no manager at"),
-        (b"", GuardUnreachable, "no manager at"),
+        (b'HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{"en', GuardUnreachable, "cannot reach"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n", GuardUnreachable, "cannot reach"),
+        (b"", GuardUnreachable, "cannot reach"),
         (b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n", GuardUnreachable, "status 502"),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi", UsageError, "is no ProcGuard manager, or one of"),
-        (b"HTTP/1.1 501 No\r\nContent-Length: 2\r\n\r\nhi", UsageError, "it answers with status 501"),
-        (b"SSH-2.0-OpenSSH_9.2\r\n", UsageError, "does not speak HTTP"),
+        (b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi", UsageError, "not a compatible"),
+        (b"HTTP/1.1 501 No\r\nContent-Length: 2\r\n\r\nhi", UsageError, "501"),
+        (b"SSH-2.0-OpenSSH_9.2\r\n", UsageError, "not HTTP"),
     ],
 )
 def test_no_answer_of_a_manager(answer: bytes, kind: type[ProcGuardError], said: str) -> None:

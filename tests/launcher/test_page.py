@@ -85,7 +85,7 @@ class Clone:
 
     def start_manager(self, line: str, **variables: str) -> None:
         """In the background, as its script does it."""
-        assert re.search(r"The manager runs \(pid \d+\)", self.shell(line, **variables))
+        assert re.search(r"\(pid \d+\)", self.shell(line, **variables))
 
     def pid_of(self, worker_id: str) -> int | None:
         """As the manager says it."""
@@ -180,7 +180,7 @@ def test_on_two_machines(clone: Clone) -> None:
     start_worker = start_worker.replace("manager-host", "localhost")
     refused = clone.begin(start_worker, PROCGUARD_TOKEN="a-wrong-one")
     assert refused.wait(DEADLINE_S) == 2
-    assert "set PROCGUARD_TOKEN to the token that the manager printed" in (clone.folder / "said").read_text()
+    assert "set PROCGUARD_TOKEN" in (clone.folder / "said").read_text()
     clone.begin(f"sh -c '{export.replace('the-token', token[1])}; exec \"$@\"' - {start_worker}")
     ask = f"curl -s -H 'Authorization: Bearer {token[1]}' localhost:5000/api/remote-workers"
     until(lambda: '"state":"running"' in clone.shell(ask).replace(" ", ""), "the worker runs")

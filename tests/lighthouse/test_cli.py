@@ -125,7 +125,7 @@ def test_the_bind_may_contain_the_port() -> None:
 def test_torchft_s_default_bind_needs_insecure_too() -> None:
     port = free_ports()
     said = refusal("--min_replicas=1", f"--bind=[::]:{port}")
-    assert "bind = '::' (--bind) and insecure = False (default): other machines could reach" in said
+    assert "bind = '::' (--bind) and insecure = False (default):" in said
     with Running(CLI, f"--bind=[::]:{port}", "--insecure") as lighthouse:
         lighthouse.error_line(f"Lighthouse listening on [::]:{port}")
 

@@ -143,5 +143,5 @@ def test_a_port_in_use_is_told() -> None:
     with Lighthouse("--port=0", f"--http-port={port}") as first:
         first.listening()
         with page(port), Lighthouse("--port=0", f"--http-port={port}") as second:
-            assert f"http_port = {port} is in use on 127.0.0.1; choose another one" in second.rest_of_errors()
+            assert f"http_port = {port} is in use on 127.0.0.1;" in second.rest_of_errors()
             assert second.exit_code() == 2

@@ -81,7 +81,7 @@ def test_a_call_that_fails_is_told_and_the_loop_goes_on(
     with caplog.at_level(logging.ERROR), pytest.raises(RuntimeError, match="a bug"):
         loop.submit(fail).result(TURN_TIMEOUT_S)
     on(loop)
-    assert "please report it" in caplog.text
+    assert "please report" in caplog.text
 
 
 def test_what_was_asked_before_the_end_is_done() -> None:

@@ -128,7 +128,7 @@ def test_an_entry_outlives_nobody(child: subprocess.Popen[bytes], pidfd: int) ->
 
 
 def test_a_descriptor_that_is_no_pidfd() -> None:
-    with open(os.devnull) as file, pytest.raises(OSError, match="no pidfd"):
+    with open(os.devnull) as file, pytest.raises(OSError, match="not a pidfd"):
         ProcEntry(file.fileno())
 
 

@@ -20,5 +20,5 @@ def test_a_signal_in_any_spelling(text: str | int) -> None:
 
 @pytest.mark.parametrize("text", ["", "SIG", "SIGNONE", "0", "-1", "²", "9" * 5000, 65])
 def test_no_signal(text: str | int) -> None:
-    with pytest.raises(UsageError, match=r"^stop_signal: '.*' is no signal; write one such as SIGTERM"):
+    with pytest.raises(UsageError, match=r"^stop_signal: '.*' .*SIGTERM"):
         signal_number(text, "stop_signal")

@@ -123,10 +123,10 @@ def perform(guard: GuardApi, request: Request) -> Any:
     """
     verb, given = request
     if verb not in VERBS:
-        raise UsageError(f"this guard does not know {verb[:40]!r}; it knows {', '.join(VERBS)}")
+        raise UsageError(f"unknown command {verb[:40]!r}; this guard supports {', '.join(VERBS)}")
     arguments = {name: _checked(verb, name, given) for name in VERBS[verb]}
     if unknown := sorted(given.keys() - arguments.keys()):
-        raise UsageError(f"{verb}: there is no argument {unknown[0][:40]!r}")
+        raise UsageError(f"{verb}: unknown argument {unknown[0][:40]!r}")
     if "id" in arguments:
         _known([arguments["id"]], guard)
     if "ids" in arguments:
@@ -160,20 +160,18 @@ def _is_count(value: Any) -> bool:
 
 
 _ARGUMENTS = {
-    "id": _Argument("a text", _is_text),
-    "ids": _Argument("a list of worker ids, or null for all", _is_ids),
-    "failure_id": _Argument("a text", _is_text),
+    "id": _Argument("a string", _is_text),
+    "ids": _Argument("a list of worker IDs, or null for all", _is_ids),
+    "failure_id": _Argument("a string", _is_text),
     "force": _Argument("true or false", lambda value: isinstance(value, bool), False),
-    "signal": _Argument("a text", _is_text, "SIGKILL", lambda value: signal_number(value, "signal")),
+    "signal": _Argument("a string", _is_text, "SIGKILL", lambda value: signal_number(value, "signal")),
     "after_seq": _Argument(
-        "a whole number of 0 or more",
+        "a non-negative integer",
         lambda value: value is None or _is_count(value),
         None,
         lambda value: value if value is None else min(value, SEQ_MAX),
     ),
-    "count": _Argument(
-        "a whole number of 0 or more", _is_count, 100, lambda value: min(value, EVENTS_COUNT_MAX)
-    ),
+    "count": _Argument("a non-negative integer", _is_count, 100, lambda value: min(value, EVENTS_COUNT_MAX)),
 }
 
 
@@ -201,4 +199,4 @@ def unknown_worker(name: str, there: Sequence[str]) -> str:
     if near := difflib.get_close_matches(name, there, 3, 0.5):
         return f"no worker {name[:80]!r}; did you mean {' or '.join(near)}?"
     more = f" and {len(there) - NAMES_SHOWN_MAX} more" if len(there) > NAMES_SHOWN_MAX else ""
-    return f"no worker {name[:80]!r}; there is {', '.join(there[:NAMES_SHOWN_MAX])}{more}"
+    return f"no worker {name[:80]!r}; known workers: {', '.join(there[:NAMES_SHOWN_MAX])}{more}"

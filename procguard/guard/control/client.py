@@ -63,7 +63,7 @@ class ControlClient:
         except ProtocolError as error:
             self.close()
             raise GuardError(
-                f"{self.path} answered what this version of procguard does not understand: {error}"
+                f"invalid response from {self.path} (check that the ProcGuard versions match): {error}"
             ) from None
         except OSError as error:
             self.close()
@@ -88,7 +88,7 @@ class ControlClient:
         self._connection.sendall(line)
         for answer in self._answers:
             return answer
-        raise ConnectionResetError("the guard ended, or cut the connection, before it answered")
+        raise ConnectionResetError("the guard closed the connection before responding")
 
     def _connect(self) -> socket.socket:
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
@@ -113,8 +113,8 @@ class ControlClient:
         """In a folder that others can write, somebody else may listen where our guard would."""
         if guard.uid not in (0, os.geteuid()) and os.geteuid() != 0:
             raise GuardError(
-                f"whoever listens at {self.path} is {user_name(guard.uid)}, not you: no guard of yours, "
-                "and not asked"
+                f"the socket {self.path} is served by another user ({user_name(guard.uid)}), so the "
+                "request was not sent"
             )
         self.guard_pid = guard.pid
 
@@ -122,26 +122,27 @@ class ControlClient:
         if isinstance(error, TimeoutError):
             who = f"The guard with pid {self.guard_pid}" if self.guard_pid else "The guard"
             return GuardUnreachable(
-                f"{who} did not answer at {self.path} within {self.timeout_s:g} s. It lives, but is stopped, "
-                "held up or still at what was asked, and goes on with that: `procguard status` shows how far "
-                "it is. --timeout waits longer"
+                f"{who} did not respond at {self.path} within {self.timeout_s:g} s. It may be suspended or "
+                "still processing the request. Check `procguard status`, or increase --timeout"
             )
         if isinstance(error, (FileNotFoundError, NotADirectoryError)):
-            return GuardUnreachable(f"no guard runs at {self.path}: there is no such socket")
+            return GuardUnreachable(f"no guard is running at {self.path}: the socket does not exist")
         if isinstance(error, ConnectionRefusedError):
-            return GuardUnreachable(f"no guard runs at {self.path}: the one that made this socket has ended")
+            return GuardUnreachable(
+                f"no guard is running at {self.path}: the guard that created the socket has exited"
+            )
         if isinstance(error, PermissionError):
             owner = _owner_of(self.path)
             return GuardError(
-                f"the guard at {self.path} belongs to {owner}, and only {owner} and root may command it: "
-                f"sudo -u {owner} procguard ..."
+                f"the guard at {self.path} belongs to {owner}, and only {owner} or root can control it; "
+                f"run sudo -u {owner} procguard ..."
             )
         if isinstance(error, ConnectionError):
             return GuardUnreachable(
-                f"the guard at {self.path} ended, or cut the connection, before it answered; what was asked "
-                "may have been done"
+                f"the guard at {self.path} closed the connection before responding; the request may have "
+                "been executed"
             )
-        return GuardUnreachable(f"cannot ask the guard at {self.path}: {error.strerror or error}")
+        return GuardUnreachable(f"cannot reach the guard at {self.path}: {error.strerror or error}")
 
 
 def _owner_of(path: Path) -> str:

@@ -32,7 +32,7 @@ from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.state_file import LEFT_OUT_FINISHED, WorkerRecord
 from procguard.system.signals import signal_name
 
-OUTDATED_TEXT = "runs with older settings; `procguard reload` restarts it with the present ones"
+OUTDATED_TEXT = "configuration is outdated; run `procguard reload` to restart it with the current one"
 _STEP_WORDS = {
     Step.CHECKPOINT: "save",
     Step.STOP: "stop",
@@ -143,7 +143,7 @@ class GuardCommands:
         if status.pid is not None or record.start_due is None or status.next_start_at is not None:
             return []
         not_ready = [w for w in config.depends_on if self._workers.get_status(w) is HealthStatus.STARTING]
-        return [f"waits for {', '.join(not_ready)}, not ready yet"] if not_ready else []
+        return [f"waiting for {', '.join(not_ready)} to become ready"] if not_ready else []
 
     def _progress(self, journal: Journal) -> RecoverySnapshot:
         def state_of(index: int) -> StepState:
@@ -215,7 +215,7 @@ class GuardCommands:
     def failure(self, failure_id: str) -> Mapping[str, Any]:
         report = self._reports.find(failure_id)
         if report is None:
-            raise UsageError(f"no failure {failure_id[:80]!r}; `procguard failures` lists those there are")
+            raise UsageError(f"no failure {failure_id[:80]!r}; run `procguard failures` to list failure IDs")
         return report
 
     def events(self, after_seq: int | None, count: int) -> Sequence[Mapping[str, Any]]:

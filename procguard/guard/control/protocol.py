@@ -36,7 +36,7 @@ def request_line(verb: str, args: Mapping[str, object]) -> bytes:
     line = _line({"verb": verb, "args": args})
     if len(line) > REQUEST_BYTES_MAX:
         raise UsageError(
-            f"{verb}: {len(line)} bytes are more than a guard takes; name fewer workers, or --all"
+            f"{verb}: the request is too large ({len(line)} bytes); specify fewer workers, or use --all"
         )
     return line
 
@@ -49,7 +49,7 @@ def read_request(line: bytes) -> Request:
         raise UsageError(f'{error}; a request is {{"verb": "status", "args": {{}}}} on one line') from None
     verb, args = request.get("verb"), request.get("args", {})
     if not isinstance(verb, str):
-        raise UsageError('a request needs "verb", a text, such as {"verb": "status"}')
+        raise UsageError('a request requires a "verb" string, such as {"verb": "status"}')
     if not isinstance(args, dict):
         raise UsageError(f'{verb[:40]}: "args" must be an object, such as {{"ids": ["w1"]}}')
     if unknown := sorted(request.keys() - {"verb", "args"}):
@@ -64,7 +64,8 @@ def result_line(result: object) -> bytes:
     line = _line({"ok": True, "result": result})
     if len(line) > ANSWER_BYTES_MAX:
         return refusal_line(
-            f"the answer has {len(line)} bytes, more than {ANSWER_BYTES_MAX}; ask for less", True
+            f"the response is too large ({len(line)} bytes, limit {ANSWER_BYTES_MAX}); request fewer items",
+            True,
         )
     return line
 
@@ -87,7 +88,7 @@ def read_answer(line: bytes) -> Any:
         return answer["result"]
     error = answer.get("error")
     if answer.get("ok") is not False or not isinstance(error, str):
-        raise ProtocolError(f"not a guard's answer: {line[:80]!r}")
+        raise ProtocolError(f"not a guard response: {line[:80]!r}")
     raise UsageError(error) if answer.get("usage") is True else GuardError(error)
 
 

@@ -144,7 +144,7 @@ class ControlServer:
             return
         except OSError as error:
             if not self._closing.is_set():
-                logger.warning("Cannot take a connection to the guard's socket: %s", error)
+                logger.warning("Cannot accept a connection on the control socket: %s", error)
                 self._closing.wait(ACCEPT_PAUSE_S)
             return
         connection.settimeout(PATIENCE_S)
@@ -156,9 +156,9 @@ class ControlServer:
                 ).start()
                 return
             except RuntimeError as error:
-                refusal = f"cannot do it now: {error}"
+                refusal = f"cannot process the request: {error}"
         with suppress(OSError):
-            connection.sendall(refusal_line(f"the guard {refusal}; ask again later", False))
+            connection.sendall(refusal_line(f"the guard {refusal}; try again later", False))
         self._drop(connection)
 
     def _make_room(self, connection: socket.socket) -> bool:
@@ -217,8 +217,8 @@ class ControlServer:
         self._entry = register(entry, self._folders)
         if self._folders and self._entry is None:
             logger.warning(
-                "Not in the register of running guards (none of %s is a folder of ours alone): "
-                "verbs need --socket %s",
+                "Cannot register this guard (none of %s is a private directory); pass --socket %s to "
+                "subcommands",
                 ", ".join(map(str, self._folders)),
                 self.path,
             )
@@ -235,10 +235,10 @@ class ControlServer:
                 self._listen_to(claim(self.path))
             except (OSError, StateError) as error:
                 logger.warning(
-                    "The guard's socket %s was removed and cannot be made again: %s", self.path, error
+                    "The control socket %s was removed and cannot be recreated: %s", self.path, error
                 )
             else:
-                logger.warning("The guard's socket %s was removed; it is there again", self.path)
+                logger.warning("The control socket %s was removed and has been recreated", self.path)
 
 
 def answer(guard: GuardApi, line: bytes) -> bytes:
@@ -251,7 +251,7 @@ def answer(guard: GuardApi, line: bytes) -> bytes:
         verb = read_request(line).verb
         logger.exception("The guard could not %s", verb)
         return refusal_line(
-            f"the guard could not {verb}: {type(error).__name__}: {error}; its log has more", False
+            f"the guard could not {verb}: {type(error).__name__}: {error}; see its log for details", False
         )
 
 

@@ -113,7 +113,9 @@ def open_listener(state_file: Path, folders: Sequence[Path]) -> tuple[socket.soc
     refusals = []
     for place in socket_places(state_file, folders):
         if place.parent in folders and not make_private(place.parent):
-            refusals.append(f"{place.parent}: not a folder of ours alone (it must be mode 0700 and no link)")
+            refusals.append(
+                f"{place.parent}: not a private directory (it must have mode 0700 and must not be a symlink)"
+            )
             continue
         try:
             return claim(place), place
@@ -123,8 +125,8 @@ def open_listener(state_file: Path, folders: Sequence[Path]) -> tuple[socket.soc
             refusals.append(f"{place}: {error.strerror}")
     said = "; ".join(refusals) or f"every path is longer than {PATH_BYTES_MAX} bytes"
     raise StateError(
-        f"no place for the guard's socket: {said}. Choose a state file with a shorter path on a local disk, "
-        "or name a folder of your own with PROCGUARD_RUNTIME_DIR"
+        f"cannot create the control socket: {said}. Use a shorter state_file path on a local disk, or set "
+        "PROCGUARD_RUNTIME_DIR to a directory that you own"
     )
 
 
@@ -160,12 +162,14 @@ def _clear(path: Path) -> None:
     except FileNotFoundError:
         return
     if not stat.S_ISSOCK(mode):
-        raise StateError(f"{path} is where the guard's socket belongs, but is something else; move it away")
+        raise StateError(f"{path} exists and is not a socket; move or delete it")
     try:
         pid = listener_pid(path)
     except PermissionError:
         pid = UNKNOWN_PID
     if pid is not None:
-        who = f"pid {pid}" if pid else "it does not say which"
-        raise StateError(f"a guard listens at {path} already ({who}); see `procguard status --socket {path}`")
+        who = f"pid {pid}" if pid else "unknown pid"
+        raise StateError(
+            f"a guard is already listening at {path} ({who}); see `procguard status --socket {path}`"
+        )
     path.unlink(missing_ok=True)

@@ -117,7 +117,7 @@ class UrlCheck:
     def give_up(self, *, counts: bool) -> bool:
         """Count a request as failed that takes too long. There is no other until its thread returns."""
         self._deadline, self.stuck = None, True
-        return self._count(False, f"no answer within {self.rule.timeout_s:g} s", counts=counts)
+        return self._count(False, f"no response within {self.rule.timeout_s:g} s", counts=counts)
 
     def restart(self, now: float) -> None:
         """The monitor was held up: the time of the request begins anew."""

@@ -8,21 +8,21 @@ from typing import TypeAlias
 
 
 class HealthStatus(str, Enum):
-    """How a worker is, as far as the monitor can see."""
+    """The health of a worker, as determined by the monitor."""
 
     HEALTHY = "healthy"
     STARTING = "starting"
     UNHEALTHY = "unhealthy"
-    """Its health URL fails."""
+    """Its health checks are failing."""
     UNRESPONSIVE = "unresponsive"
-    """Alive, but silent or idle for too long."""
+    """Running, but idle or without heartbeats for too long."""
     DEAD = "dead"
     ZOMBIE = "zombie"
-    """Ended, and not reaped by its parent."""
+    """Exited but not yet reaped by its parent."""
     STOPPED = "stopped"
-    """Ended cleanly, or stopped by us."""
+    """Exited successfully or was stopped on request."""
     UNKNOWN = "unknown"
-    """Nothing was heard or seen of it yet."""
+    """Not observed yet."""
 
 
 class Cause(str, Enum):

@@ -120,14 +120,15 @@ class FailureDelivery:
                     self._changed.notify_all()
             except Exception:  # noqa: BLE001  # it is not the cure: the log hears of it, the recovery goes on
                 _log.exception(
-                    "No report on the failure of %s", ", ".join(failure.worker_id for failure in failures)
+                    "Could not create the failure report for %s",
+                    ", ".join(failure.worker_id for failure in failures),
                 )
             try:
                 failed = [failure for failure in failures if self._still_failed(failure)]
                 if failed and self.callback is not None:
                     self.callback(failed)
             except Exception:  # noqa: BLE001  # theirs: the watching goes on, and the log hears of it
-                _log.exception("The failure callback raised")
+                _log.exception("The failure callback raised an exception")
 
     def _wait_for_failures(self) -> list[FailureDetails] | None:
         with self._changed:
@@ -171,10 +172,10 @@ class FailureDelivery:
         try:
             path = self._reports.add(failure.worker_id, failure.at, contents.report())
         except Exception:  # noqa: BLE001  # a bug of ours: the log hears of it, the next report is written
-            _log.exception("No report on the failure of %s", failure.worker_id)
+            _log.exception("Could not write the failure report for %s", failure.worker_id)
             return
         if path is not None:
-            _log.info("Report on the failure of %s: %s", failure.worker_id, path)
+            _log.info("Failure report for %s: %s", failure.worker_id, path)
 
 
 @dataclass(frozen=True, slots=True)

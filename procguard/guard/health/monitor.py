@@ -107,24 +107,24 @@ class _Running(NamedTuple):
 
 
 class ProcessMonitor:
-    """Watches workers; thread-safe.
+    """Detects crashed, hung, and unhealthy workers. Thread-safe.
 
     Args:
-        worker_configs: ``WorkerConfig``s, or mappings with the YAML's keys, in a list or by worker id.
-        monitoring_interval: seconds between two looks at a worker's CPU time and memory; a fourth of
-            ``heartbeat_timeout`` where that is more.
-        heartbeat_timeout: seconds of silence after which a worker that has ever beaten is failed.
-        zombie_detection: whether a worker that is idle for a whole ``heartbeat_timeout`` is failed: CPU and
-            memory below both thresholds, and neither heartbeat, output nor a good answer of its health URL.
-        cpu_threshold: percent of one CPU, of the worker and all its descendants.
-        memory_threshold: percent of the machine's memory, resident in the worker and all its descendants.
-        process_manager: tells of starts and deaths; without one, processes are registered by ``pid``.
-        state_dir: holds ``notify.sock`` and ``failures/``; None: a temporary directory, no reports in files.
-        clock: monotonic seconds.
-        wall_clock: Unix seconds, for people.
+        worker_configs: ``WorkerConfig`` objects or mappings of settings, as a list or keyed by worker ID.
+        monitoring_interval: Seconds between CPU and memory samples. The effective interval is at least a
+            quarter of ``heartbeat_timeout``.
+        heartbeat_timeout: Seconds without a heartbeat before a worker fails, once it has sent one.
+        zombie_detection: Fail a worker that is idle for ``heartbeat_timeout``: below both thresholds, with
+            no heartbeat, output, or successful health check.
+        cpu_threshold: Idle threshold for the worker's process tree, in percent of one core.
+        memory_threshold: Idle threshold for the worker's process tree, in percent of system memory.
+        process_manager: Source of start and exit events. Without one, register processes by ``pid``.
+        state_dir: Directory for ``notify.sock`` and ``failures/``. If None, reports are not saved to disk.
+        clock: Returns monotonic time in seconds.
+        wall_clock: Returns Unix time in seconds.
 
     Raises:
-        UsageError: an argument, or a worker's settings, that cannot work.
+        UsageError: An argument or worker setting is invalid.
     """
 
     def __init__(
@@ -149,7 +149,7 @@ class ProcessMonitor:
         self._state_dir = Path(state_dir) if state_dir is not None else None
         self._clock, self._wall_clock = clock, wall_clock
         self.reports = FailureReports(self._state_dir / DIRECTORY_NAME if self._state_dir else None)
-        """Of the failures so far."""
+        """The failure reports collected so far."""
         self._callback: FailureDetailsCallback | None = None
         self._with_reports = False
         self._status_callback: StatusCallback | None = None
@@ -189,9 +189,9 @@ class ProcessMonitor:
     # --- registration ---
 
     def register_worker(self, worker_id: str, config: WorkerConfig | Mapping[str, Any] | None = None) -> None:
-        """Watch this worker; what was not given before keeps its default. Known ones may be registered again.
+        """Start monitoring a worker, or update its settings.
 
-        A mapping may hold ``pid``, a running process to be watched. Raises ``UsageError``.
+        A mapping may include ``pid`` to monitor a running process. Raises ``UsageError`` if it is invalid.
         """
         given, pid = config, None
         if isinstance(config, Mapping):
@@ -199,7 +199,7 @@ class ProcessMonitor:
             given = {key: value for key, value in config.items() if key != "pid"}
         if pid is not None and (not isinstance(pid, int) or isinstance(pid, bool) or pid <= 0):
             raise UsageError(
-                f"{worker_id}: pid: {pid!r} is no process id; pass a positive int, or leave it out"
+                f"{worker_id}: pid: {pid!r} is not a valid process ID; pass a positive int, or omit it"
             )
         with self._lock:
             known = self._workers.get(worker_id)
@@ -220,7 +220,7 @@ class ProcessMonitor:
         self._wake()
 
     def unregister_worker(self, worker_id: str) -> bool:
-        """Watch it no longer; returns whether it was registered."""
+        """Stop monitoring a worker. Returns whether it was registered."""
         with self._lock:
             known = worker_id in self._workers
             self._early_messages.pop(worker_id, None)
@@ -229,9 +229,10 @@ class ProcessMonitor:
         return known
 
     def set_failure_callback(self, callback: FailureCallback | None) -> None:
-        """``callback(ids)`` gets all that failed in one wake, on a thread of its own, one call at a time.
+        """Set the callback that receives the IDs of failed workers.
 
-        What it raises is logged. What fails while it runs is in the next call.
+        Calls run one at a time on a dedicated thread. Failures during a call are batched into the next one.
+        Exceptions are logged.
         """
         self.set_failure_details_callback(
             None
@@ -242,22 +243,20 @@ class ProcessMonitor:
     def set_failure_details_callback(
         self, callback: FailureDetailsCallback | None, *, with_reports: bool = False
     ) -> None:
-        """``set_failure_callback`` for one who wants to have all that is known of each failure, or even what
-        its report says."""
+        """Like :meth:`set_failure_callback`, but pass ``FailureDetails``, optionally with full reports."""
         self._callback, self._with_reports = callback, with_reports
         if (running := self._running) is not None:
             running.delivery.callback, running.delivery.with_reports = callback, with_reports
 
     def set_status_callback(self, callback: StatusCallback | None) -> None:
-        """``callback(worker_id, status, reasons)`` for each change, on the monitor's thread: it must return
-        quickly."""
+        """Call ``callback(worker_id, status, reasons)`` on each health change. It must return quickly."""
         self._status_callback = callback
 
     def environment(self, worker_id: str) -> dict[str, str]:
-        """What a worker's environment needs so that it can report; set it at each of its starts.
+        """Return the environment variables that a worker needs to send ``sd_notify`` messages.
 
-        ``WATCHDOG_PID`` must not be in there: the guard's own is not the worker's. Empty before ``start()``
-        without a ``state_dir``.
+        Set them at every start, and do not pass on the guard's own ``WATCHDOG_PID``. Without a
+        ``state_dir``, the result is empty until :meth:`start` is called.
         """
         running = self._running
         if running is None and self._state_dir is None:
@@ -269,7 +268,7 @@ class ProcessMonitor:
     # --- start and stop ---
 
     def start(self) -> None:
-        """Begin to watch; nothing happens if it does already. Raises ``StateError``."""
+        """Start monitoring. Idempotent. Raises ``StateError`` if the notify socket cannot be created."""
         with self._starting:
             if self._running is not None:
                 return
@@ -288,7 +287,7 @@ class ProcessMonitor:
             self._wake()
 
     def stop(self) -> None:
-        """Watch no longer. A failure callback that is running is not waited for; no other begins."""
+        """Stop monitoring. A running failure callback may still finish, but no new call starts."""
         with self._starting:
             running, self._running = self._running, None
             if running is None:
@@ -299,7 +298,7 @@ class ProcessMonitor:
                     worker.release()
 
     def heartbeat(self, worker_id: str) -> bool:
-        """A heartbeat of this worker; returns False for one that is not registered. Costs a dict write."""
+        """Record a heartbeat. Returns False if the worker is not registered."""
         if worker_id not in self._workers:
             return False
         with self._inbox_lock:
@@ -311,14 +310,14 @@ class ProcessMonitor:
     # --- queries ---
 
     def get_status(self, worker_id: str) -> HealthStatus:
-        """How it is; ``UNKNOWN`` also for one that is not registered."""
+        """Return a worker's health, or ``UNKNOWN`` if it is not registered."""
         with self._lock:
             if worker_id not in self._health:
                 return HealthStatus.UNKNOWN
             return self._health[worker_id].status(self._clock())
 
     def get_reasons(self, worker_id: str) -> list[str]:
-        """Why it is not, or soon will not be, healthy, and what it says of itself; for people."""
+        """Return human-readable health problems, followed by the worker's own ``STATUS=`` text."""
         with self._lock:
             worker = self._workers.get(worker_id)
             if worker is None:
@@ -327,17 +326,16 @@ class ProcessMonitor:
             return [*self._health[worker_id].reasons(), *said]
 
     def get_usage(self, worker_id: str) -> WorkerUsage | None:
-        """CPU and memory of all its processes, measured now; None where they cannot be seen.
+        """Measure the CPU and memory usage of a worker's process tree. Returns None if unavailable.
 
-        The CPU figure is that since an earlier call, at least a second ago, or since the worker's start.
+        CPU usage is averaged since the worker started or since a call at least one second earlier.
         """
         with self._lock:
             worker = self._workers.get(worker_id)
             return worker.usage(self._clock()) if worker is not None else None
 
     def report(self, worker_id: str) -> dict[str, Any] | None:
-        """The last failure report on it, also one that an earlier guard has written; None if there is
-        none."""
+        """Return the worker's latest failure report, including from a previous guard, or None."""
         return self.reports.newest(worker_id)
 
     # --- events from others, on their threads ---
@@ -384,7 +382,7 @@ class ProcessMonitor:
         try:
             self._process(running, now, stalled_s)
         except Exception:  # noqa: BLE001  # a bug of ours: the log hears of it, the watching goes on
-            _log.exception("The monitor stumbled")
+            _log.exception("Internal error in the monitor; please report this bug")
             time.sleep(PAUSE_AFTER_BUG_S)
         with self._lock:
             due = self._health.due()
@@ -396,7 +394,7 @@ class ProcessMonitor:
         with self._lock:
             self._read_inbox()
             if stalled_s > self._stall_s:
-                _log.warning("The monitor was held up for %.1f s: every deadline starts anew", stalled_s)
+                _log.warning("The monitor stalled for %.1f s; resetting all health deadlines", stalled_s)
                 self._health.restart_deadlines(now)
             for worker_id, effect in self._health.tick(now):
                 self._perform(worker_id, effect, now)
@@ -415,7 +413,7 @@ class ProcessMonitor:
             try:
                 callback(worker_id, status, reasons[worker_id])
             except Exception:  # noqa: BLE001  # theirs: the log hears of it, the watching goes on
-                _log.exception("The status callback raised")
+                _log.exception("The status callback raised an exception")
 
     def _read_inbox(self) -> None:
         """All that others have put into the inbox, each at its own time: a heartbeat of the process before
@@ -456,7 +454,7 @@ class ProcessMonitor:
     def _notified(self, worker_id: str, datagram: Datagram, now: float) -> None:
         if self._workers[worker_id].notified(datagram):
             names = ", ".join(datagram.unsupported)
-            _log.info("%s said %s on NOTIFY_SOCKET, of which no notice is taken", worker_id, names)
+            _log.info("%s sent unsupported %s to NOTIFY_SOCKET; ignoring it", worker_id, names)
         for event in datagram.events:
             self._step(worker_id, event, now)
 
@@ -495,7 +493,7 @@ class ProcessMonitor:
         except ProcessLookupError:  # it has ended before we came
             self._post(worker.config.worker_id, from_pid(pid))
         except OSError as error:  # too many open files, or a kernel without pidfds
-            _log.warning("The death of %s will not be seen: %s", worker.config.worker_id, error.strerror)
+            _log.warning("Cannot detect the exit of %s: %s", worker.config.worker_id, error.strerror)
 
     def _pidfd_ended(self, pidfd: int) -> None:
         with self._lock:
@@ -548,7 +546,7 @@ class ProcessMonitor:
                 self._has_deadline.discard(worker_id)
                 self._failed.append(worker.failure(effect, self._wall_clock()))
             case Recovered():
-                _log.info("%s is well again", worker_id)
+                _log.info("%s is healthy again", worker_id)
         self._note_change(worker_id, now)
 
     def _is_stopping(self, worker_id: str) -> bool:
@@ -571,7 +569,7 @@ class ProcessMonitor:
         try:
             return self._processes.tail(worker_id, bytes_max, stream="stderr").decode(errors="replace")
         except (OSError, ProcGuardError) as error:
-            return f"(it cannot be read: {error})"
+            return f"(cannot be read: {error})"
 
 
 def _worker_id(config: WorkerConfig | Mapping[str, Any]) -> str:

@@ -34,15 +34,13 @@ class MonitorSettings:
             value = getattr(self, each.name)
             if each.name == "zombie_detection":
                 if not isinstance(value, bool):
-                    raise UsageError(f"zombie_detection: {value!r} is neither True nor False")
+                    raise UsageError(f"zombie_detection: {value!r} must be True or False")
                 continue
             number = isinstance(value, (int, float)) and not isinstance(value, bool) and math.isfinite(value)
             is_time = each.name in ("monitoring_interval", "heartbeat_timeout")
             if not number or value < 0 or (is_time and value == 0):
                 wanted = "seconds, such as 1.0" if is_time else "percent, such as 1.0"
-                raise UsageError(
-                    f"{each.name}: {value!r} cannot be used; write a positive number of {wanted}"
-                )
+                raise UsageError(f"{each.name}: {value!r} is invalid; use a positive number of {wanted}")
 
     def rules(self, config: WorkerConfig) -> Rules:
         """What is asked of this worker; raises ``UsageError`` for a URL that cannot be asked."""
@@ -74,6 +72,7 @@ def checked_config(worker_id: str, given: WorkerConfig | Mapping[str, Any] | Non
         return given
     if given is not None and not isinstance(given, Mapping):
         raise UsageError(
-            f"{worker_id}: {given!r} is no worker's settings; pass a mapping with the YAML's keys, or {{}}"
+            f"{worker_id}: {given!r} is not a worker configuration; pass a mapping of worker settings, or "
+            "{}"
         )
     return parse_worker(worker_id, {"command": ("-",), **(given or {})})

@@ -142,8 +142,8 @@ class NotifySocket:
         except OSError as error:
             self._socket.close()
             raise StateError(
-                f"{path}: workers cannot report here ({error.strerror or error}); "
-                "the state file must stand in a directory that this user can write to"
+                f"{path}: cannot create the notify socket ({error.strerror or error}); state_file must be "
+                "in a writable directory"
             ) from None
 
     def fileno(self) -> int:
@@ -201,8 +201,8 @@ class UnclaimedDatagrams:
         self._count += 1
         if now - self._logged_at >= UNCLAIMED_LOG_INTERVAL_S:
             _log.warning(
-                "NOTIFY_SOCKET: process %d belongs to no worker; its word is dropped, "
-                "unless it turns out to be one's within %g s (%d such words so far)",
+                "NOTIFY_SOCKET: process %d belongs to no worker; its message is dropped unless it is "
+                "matched within %g s (%d such messages so far)",
                 datagram.pid,
                 UNCLAIMED_S,
                 self._count,
@@ -227,4 +227,4 @@ def _make_own_directory(directory: Path) -> None:
     """Also one below /tmp must be nobody else's."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if directory.name == f"procguard-{os.getuid()}" and directory.lstat().st_uid != os.getuid():
-        raise PermissionError(f"{directory} belongs to somebody else")
+        raise PermissionError(f"{directory} belongs to another user")

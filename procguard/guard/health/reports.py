@@ -80,7 +80,7 @@ class FailureReports:
         except OSError as error:
             self._files = None  # somebody may have cleaned up
             self._newest[worker_id] = whole
-            _log.warning("The report on %s's failure is lost: %s: %s", worker_id, path, error.strerror)
+            _log.warning("Could not save the failure report for %s: %s: %s", worker_id, path, error.strerror)
             return None
         return path
 

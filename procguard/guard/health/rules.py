@@ -104,7 +104,7 @@ class WorkerHealth:
         if self.failure is not None:
             return (self.failure.text,)
         if self._url is not None and self._url.failures:
-            return (f"{self._url.failures} of its last health checks failed: {self._url.text}",)
+            return (f"{self._url.failures} recent health checks failed: {self._url.text}",)
         return ()
 
     def due(self) -> float | None:
@@ -143,7 +143,7 @@ class WorkerHealth:
                 self._stopping_since = now
                 self._sample_due = None
             case WatchdogTriggered():
-                return self._fail(Cause.WATCHDOG_TRIGGERED, "it asked to be failed (WATCHDOG=trigger)")
+                return self._fail(Cause.WATCHDOG_TRIGGERED, "the worker sent WATCHDOG=trigger")
             case HeartbeatTimeoutSet():
                 self._heartbeat_timeout_s = event.timeout_s
                 return self._heartbeat(now)
@@ -242,10 +242,10 @@ class WorkerHealth:
             text = f"no heartbeat for {self._heartbeat_timeout_s:.1f} s"
             effects += self._fail(Cause.NO_HEARTBEAT, text)
         if _over(self._ready_due(), now):
-            text = f"not ready {self.rules.start_period_s:.1f} s after its start"
+            text = f"not ready within {self.rules.start_period_s:.1f} s (start_period)"
             effects += self._fail(Cause.NOT_READY, text)
         if _over(self._stop_due(), now):
-            text = f"said that it is stopping, and still runs {self.rules.stop_timeout_s:.1f} s later"
+            text = f"still running {self.rules.stop_timeout_s:.1f} s after sending STOPPING=1"
             effects += self._fail(Cause.NOT_STOPPING, text)
         if _over(self._sample_due, now):
             self._sample_due = self._next_sample(now)
@@ -307,8 +307,7 @@ class WorkerHealth:
             return ()
         return self._fail(
             Cause.IDLE,
-            f"neither heartbeat nor output for {idle_s:.1f} s, "
-            f"CPU below {self.rules.cpu_threshold_percent:g} %, "
+            f"no heartbeat or output for {idle_s:.1f} s, CPU below {self.rules.cpu_threshold_percent:g} %, "
             f"memory below {self.rules.memory_threshold_bytes / (1 << 20):.0f} MiB",
         )
 
@@ -342,7 +341,7 @@ class WorkerHealth:
             return self._sign_of_life(Cause.URL_FAILS, Cause.IDLE)
         if self._url.failures < self._url.rule.failures_max:
             return ()
-        text = f"{self._url.failures} health checks in a row failed; the last one: {self._url.text}"
+        text = f"{self._url.failures} consecutive health checks failed; last error: {self._url.text}"
         return self._fail(Cause.URL_FAILS, text)
 
 

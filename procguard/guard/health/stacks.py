@@ -71,9 +71,9 @@ def take_stacks(pid: int, stack_signals: Sequence[tuple[int, int]] = ()) -> Stac
     for sender, number in stack_signals[:PROCESSES_MAX]:
         if text := _by_signal(sender, number):
             return Stacks(_bounded(text), "faulthandler")
-        wanting.append(f"process {sender} wrote nothing upon signal {number}")
+        wanting.append(f"process {sender} wrote no stack trace after signal {number}")
     if not stack_signals:
-        wanting.append("no process of it called procguard.client.stack_dumps.write_stacks_when_asked()")
+        wanting.append("the worker did not call procguard.client.stack_dumps.write_stacks_when_asked()")
     return Stacks("", "; ".join(wanting))
 
 

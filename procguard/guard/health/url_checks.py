@@ -44,7 +44,7 @@ def checked_url(url: str) -> SplitResult:
         usable = False
     if not usable or not url.isascii() or not url.isprintable() or " " in url:
         raise UsageError(
-            f"health_check_url: {url!r} cannot be asked; write one such as http://127.0.0.1:8080/health"
+            f"health_check_url: {url!r} is not a valid URL; use a URL such as http://127.0.0.1:8080/health"
         )
     return parts
 
@@ -62,7 +62,7 @@ def ask(url: str, timeout_s: float) -> tuple[bool, str]:
     except UsageError as error:
         return False, str(error)
     except TimeoutError:
-        return False, f"no answer within {timeout_s:g} s"
+        return False, f"no response within {timeout_s:g} s"
     except OSError as error:
         return False, f"{error.strerror or error}"
     except ValueError as error:
@@ -107,7 +107,7 @@ def _status(connection: socket.socket, deadline: float) -> int:
     match = _STATUS_LINE.match(received)
     if match is None:
         raise ValueError(
-            "the connection was closed without an answer" if not received else "its answer is not HTTP"
+            "the connection was closed without a response" if not received else "the response is not HTTP"
         )
     return int(match[1])
 
@@ -158,11 +158,11 @@ class UrlChecks:
                 self._threads += 1
                 return
             except RuntimeError:  # the limit on threads
-                _log.warning("No thread could be started to ask %s", url)
+                _log.warning("Could not start a health check thread for %s", url)
             if self._threads:
                 return  # it waits for one that comes back
             self._requests.pop()
-        self._on_event(worker_id, UrlCheckDone(number, False, "no thread could be started to ask"))
+        self._on_event(worker_id, UrlCheckDone(number, False, "could not start a health check thread"))
 
     def close(self) -> None:
         """Let the threads end when they are back; does not wait for them."""

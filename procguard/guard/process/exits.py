@@ -97,14 +97,14 @@ class Stop:
 
 def killed_late(stop: Stop, timeout_s: float) -> Stop:
     """The stop of a worker that got SIGKILL because it ignored the stop signal, or was too slow."""
-    late = f"it did not end within {timeout_s:g} s (stop_timeout) and was killed"
+    late = f"killed because it did not exit within {timeout_s:g} s (stop_timeout)"
     return replace(stop, because=f"{stop.because}; {late}" if stop.because else late)
 
 
 _STOPPED_TEXTS = {
     StopReason.OPERATOR: "stopped by operator",
     StopReason.RECOVERY: "stopped for a recovery",
-    StopReason.GAVE_UP: "stopped as the recovery gave up",
+    StopReason.GAVE_UP: "stopped because recovery failed",
     StopReason.SHUTDOWN: "stopped with the guard",
     StopReason.RELOAD: "stopped by a reload",
     StopReason.WATCHDOG: "hung",
@@ -137,7 +137,7 @@ def classify(status: int | None, *, stop: Stop | None = None, oom: bool = False,
 
 def _as_the_kernel_says(status: int | None, *, oom: bool) -> Exit:
     if status is None:
-        return Exit(ExitKind.UNKNOWN, text="ended, nobody can tell how")
+        return Exit(ExitKind.UNKNOWN, text="exited with unknown status")
     number = status & 0x7F
     if number == 0:
         code = status >> 8 & 0xFF
@@ -145,7 +145,7 @@ def _as_the_kernel_says(status: int | None, *, oom: bool) -> Exit:
         return Exit(ExitKind.ERROR if code else ExitKind.CLEAN, code, text=f"exit code {code}{remark}")
     name, core = signal_name(number), bool(status & 0x80)
     if number == signals.SIGKILL and oom:
-        return Exit(ExitKind.OOM, signal=name, text="killed for memory (oom)")
+        return Exit(ExitKind.OOM, signal=name, text="killed by the OOM killer")
     text = f"killed by {name}" + (", core dumped" if core else "")
     return Exit(ExitKind.SIGNAL, signal=name, core_dumped=core, text=text)
 

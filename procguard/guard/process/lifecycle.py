@@ -357,7 +357,8 @@ class Lifecycle:
             self.stage, self._deadline = Stage.UNKILLABLE, inf
             if self._main_process_lives:
                 self.last_exit = Exit(
-                    ExitKind.UNKILLABLE, text="outlives SIGKILL: in a system call (state D)"
+                    ExitKind.UNKILLABLE,
+                    text="still running after SIGKILL, in uninterruptible sleep (state D)",
                 )
             yield PublishUnkillable()
             yield from self._answer_stops(False)

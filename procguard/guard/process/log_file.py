@@ -202,7 +202,7 @@ class LogFile:
             if self._position.stage is Stage.MOVING:
                 self._name_backup()
         except OSError as error:
-            _log.warning("%s: a rotation could not be finished (%s)", self.path, error.strerror)
+            _log.warning("%s: could not finish log rotation (%s)", self.path, error.strerror)
             self._note(Position(self._position.start, self._position.start))
 
     def _finish_cut(self, source: int) -> None:

@@ -60,11 +60,10 @@ class LogFiles:
             descriptor = open_for_appending(path)
         except OSError as error:
             if error.errno in _NO_SPACE:
-                self._report(str(path), f"{path}: no space for a worker's output; it is thrown away")
+                self._report(str(path), f"{path}: no space left; discarding the worker's output")
                 return os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
             raise UsageError(
-                f"log_file: {str(path)!r} cannot be written ({error.strerror}); "
-                "name one that this user can write"
+                f"log_file: {str(path)!r} cannot be written ({error.strerror}); specify a writable file"
             ) from None
         if not is_stream(path):
             self.add(path, bytes_max=bytes_max, backups=backups, descriptor=descriptor)
@@ -171,7 +170,7 @@ class LogFiles:
             try:
                 pause_s = self.rotate(now - looked_at)
             except Exception:  # noqa: BLE001 - a bug of ours: logged, and the loop goes on
-                _log.exception("A bug in ProcGuard: rotating log files failed; please report it")
+                _log.exception("Internal error while rotating log files; please report this bug")
                 pause_s = CHECK_INTERVAL_S
             looked_at = now
 
@@ -182,14 +181,14 @@ class LogFiles:
             except OSError as error:
                 self._report(
                     str(file.path),
-                    f"{file.path}: could not be rotated ({error.strerror}); its oldest part is given up",
+                    f"{file.path}: could not be rotated ({error.strerror}); discarding its oldest output",
                 )
                 file.drop_unfinished_backup()
                 if error.errno in _NO_SPACE:
                     file.drop_oldest_backup()
                 file.cut_front(keep=False)
         except OSError as error:
-            self._report(str(file.path), f"{file.path}: cannot be kept short: {error.strerror}")
+            self._report(str(file.path), f"{file.path}: cannot enforce the size limit: {error.strerror}")
 
     def _check_free_space(self, folders: set[Path]) -> None:
         self.full_directories = tuple(sorted(filter(is_disk_full, folders)))

@@ -78,14 +78,14 @@ LISTENERS_WAIT_S = 1.0
 
 
 class ProcessManager:
-    """All workers of one guard.
+    """Starts, stops, and adopts local worker processes. Thread-safe.
 
     Args:
-        state_dir: where logs and records of running workers are kept, for the next guard to adopt them. Left
-            out, it is a temporary directory, and nothing can be adopted.
+        state_dir: Directory for logs and for the process records that :meth:`adopt` uses. Defaults to a
+            temporary directory, which makes adoption impossible.
 
     Raises:
-        StateError: the directory cannot be used.
+        StateError: The directory cannot be used.
     """
 
     def __init__(self, state_dir: Path | str | None = None) -> None:
@@ -104,21 +104,20 @@ class ProcessManager:
             self._book = RecordBook(self.state_dir)
         except OSError as error:
             raise StateError(
-                f"{state_dir}: workers cannot be recorded here ({error.strerror}); "
-                "name a directory that this user can write to"
+                f"{state_dir}: cannot store process records ({error.strerror}); specify a writable directory"
             ) from None
 
     # --- workers ---
 
     def register_worker_config(self, worker_id: str, config: WorkerConfig | Mapping[str, Any]) -> None:
-        """Make a worker known, or give a known one another configuration, which counts from its next start
-        on.
+        """Register a worker or update its configuration. An update applies from the next start.
 
         Args:
-            config: a mapping has the keys of the YAML's ``workers``; ``worker_id`` may be left out.
+            worker_id: Unique name of the worker.
+            config: Worker settings, with the keys of a ``workers`` entry. ``worker_id`` is optional.
 
         Raises:
-            UsageError: a key does not fit; names it, its value and the remedy.
+            UsageError: A setting is invalid.
         """
         validated = parse_worker(worker_id, config)
         with self._lock:
@@ -132,13 +131,13 @@ class ProcessManager:
         return worker_id in self._workers
 
     def unregister_worker(self, worker_id: str) -> None:
-        """Forget a worker of which nothing lives; raises ``UsageError`` for one that runs."""
+        """Remove a stopped worker. Raises ``UsageError`` if it is still running."""
         worker = self._worker(worker_id)
 
         def unregister() -> None:
             if worker.lifecycle.stoppable:
                 raise UsageError(
-                    f"{worker_id}: is {worker.status.state.value}; stop it before it is forgotten"
+                    f"{worker_id}: is {worker.status.state.value}; stop it before unregistering it"
                 )
             with self._lock:
                 self._workers.pop(worker_id, None)
@@ -150,18 +149,18 @@ class ProcessManager:
     def start_worker(
         self, worker_id: str, *, delay_s: float = 0.0, environment: Mapping[str, str] | None = None
     ) -> bool:
-        """Start a worker, or have it started in ``delay_s`` seconds (then this returns at once).
-
-        A worker whose last process, or an orphan of it, still lives is started when that has ended.
+        """Start a worker, after all processes from its previous run have exited.
 
         Args:
-            environment: wins over the configuration's ``env`` and what is inherited.
+            worker_id: The worker to start.
+            delay_s: If positive, schedule the start this many seconds from now and return immediately.
+            environment: Environment variables that override the configured and inherited ones.
 
         Returns:
-            True, also when it runs already; False when something of its last start cannot be killed.
+            True if the worker is running or scheduled. False if an earlier process cannot be killed.
 
         Raises:
-            UsageError: it cannot be started; names the key, the value and the remedy.
+            UsageError: The command cannot be started.
         """
         return self.begin_start(worker_id, delay_s, environment or {}).result()
 
@@ -172,14 +171,10 @@ class ProcessManager:
         environment: Mapping[str, str],
         output: Output | None = None,
     ) -> Future[bool]:
-        """``start_worker`` for one who does not wait: the future has its result, or fails as it does.
-
-        Args:
-            output: in the place of the files that the worker's settings name.
-        """
+        """Non-blocking version of :meth:`start_worker`. ``output`` overrides the configured log files."""
         worker = self._worker(worker_id)
         if not (isfinite(delay_s) and delay_s >= 0):
-            raise UsageError(f"delay_s: {delay_s!r} is no time span; give seconds, such as 0 or 2.5")
+            raise UsageError(f"delay_s: {delay_s!r} is not a valid duration; pass seconds, such as 0 or 2.5")
         return self._submit(lambda future: worker.start(future, delay_s, dict(environment), output))
 
     def stop_worker(
@@ -190,44 +185,46 @@ class ProcessManager:
         reason: StopReason = StopReason.OPERATOR,
         because: str = "",
     ) -> bool:
-        """Stop a worker with all it has started; a start that is due is cancelled.
+        """Stop a worker and its descendants, and cancel any scheduled start.
 
-        It gets the stop signal, and after ``stop_timeout`` seconds SIGKILL; with ``force`` SIGKILL at once.
+        The worker receives ``stop_signal``, followed by SIGKILL after ``stop_timeout`` seconds.
 
         Args:
-            because: told to people with the reason, such as "no heartbeat for 10.0 s".
+            worker_id: The worker to stop.
+            force: Send SIGKILL immediately.
+            reason: Category recorded with the exit.
+            because: Human-readable detail, such as "no heartbeat for 10.0 s".
 
         Returns:
-            True when nothing of it lives any longer, also if nothing did.
+            True if no process of the worker is left.
         """
         return self.begin_stop(worker_id, Stop(reason, because), force).result()
 
     def begin_stop(self, worker_id: str, stop: Stop, force: bool = False) -> Future[bool]:
-        """``stop_worker`` for one who does not wait."""
+        """Non-blocking version of :meth:`stop_worker`."""
         return self._begin_stop({self._worker(worker_id): stop}, force)[worker_id]
 
     def stop_workers(self, stops: Mapping[str, Stop], force: bool = False) -> dict[str, bool]:
-        """``stop_worker`` for several at once, each for its own reason; by worker."""
+        """Stop several workers concurrently, each with its own reason. Returns the results by worker ID."""
         return self._stop({self._worker(worker_id): stop for worker_id, stop in stops.items()}, force)
 
     def stop_all_workers(
         self, force: bool = False, *, reason: StopReason = StopReason.OPERATOR, because: str = ""
     ) -> dict[str, bool]:
-        """``stop_worker`` for all at once, by worker."""
+        """Stop all workers concurrently. Returns the results by worker ID."""
         return self._stop_all(Stop(reason, because), force=force)
 
     def restart_worker(self, worker_id: str) -> bool:
-        """Stop a worker and start it again; one that does not run is started.
+        """Restart a worker, or start it if it is not running.
 
-        Returns False when it could not be stopped. Raises ``UsageError`` as ``start_worker``.
+        Returns False if it could not be stopped. Raises ``UsageError`` if it cannot be started.
         """
         return self._restart([self._worker(worker_id)])[worker_id].result()
 
     def restart_healthy_workers(self, exclude_ids: Collection[str] = ()) -> dict[str, bool]:
-        """Restart those that run, and start those that ``stop_all_workers`` has stopped.
+        """Restart running workers, and start those stopped by :meth:`stop_all_workers`.
 
-        What has failed, has finished, was stopped by name or is due to start stays as it is, and so do
-        ``exclude_ids``.
+        Skips ``exclude_ids`` and workers that failed, finished, were stopped individually, or are scheduled.
         """
         with self._lock:
             healthy = [
@@ -246,9 +243,9 @@ class ProcessManager:
         return started
 
     def kill_worker(self, worker_id: str, signal: str | int) -> bool:
-        """Send a signal to a worker's process; what comes of it counts as the worker's own doing.
+        """Send a signal to a worker's main process. A resulting exit does not count as a requested stop.
 
-        Returns False when there is no process. Raises ``UsageError`` for what is no signal.
+        Returns False if the worker is not running. Raises ``UsageError`` if the signal is invalid.
         """
         worker = self._worker(worker_id)
         number = signal_number(signal, "signal")
@@ -257,11 +254,11 @@ class ProcessManager:
     # --- what is known ---
 
     def get_worker_status(self, worker_id: str) -> WorkerStatus:
-        """The worker as it is now; never waits. Raises ``UsageError`` for one that is not registered."""
+        """Return a worker's status without blocking. Raises ``UsageError`` if it is not registered."""
         return self._worker(worker_id).status
 
     def statuses(self) -> dict[str, WorkerStatus]:
-        """Of all workers, in the order of registration; never waits."""
+        """Return the status of every worker in registration order, without blocking."""
         with self._lock:
             return {worker_id: worker.status for worker_id, worker in self._workers.items()}
 
@@ -270,30 +267,32 @@ class ProcessManager:
         return self._made_context.log_files.full_directories if self._made_context else ()
 
     def tail(self, worker_id: str, bytes_max: int = TAIL_BYTES, stream: str = "stderr") -> bytes:
-        """The last bytes that the worker's present (or last) run has printed."""
+        """Return up to ``bytes_max`` bytes from the end of the output of the worker's latest run."""
         return self._context.log_files.tail(self._log_path(worker_id, stream), bytes_max)
 
     def read_log(
         self, worker_id: str, stream: str, offset: int | None = None, bytes_max: int = TAIL_BYTES
     ) -> LogPart:
-        """A part of all that the worker has ever printed to ``stdout`` or ``stderr``.
+        """Read part of a worker's log, across restarts and rotations.
 
         Args:
-            offset: from the first byte ever; where older ones are kept no longer, the part begins later.
-                None: the last ``bytes_max`` bytes.
+            worker_id: The worker whose log to read.
+            stream: ``"stdout"`` or ``"stderr"``.
+            offset: Position counted from the first byte ever written. If it has been rotated out, reading
+                starts at the oldest retained byte. None reads the end of the log.
+            bytes_max: Maximum number of bytes to return.
         """
         return self._context.log_files.read(self._log_path(worker_id, stream), offset, bytes_max)
 
     def advance_log(self, worker_id: str, stream: str, offset: int) -> None:
-        """Others know the worker's log up to ``offset``: where it ends before, it was begun anew, and what it
-        holds counts from there on."""
+        """Renumber a log to start at ``offset`` if it ends before that, because it was recreated."""
         self._context.log_files.advance(self._log_path(worker_id, stream), offset)
 
     def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:
-        """Have ``callback`` called with all that happens to workers from now on.
+        """Register a callback for worker events.
 
-        It runs on the thread that watches all of them: it must return quickly, and must not start or stop a
-        worker itself (hand that to a thread). What it raises is logged.
+        The callback runs on the event loop thread. It must return quickly and must not start or stop
+        workers. Exceptions are logged.
         """
         with self._lock:
             self._subscribers.append(callback)
@@ -301,19 +300,20 @@ class ProcessManager:
     # --- beginning and end ---
 
     def adopt(self) -> list[str]:
-        """Take over the registered workers that an earlier guard with this ``state_dir`` started and that
-        live.
+        """Adopt registered workers that a previous guard with the same ``state_dir`` left running.
 
-        Where a worker's main process is gone, its orphans are ended, and its end, which nobody saw, is told
-        to subscribers. Returns the adopted workers' ids.
+        If a worker's main process has exited, its orphans are killed and subscribers are notified.
+
+        Returns:
+            The IDs of the adopted workers.
         """
         return self._adopt_among(list(self._workers))
 
     def adopt_strangers(self) -> dict[str, WorkerConfig]:
-        """Take over what an earlier guard with this ``state_dir`` started and nobody has registered here.
+        """Adopt unregistered workers that a previous guard with the same ``state_dir`` left running.
 
-        They are registered with settings that are good for stopping them, and for nothing else: those that
-        their records hold. Returns these settings.
+        Returns:
+            Their recorded settings by worker ID, which are sufficient only for stopping them.
         """
         boot = proc.boot_id()
         strangers = {
@@ -328,7 +328,7 @@ class ProcessManager:
         return strangers
 
     def close(self, stop: bool = True) -> None:
-        """Stop all workers, or leave them to the next guard, and end all threads. Idempotent."""
+        """Shut down. With ``stop=False``, workers keep running and can be adopted later. Idempotent."""
         with self._lock:
             if self._closed:
                 return
@@ -362,7 +362,7 @@ class ProcessManager:
             try:
                 callback(event)
             except Exception:  # noqa: BLE001 - a subscriber's mistake: logged, the others hear of it
-                _log.exception("A subscriber of worker events failed; the event was %s", event)
+                _log.exception("A worker event subscriber raised an exception for %s", event)
 
     def _end_orphans_later(self, worker: Worker, kill: bool) -> None:
         self._orphan_searches[worker] = kill or self._orphan_searches.get(worker, False)
@@ -395,8 +395,8 @@ class ProcessManager:
         for worker_id, record in records.items():
             if worker_id not in self._workers and _lives(record.pid, record.start_ticks):
                 _log.warning(
-                    "%s is not in the configuration any more, but a process of it runs on (pid %d); "
-                    "`procguard reload` ends it",
+                    "%s is no longer in the configuration but is still running (pid %d); run `procguard "
+                    "reload` to stop it",
                     record.worker_id, record.pid,
                 )  # fmt: skip
 
@@ -437,7 +437,7 @@ class ProcessManager:
         with self._lock:
             if self._made_context is None:
                 if self._closed:
-                    raise UsageError("this ProcessManager is closed; make another one")
+                    raise UsageError("this ProcessManager is closed; create a new one")
                 loop = EventLoop("procguard-processes", self._end_orphans)
                 self._made_context = WorkerContext(
                     loop=loop,
@@ -460,28 +460,25 @@ class ProcessManager:
             worker = self._workers.get(worker_id)
             known = ", ".join(self._workers) or "none"
         if worker is None:
-            raise UsageError(f"worker_id: {worker_id!r} is not registered; those that are: {known}")
+            raise UsageError(f"worker_id: {worker_id!r} is not registered; registered workers: {known}")
         return worker
 
     def _log_path(self, worker_id: str, stream: str) -> Path:
         worker = self._worker(worker_id)
         files = {"stdout": worker.log_file, "stderr": worker.error_file}
         if stream not in files:
-            raise UsageError(f"stream: {stream!r} is none; say stdout or stderr")
+            raise UsageError(f"stream: {stream!r} is invalid; use stdout or stderr")
         return files[stream]
 
     def _submit(self, call: Callable[[Future[bool]], None]) -> Future[bool]:
         if self._closed:
-            raise UsageError("this ProcessManager is closed; make another one")
+            raise UsageError("this ProcessManager is closed; create a new one")
         if self._pid != os.getpid():
-            raise UsageError(
-                "this ProcessManager belongs to the process that forked this one; make another one"
-            )
+            raise UsageError("this ProcessManager cannot be used in a forked child; create a new one")
         loop = self._context.loop
         if loop.is_current_thread:
             raise UsageError(
-                "a subscriber must not start or stop workers itself, as all of them wait for it; "
-                "have another thread do it"
+                "a subscriber callback cannot start or stop workers; call this from another thread"
             )
         return loop.submit(call)
 

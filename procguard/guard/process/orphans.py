@@ -136,9 +136,7 @@ class OrphanFinder:
         self._was_subreaper = _is_subreaper()
         self.subreaper = self._was_subreaper or _set_subreaper(True)
         if not self.subreaper:
-            _log.warning(
-                "this system has no subreapers: what workers leave behind is looked for in all of /proc"
-            )
+            _log.warning("Child subreapers are unavailable; scanning /proc for orphaned processes instead")
         self._orphans: dict[int, int] = {}
         """Start time by pid, of children of ours that were seen alive as a worker's."""
         self._without_environment: set[ProcessId] = set()

@@ -66,6 +66,6 @@ class PidFile:
 
     def _unusable(self, why: str) -> UsageError:
         return UsageError(
-            f"{self._worker_id}: pid_file: {str(self._path)!r} cannot be written ({why}); "
-            "name a file in a directory that this user can write to"
+            f"{self._worker_id}: pid_file: {str(self._path)!r} cannot be written ({why}); specify a file "
+            "in a writable directory"
         )

@@ -71,7 +71,7 @@ class Reaper:
     def _start(self) -> None:
         stat = proc.find_stat(os.getpid())
         if self._starts >= STARTS_MAX or stat is None:
-            _log.error("the reaper cannot be kept alive: workers told to end with the guard will outlive it")
+            _log.error("The reaper process keeps exiting; on_supervisor_death: kill will have no effect")
             return
         self._starts += 1
         command = [sys.executable, "-I", "-S", str(PROGRAM), str(os.getpid()), str(stat.start_ticks)]
@@ -86,7 +86,9 @@ class Reaper:
                 )
             self._pidfd = pidfd_open(self._process.pid)
         except OSError as error:
-            _log.error("no reaper (%s): workers told to end with the guard will outlive it", error)
+            _log.error(
+                "Cannot start the reaper process (%s); on_supervisor_death: kill will have no effect", error
+            )
             return
         assert self._process.stdin is not None
         os.set_blocking(self._process.stdin.fileno(), False)
@@ -101,7 +103,7 @@ class Reaper:
         except BrokenPipeError:  # it has just died: _restart tells the next one
             pass
         except BlockingIOError:
-            _log.error("the reaper (pid %d) does not read; it is replaced", self._process.pid)
+            _log.error("The reaper process (pid %d) is unresponsive; restarting it", self._process.pid)
             self._process.send_signal(signal.SIGKILL)
 
     def _restart(self) -> None:
@@ -111,7 +113,7 @@ class Reaper:
         assert reaper is not None
         reaper.wait()
         _close_pipe(reaper)
-        _log.warning("the reaper (pid %d) has died; another one is started", reaper.pid)
+        _log.warning("The reaper process (pid %d) exited; restarting it", reaper.pid)
         self._start()
 
 

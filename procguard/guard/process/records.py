@@ -81,8 +81,8 @@ class RecordBook:
             replace_file(path, content.encode(), mode=0o644)
         except OSError as error:
             _log.error(
-                "%s: no record of this start could be written to %s (%s); after a crash of the guard it "
-                "will be looked for in /proc",
+                "%s: cannot write the process record %s (%s); a restarted guard will search /proc for this "
+                "worker",
                 record.worker_id, path, error.strerror,
             )  # fmt: skip
 
@@ -104,27 +104,27 @@ class RecordBook:
             with open(os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as file:
                 return parse(json.loads(file.read(RECORD_BYTES_MAX)))
         except (OSError, ValueError, RecursionError) as error:
-            _log.warning("%s: is no record of a process (%s); it counts as lost", path, error)
+            _log.warning("%s: ignoring invalid process record (%s)", path, error)
             return None
 
 
 def parse(content: Any) -> Record:
     """A record from its JSON. Raises ``ValueError``."""
     if not isinstance(content, dict) or content.get("version") != VERSION:
-        raise ValueError(f"no record of version {VERSION}")
+        raise ValueError(f"expected record version {VERSION}")
     texts = [content.get(name) for name in ("worker_id", "token", "boot_id", "config_hash")]
     numbers = [content.get(name) for name in ("pid", "start_ticks")]
     started_at = content.get("started_at")
     if not all(isinstance(text, str) for text in texts) or len(str(texts[1])) != 2 * KEY_LENGTH:
-        raise ValueError("a field is missing or no text")
+        raise ValueError("a field is missing or is not a string")
     if not all(number is None or (type(number) is int and number >= 0) for number in numbers):
-        raise ValueError("pid or start_ticks is no number")
+        raise ValueError("pid or start_ticks is not a number")
     if type(started_at) not in (int, float):
-        raise ValueError("started_at is no number")
+        raise ValueError("started_at is not a number")
     worker_id, token, boot_id, config_hash = map(str, texts)
     ending = content.get("ending", {})
     if not isinstance(ending, dict):
-        raise ValueError("ending is no mapping")
+        raise ValueError("ending is not a mapping")
     return Record(
         worker_id, token, boot_id, config_hash, float(str(started_at)), numbers[0], numbers[1], ending
     )

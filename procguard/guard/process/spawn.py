@@ -34,7 +34,7 @@ GUARDS_OWN_VARIABLES = (
 )
 """What is said to the guard alone: a worker must not answer its supervisor in its place, nor print the token
 with all its other variables."""
-NO_ROOM = "no further process can be started"
+NO_ROOM = "cannot create another process"
 """So an error begins that is not the command's fault."""
 
 
@@ -127,7 +127,7 @@ def spawn(
     """
     if working_dir is not None and not os.path.isdir(working_dir):
         raise UsageError(
-            f"{worker_id}: working_dir: {working_dir!r} is no directory; make it, or name another"
+            f"{worker_id}: working_dir: {working_dir!r} is not a directory; create it or correct the path"
         )
     try:
         with fork_lock:
@@ -150,7 +150,7 @@ def spawn(
         with contextlib.suppress(ProcessLookupError):
             os.killpg(popen.pid, signal.SIGKILL)
         popen.wait()
-        raise UsageError(f"{worker_id}: cannot be watched ({error.strerror}); raise ulimit -n") from None
+        raise UsageError(f"{worker_id}: cannot be monitored ({error.strerror}); raise ulimit -n") from None
 
 
 def environment_of(
@@ -179,16 +179,16 @@ def _explain(
     number = error.errno if isinstance(error, OSError) else None
     text = f"command: {program!r}"
     if number == errno.ENOENT and _exists(program, working_dir, environment):
-        return f"{text}: the interpreter that its first line names was not found; correct that line"
+        return f"{text}: the interpreter in its #! line was not found; correct that line"
     if number in (errno.ENOENT, errno.ENOTDIR):
         where = "no such file" if "/" in program else f"not found in PATH={environment.get('PATH', '')}"
         return f"{text}: {where}; correct it, or give its full path"
     if number == errno.EACCES:
-        return f"{text}: may not be executed; check its path and do chmod +x"
+        return f"{text}: permission denied; check the path and run chmod +x"
     if number == errno.ENOEXEC:
-        return f"{text}: is no program; a script's first line must name its interpreter, such as #!/bin/sh"
+        return f"{text}: invalid executable format; a script must start with a line such as #!/bin/sh"
     if number in (errno.EAGAIN, errno.ENOMEM):
-        return f"{NO_ROOM} ({error}); check ulimit -u and the memory that is free"
+        return f"{NO_ROOM} ({error}); check ulimit -u and available memory"
     if number == errno.E2BIG:
         return "command and env together are too long for this system; pass a file instead"
     if number in (errno.EMFILE, errno.ENFILE):

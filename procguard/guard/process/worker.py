@@ -325,7 +325,7 @@ class Worker:
             self._step(lifecycle.SpawnFailed(str(error)))
             return
         except Exception as error:  # noqa: BLE001 - a bug of ours: told, and whoever asked hears of it
-            _log.exception("A bug in ProcGuard: the start of %s failed; please report it", self._name)
+            _log.exception("Internal error while starting %s; please report this bug", self._name)
             self._step(lifecycle.SpawnFailed(f"{self._name}: {error!r}"))
             return
         self._starts += 1
@@ -412,7 +412,7 @@ class Worker:
             level = logging.WARNING if daemon else logging.INFO
             one = self._orphan_count == 1
             what = "1 process behind; it was" if one else f"{self._orphan_count} processes behind; they were"
-            _log.log(level, "%s left %s ended%s", self._name, what, remedy)
+            _log.log(level, "%s left %s terminated%s", self._name, what, remedy)
         self._process = self.orphan_search = self._pid_file = None
         self._release_log_files()
         self._context.book.remove(self._name)

@@ -84,7 +84,7 @@ class Chain:
         self._failed = failed
         if not failed:
             return self._begin_follow_up()
-        _log.warning("Recovery of %s begins", ", ".join(failed))
+        _log.warning("Starting recovery of %s", ", ".join(failed))
         reassign = self._settings.task_reassignment
         rules = Rules(stop_all=False) if finished else Rules(self._settings.stop_all_on_failure, reassign)
         saves = self._hooks.saves and not finished
@@ -231,7 +231,7 @@ class Chain:
         self._state.update_anyway(change)
         records = self._state.document.workers
         due = {w: at for w in ended if w in records and (at := records[w].start_due) is not None}
-        _log.info("%s ended in good order; starting again: %s", ", ".join(ended), ", ".join(due) or "nobody")
+        _log.info("%s exited successfully; restarting: %s", ", ".join(ended), ", ".join(due) or "none")
         errors = self._desired.start_when_due(
             due, deadline=self._deadline, interrupted=lambda: self._must_stop_again(journal)
         )
@@ -273,10 +273,10 @@ class Chain:
             else:
                 self._state.update_anyway(lambda document: change(document, False))
         except StateError as error:
-            _log.error("No task is reassigned, because that could not be written: %s", error)
+            _log.error("Tasks were not reassigned because the state could not be saved: %s", error)
             self._state.update_anyway(lambda document: change(document, False))
         for worker_id, why in self._journal().left_out:
-            _log.warning("Worker %s stays out: %s", worker_id, why)
+            _log.warning("Worker %s will not be restarted: %s", worker_id, why)
 
     def _tick_off_restart(self, errors: Mapping[str, str]) -> None:
         """In the last attempt, those who could not be started stay out."""
@@ -342,10 +342,10 @@ class Chain:
             jitter = self._clock.jitter()
             self._clock.sleep(backoff_delay(journal.attempt, ATTEMPT_DELAY_S, ATTEMPT_DELAY_MAX_S, jitter))
         elif journal.stop_all:
-            why = f"{error}; given up after attempt {journal.attempt}"
+            why = f"{error}; reached max_recovery_attempts ({journal.attempt})"
             self._set_journal(replace(journal, hopeless=why))
         else:
-            _log.error("Recovery attempt %d, the last, failed: %s", journal.attempt, error)
+            _log.error("Final recovery attempt %d failed: %s", journal.attempt, error)
             if journal.step is Step.READY:
                 self._tick_off()
         self._deadline = self._clock.now() + self._settings.recovery_timeout
@@ -361,7 +361,7 @@ class Chain:
     def _give_up(self, journal: Journal, reason: str) -> RecoveryOutcome:
         """The end is written first: a guard that dies while it stops the others leaves no half of a chain."""
         outcome = self._outcome(OutcomeKind.GAVE_UP, journal, reason, EXIT_GAVE_UP)
-        _log.error("Recovery gives up: %s", reason)
+        _log.error("Recovery failed: %s", reason)
         self._desired.start_queue.cancel(self._workers.states())
         gave_up = PermanentFailure(reason, EXIT_GAVE_UP, journal.started_at)
         self._state.update_anyway(
@@ -381,7 +381,7 @@ class Chain:
         started = ", ".join([w for w in journal.start if w not in away and w not in delays_s])
         said = [f"{started} restarted"] if started else []
         said += [*outcome.later, *[f"{w} restarts as soon as it can be reached" for w in sorted(away)]]
-        _log.info("Recovery %d is over: %s", journal.number, ", ".join(said) or "nobody restarted")
+        _log.info("Recovery %d is over: %s", journal.number, ", ".join(said) or "no workers restarted")
         return outcome
 
     def _delays(self, worker_ids: Collection[str]) -> dict[str, float]:

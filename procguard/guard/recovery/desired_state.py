@@ -232,7 +232,7 @@ class DesiredState:
         start anew with all the others."""
         if self._state.document.ending:
             if left := sorted(self._workers.living_here()):
-                _log.warning("The guard before this one was killed while it stopped %s", ", ".join(left))
+                _log.warning("The previous guard was killed while stopping %s", ", ".join(left))
                 self._workers.stop(left, StopReason.SHUTDOWN)
             self._state.update_anyway(lambda document: replace(document, ending=False))
 
@@ -309,7 +309,7 @@ class DesiredState:
             try:
                 self._state.update_if_kept(lambda document: self.with_orphans(document, starting))
             except StateError as error:
-                _log.error("Tasks stay in the queue, because their move could not be written: %s", error)
+                _log.error("Tasks stay in the queue because the state could not be saved: %s", error)
 
     def _change(self, worker_ids: Collection[str], change: Callable[[WorkerRecord], WorkerRecord]) -> None:
         """Change these records, in one write; none if that changes nothing."""
@@ -330,7 +330,7 @@ class Completion(NamedTuple):
 
     @property
     def text(self) -> str:
-        return f"failed for good: {', '.join(self.failed)}" if self.failed else "every worker has finished"
+        return f"failed permanently: {', '.join(self.failed)}" if self.failed else "every worker has finished"
 
 
 def completion_of(

@@ -57,24 +57,25 @@ _NOTHING = RecoveryOutcome(OutcomeKind.NOTHING_TO_DO)
 
 
 class FailureHandler:
-    """Recovers from failures, by the rules of ``recovery_config``. Thread-safe.
+    """Recovers failed workers and executes start, stop, and restart requests. Thread-safe.
 
     Args:
-        recovery_config: keys of the YAML's ``recovery``; all optional.
-        adapter: a ``CommunicationAdapter``: its ``wait_ready`` is waited for after a restart, and its
-            ``environment`` goes to the workers.
-        checkpoint: a ``CheckpointAdapter``, called before a stop and after a restart.
-        worker_config: a worker's settings; None: asked of the process manager if it can tell.
-        environment: variables for a worker's start besides all others.
-        health: a worker's health; one that runs and is not ready by this is waited for by those that depend
-            on it. None: all that run are ready.
-        clock: monotonic seconds.
-        wall_clock: Unix seconds.
-        chance: from 0 to below 1, at random.
-        pause: lets that many seconds pass; None: really, and no longer than until ``close``.
+        state_manager: Stores the desired state and the progress of a recovery.
+        process_manager: Starts and stops the workers.
+        recovery_config: Settings from the ``recovery`` section. All keys are optional.
+        adapter: A ``CommunicationAdapter``. Workers receive its ``environment``, and a recovery waits for
+            its ``wait_ready``.
+        checkpoint: A ``CheckpointAdapter``, called before workers stop and after they restart.
+        worker_config: Returns a worker's settings. Defaults to ``process_manager.worker_config``, if any.
+        environment: Returns additional environment variables for a worker.
+        health: Returns a worker's health, for ``depends_on``. If None, every running worker is ready.
+        clock: Returns monotonic time in seconds.
+        wall_clock: Returns Unix time in seconds.
+        chance: Returns a random number in [0, 1), for backoff jitter.
+        pause: Sleeps for a number of seconds. The default is interrupted by :meth:`close`.
 
     Raises:
-        UsageError: a key of the configuration that cannot be.
+        UsageError: ``recovery_config`` is invalid.
     """
 
     def __init__(
@@ -136,36 +137,37 @@ class FailureHandler:
 
     @property
     def in_progress(self) -> bool:
-        """A chain is under way, or was when the last guard ended."""
+        """Whether a recovery is running, or was interrupted when the previous guard exited."""
         return self._state.document.recovery is not None
 
     @property
     def history(self) -> list[RecoveryOutcome]:
-        """The last outcomes, oldest first."""
+        """Recent recovery outcomes, oldest first."""
         with self._lock:
             return list(self._history)
 
     @property
     def gave_up(self) -> PermanentFailure | None:
-        """Why nothing is recovered any more; an operator's start ends it."""
+        """The permanent failure that stopped recovery, or None. Cleared by :meth:`start`."""
         return self._state.document.gave_up
 
     def completion(self) -> Completion | None:
-        """Set once every worker has ended and none will start again. None while anything is under way, and
-        after the recovery has given up, which its outcome tells."""
+        """Return the final result once all workers have exited and none will restart.
+
+        Returns None during a recovery or reload, and after a permanent recovery failure.
+        """
         completion = self._desired.completion(recovers=self.settings.enable_auto_recovery)
         document = self._state.document
         busy = document.recovery is not None or document.gave_up is not None or document.reloading
         return None if busy else completion
 
     def is_start_due(self, worker_id: str) -> bool:
-        """A start of this worker was asked for and may not have happened yet."""
+        """Return whether a start of this worker is pending."""
         record = self._state.document.workers.get(worker_id)
         return record is not None and record.start_due is not None
 
     def subscribe(self, callback: Callable[[RecoveryOutcome], object]) -> None:
-        """Have ``callback`` called with the outcome of each recovery, on the thread that recovers: it must
-        return quickly. What it raises is logged."""
+        """Register a callback for recovery outcomes. It must return quickly. Exceptions are logged."""
         with self._lock:
             self._subscribers.append(callback)
 
@@ -178,25 +180,25 @@ class FailureHandler:
         pids: Mapping[str, int | None] | None = None,
         hung: Mapping[str, str] | None = None,
     ) -> RecoveryOutcome:
-        """Recover from the failure of these workers; returns when that is over.
+        """Recover failed workers, and block until the recovery is complete.
 
         Args:
-            pids: of which process each report is, where that is known: a worker that has another one by
-                now is not restarted for it.
-            hung: why those of them have failed that still run, such as "no heartbeat for 10.0 s"; it is told
-                as the reason why they were stopped.
+            failed_workers: IDs of the failed workers.
+            pids: The failed PID per worker, if known. A report about a replaced process is ignored.
+            hung: The failure reason per worker that is still running, such as "no heartbeat for 10.0 s".
 
         Raises:
-            UsageError: none of them is known.
+            UsageError: None of the workers is registered.
         """
         return self._wait_for(self._accept(failed_workers, pids or {}, hung or {}))
 
     def handle_end(self, ended_workers: Iterable[str]) -> RecoveryOutcome:
-        """Start workers again that ended in good order (``restart: always``). Nobody else is stopped
-        for it, but it counts, and is delayed, as after a failure.
+        """Restart workers that exited successfully (``restart: always``), without stopping any others.
+
+        Restart limits and backoff apply as they do after a failure.
 
         Raises:
-            UsageError: none of them is known.
+            UsageError: None of the workers is registered.
         """
         ended = _unique(ended_workers)
         return self._wait_for(self._accept(ended, dict.fromkeys(ended), {}, finished=True))
@@ -209,12 +211,10 @@ class FailureHandler:
         hung: Mapping[str, str] | None = None,
         then: Callable[[RecoveryOutcome], object] = lambda outcome: None,
     ) -> None:
-        """``handle_failure`` for those who must not wait, such as a monitor that goes on looking.
-
-        The failure is known when this returns; a thread does the rest and gives ``then`` the outcome.
+        """Non-blocking version of :meth:`handle_failure`. A background thread passes the outcome to ``then``.
 
         Raises:
-            UsageError: none of them is known.
+            UsageError: None of the workers is registered.
         """
         report = self._accept(failed_workers, pids or {}, hung or {})
 
@@ -222,7 +222,7 @@ class FailureHandler:
             try:
                 then(self._wait_for(report))
             except Exception:  # noqa: BLE001 - a bug of ours, or of ``then``: nobody waits here who could hear of it
-                _log.exception("A recovery ended badly")
+                _log.exception("Unexpected error during recovery")
 
         threading.Thread(target=recover, name="procguard-recovery", daemon=True).start()
 
@@ -243,13 +243,13 @@ class FailureHandler:
                 f"failed_workers: {', '.join(map(repr, unknown))}: not registered with the process manager"
             )
             if not known:
-                raise UsageError(f"{error}; register_worker_config makes a worker known")
+                raise UsageError(f"{error}; call register_worker_config first")
             _log.error("%s", error)
         report = FailureReport({w: pids.get(w, now_pids[w]) for w in known}, hung, finished)
         if self.gave_up or self._closing.is_set():
             report.outcome = self._refusal()
         elif not self.settings.enable_auto_recovery:
-            what = "ended in good order" if finished else "failed"
+            what = "exited successfully" if finished else "failed"
             _log.warning("%s %s; enable_auto_recovery is off", ", ".join(known), what)
             report.outcome = RecoveryOutcome(OutcomeKind.DISABLED, tuple(known))
             self._publish(report.outcome)
@@ -277,13 +277,14 @@ class FailureHandler:
     def resume(
         self, also: Iterable[str] = (), *, first: Callable[[DesiredState], object] = lambda desired: None
     ) -> RecoveryOutcome:
-        """Finish what an earlier guard began, and start what is to run. To be called once living workers are
-        adopted; does nothing when there is nothing to do.
+        """Finish a previous guard's interrupted work, and start the workers that should be running.
+
+        Call this after adopting running workers.
 
         Args:
-            also: workers that run from the beginning, unless they were stopped by an operator or left out.
-                One that cannot be started has failed, as if it had died.
-            first: done before all else, while nobody else stops or starts a worker.
+            also: Workers to start unless they are recorded as stopped, failed, or finished. A failed start
+                is handled like a crash.
+            first: Called first, with the recovery lock held.
         """
         configured, recovers = set(also), self.settings.enable_auto_recovery
         errors: dict[str, str] = {}
@@ -297,7 +298,10 @@ class FailureHandler:
             first(self._desired)
             self._desired.finish_end()  # unless that has done it
             if self.gave_up is not None:
-                _log.warning("The guard before this one gave up: %s; beginning anew", self.gave_up.reason)
+                _log.warning(
+                    "Recovery failed under the previous guard: %s; resetting restart counts",
+                    self.gave_up.reason,
+                )
                 self._desired.reset_failures(self._state.document.workers.keys())
             outcome = self._recover()
             if outcome.kind is not OutcomeKind.GAVE_UP:
@@ -325,26 +329,26 @@ class FailureHandler:
     # --- operators; never refused as busy. Each answers by worker whether it is so now.
 
     def start(self, worker_ids: Iterable[str]) -> dict[str, bool]:
-        """Have these workers run. Their failures so far are forgotten, and so is that they were left out.
+        """Start workers and reset their failure history. Returns success by worker ID.
 
         Raises:
-            UsageError: one of them is not known.
-            GuardError: the guard is about to end.
+            UsageError: A worker is not registered.
+            GuardError: The guard is shutting down.
         """
         return self._start(self._checked(worker_ids), stop_first=False)
 
     def stop(self, worker_ids: Iterable[str], force: bool = False) -> dict[str, bool]:
-        """Have these workers stopped until an operator starts them; does not wait for a chain to end.
+        """Stop workers until they are explicitly started. Does not wait for a running recovery.
 
         Raises:
-            UsageError: one of them is not known.
+            UsageError: A worker is not registered.
         """
         asked = self._checked(worker_ids)
         unkillable = self._desired.stop(asked, force)
         return {worker_id: worker_id not in unkillable for worker_id in asked}
 
     def restart(self, worker_ids: Iterable[str]) -> dict[str, bool]:
-        """Stop these workers and start them again. Raises as ``start``."""
+        """Restart workers. Returns and raises like :meth:`start`."""
         return self._start(self._checked(worker_ids), stop_first=True)
 
     def _start(self, asked: list[str], *, stop_first: bool) -> dict[str, bool]:
@@ -361,8 +365,7 @@ class FailureHandler:
 
     @contextmanager
     def between_recoveries(self) -> Iterator[DesiredState]:
-        """To change which workers are to run: no chain and no operator's start is under way meanwhile. Raises
-        ``GuardError`` when the guard is about to end."""
+        """Hold the recovery lock to change the desired state. Raises ``GuardError`` during shutdown."""
         with self._in_turn_to_start():
             self._recover()
             yield self._desired
@@ -370,7 +373,7 @@ class FailureHandler:
     # --- to be told by whoever hears the process manager's events; these return at once
 
     def worker_started(self, worker_id: str) -> None:
-        """A process of this worker runs."""
+        """Record that a worker's process has started."""
         if self._state.document.ending:  # it is adopted only to be stopped, and its start is yet to come
             return
         record = self._state.document.workers.get(worker_id)
@@ -378,8 +381,9 @@ class FailureHandler:
             self._in_background(lambda: self._desired.clear_start_due([worker_id]))
 
     def worker_finished(self, worker_id: str) -> None:
-        """It has ended in good order. With ``restart: always`` it starts again. Otherwise it does not, and
-        should the guard be killed, the next one does not start it either; after an orderly ``close`` it does.
+        """Record that a worker exited successfully, and restart it if it has ``restart: always``.
+
+        A finished worker stays finished after a guard crash, but runs again after a graceful guard restart.
         """
         config = self._workers.config_of(worker_id)
         if config is not None and config.restart == "always":
@@ -388,8 +392,7 @@ class FailureHandler:
             self._in_background(lambda: self._desired.record_finished([worker_id]))
 
     def worker_returned(self, worker_id: str) -> None:
-        """Its launcher, on another machine, is in touch, for the first time or again. After a restart of the
-        guard hundreds come at once: they are looked at together."""
+        """Record that a remote worker's launcher has connected. Reconciliation runs in the background."""
         with self._lock:
             is_first = not self._returned
             self._returned.add(worker_id)
@@ -397,8 +400,7 @@ class FailureHandler:
             self._in_background(self.bring_back)
 
     def bring_back(self, *worker_ids: str) -> None:
-        """Have workers that were out of reach run, or not, as was decided meanwhile, perhaps by an earlier
-        guard; with all who have returned since. Waits for the recovery that is under way."""
+        """Start or stop reconnected workers to match the desired state, after any running recovery."""
         with self._in_turn():
             with self._lock:
                 back, self._returned = {*worker_ids, *self._returned}, set()
@@ -413,8 +415,10 @@ class FailureHandler:
             self.handle_end([worker_id])
 
     def close(self) -> None:
-        """The guard ends in good order: what is under way stops between two steps, and the next guard's
-        ``resume`` goes on with it. To be called before the workers are stopped."""
+        """Begin a graceful shutdown. Call this before stopping the workers.
+
+        A running recovery pauses between steps, and the next guard's :meth:`resume` continues it.
+        """
         self._closing.set()
         with self._lock:
             threads = tuple(self._background)
@@ -424,7 +428,7 @@ class FailureHandler:
             self._desired.close()
 
     def closed(self) -> None:
-        """To be called once the workers are stopped: else the next guard stops those that live then."""
+        """Record that shutdown has stopped the workers. Otherwise, the next guard stops any that remain."""
         self._desired.closed()
 
     # --- inside
@@ -455,7 +459,7 @@ class FailureHandler:
 
     def _publish(self, outcome: RecoveryOutcome) -> None:
         if outcome.left_out and outcome.kind is not OutcomeKind.GAVE_UP:
-            out = "; ".join(f"{worker_id} stays out: {why}" for worker_id, why in outcome.left_out)
+            out = "; ".join(f"{worker_id} not restarted: {why}" for worker_id, why in outcome.left_out)
             _log.warning("R%s; %s", outcome.text[1:], out)
         with self._lock:
             subscribers = tuple(self._subscribers)
@@ -463,7 +467,7 @@ class FailureHandler:
             try:
                 callback(outcome)
             except Exception:  # noqa: BLE001 - a bug in the callback does not end the recovery; told here
-                _log.exception("A subscriber to recoveries raised")
+                _log.exception("A recovery subscriber raised an exception")
 
     def _checked(self, worker_ids: Iterable[str]) -> list[str]:
         """Raises ``UsageError`` for one that is not known."""
@@ -472,7 +476,7 @@ class FailureHandler:
         for worker_id in asked:
             if worker_id not in known:
                 names = ", ".join(known) or "none"
-                raise UsageError(f"there is no worker {worker_id!r}; these are known: {names}")
+                raise UsageError(f"no worker {worker_id!r}; known workers: {names}")
         return asked
 
     def _in_background(self, call: Callable[[], None]) -> None:
@@ -487,7 +491,9 @@ class FailureHandler:
     @contextmanager
     def _in_turn(self) -> Iterator[None]:
         if in_hook():
-            raise UsageError("a hook of the recovery cannot wait for its end; ask from another thread")
+            raise UsageError(
+                "a recovery hook cannot wait for its own recovery; call this from another thread"
+            )
         queue = self._desired.start_queue
         self._waiting_threads.add(threading.get_ident())
         with self._turn:
@@ -513,7 +519,7 @@ class FailureHandler:
 
     def _refuse_at_the_end(self) -> None:
         if self._closing.is_set():
-            raise GuardError("the guard is about to end, and starts nobody any more; ask the next one")
+            raise GuardError("the guard is shutting down; try again after it restarts")
 
 
 def _unique(worker_ids: Iterable[str]) -> list[str]:
@@ -530,5 +536,5 @@ def _settings_of(config: Mapping[str, Any] | None) -> RecoveryConfig:
         key = ".".join(map(str, first["loc"]))
         if first["type"] == "extra_forbidden":
             known = ", ".join(RecoveryConfig.model_fields)
-            raise UsageError(f"recovery.{key}: there is no such key; these are: {known}") from None
+            raise UsageError(f"recovery.{key}: unknown key; valid keys: {known}") from None
         raise UsageError(f"recovery.{key}: {first['input']!r}: {first['msg']}") from None

@@ -78,7 +78,7 @@ class Hooks:
         try:
             ready = call_with_timeout(lambda: wait_ready(worker_ids, slice_s), slice_s + READY_GRACE_S)
         except Exception:  # noqa: BLE001 - what somebody else's adapter raises; told here
-            _log.exception("wait_ready failed: the recovery does not wait for it")
+            _log.exception("wait_ready failed; continuing the recovery")
             return True
         if not ready and self._clock.now() - asked_at < READY_POLL_S:
             self._clock.sleep(READY_POLL_S)
@@ -91,9 +91,9 @@ class Hooks:
         try:
             call_with_timeout(lambda: hook(worker_ids), timeout_s)
         except HookTimeout:
-            _log.error("%s of the checkpoint adapter takes longer than %.0f s: going on", name, timeout_s)
+            _log.error("Checkpoint adapter hook %s timed out after %.0f s; continuing", name, timeout_s)
         except Exception:  # noqa: BLE001 - what somebody else's adapter raises; told here
-            _log.exception("%s of the checkpoint adapter failed: going on", name)
+            _log.exception("Checkpoint adapter hook %s failed; continuing", name)
 
 
 _thread = threading.local()

@@ -312,9 +312,13 @@ def _goes_on(view: WorkerView) -> bool:
 
 def _why_out(view: WorkerView, verdict: RestartDecision, moves: Collection[Move]) -> str:
     targets = sorted({move.target for move in moves if move.target is not None})
-    went = f"its tasks went to {', '.join(targets)}" if targets else "its tasks went to the queue"
+    went = (
+        f"its tasks were reassigned to {', '.join(targets)}"
+        if targets
+        else "its tasks were returned to the queue"
+    )
     if not view.may_restart:
-        why = "its settings say restart: never"
+        why = "configured with restart: never"
     elif verdict.delay_s is None:
         why = view.policy.limit_text
     else:

@@ -56,15 +56,15 @@ class ReloadResult(NamedTuple):
             if worker_id not in self.troubles:
                 by_what.setdefault(what, []).append(worker_id)
         by_what.pop("unchanged", None)
-        return "; ".join(f"{what} {', '.join(ids)}" for what, ids in by_what.items()) or "nobody has changed"
+        return "; ".join(f"{what} {', '.join(ids)}" for what, ids in by_what.items()) or "no workers changed"
 
     def log(self) -> None:
         """Tell the log."""
-        _log.info("The configuration was read again: %s", self)
+        _log.info("Configuration reloaded: %s", self)
         for worker_id, why in self.troubles.items():
-            _log.error("%s is not as the configuration says: it %s", worker_id, why)
+            _log.error("Reload incomplete: %s %s", worker_id, why)
         if self.needs_restart:
-            _log.warning("Without effect until the guard is started anew: %s", ", ".join(self.needs_restart))
+            _log.warning("Restart the guard to apply these settings: %s", ", ".join(self.needs_restart))
 
 
 class Reload:
@@ -117,7 +117,7 @@ class Reload:
         if not self._state.document.reloading:
             self._forget_removed()
             return
-        _log.warning("The guard before this one ended in the middle of a reload: going on with it")
+        _log.warning("Resuming a reload that the previous guard did not finish")
         now = time.monotonic()
         records = self._state.document.workers
         due = [w for w, record in records.items() if record.start_due is not None and record.start_due <= now]
@@ -184,7 +184,7 @@ class Reload:
             for worker_id in wanted.keys() - known:
                 self._adapter.register_worker(worker_id)
         except Exception:  # noqa: BLE001 - it may be anybody's: the log hears of it, and the reload goes on
-            _log.exception("The adapter could not be told which workers there are")
+            _log.exception("Could not update the adapter's worker list")
 
 
 def forget_removed_workers(
@@ -211,11 +211,14 @@ def forget_removed_workers(
     for worker_id in removed:
         if tasks := ", ".join(state.tasks_of(worker_id)):
             what = (
-                ", and lives; it keeps its tasks"
+                " but is still running, so it keeps its tasks"
                 if worker_id in living
-                else "; its tasks go to the worker whose `tasks` name them, or to the next that starts"
+                else (
+                    "; its tasks go to the worker that lists them in `tasks`, or to the next worker that "
+                    "starts"
+                )
             )
-            _log.warning("%s is not in the configuration any more%s: %s", worker_id, what, tasks)
+            _log.warning("%s is no longer in the configuration%s: %s", worker_id, what, tasks)
     forgotten = [worker_id for worker_id in removed if worker_id not in living]
     for worker_id in forgotten:
         for task_id in state.tasks_of(worker_id):

@@ -36,7 +36,7 @@ class RestartPolicy(NamedTuple):
     def limit_text(self) -> str:
         """Why a worker does not start again that has reached the limit."""
         if self.max_restarts == 0:
-            return "failed, and may not be restarted (max_restarts 0)"
+            return "failed, and restarts are disabled (max_restarts 0)"
         return f"failed again after {self.max_restarts} restarts within {self.window_s:g} s (max_restarts)"
 
 

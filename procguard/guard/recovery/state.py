@@ -41,16 +41,15 @@ NESTING = 16
 
 
 class StateManager:
-    """The state of one guard.
+    """Persists a guard's worker states, tasks, and recovery progress. Thread-safe.
 
     Args:
-        state_file: read now if it exists; its directory is made. None: nothing is kept.
-        auto_save: write each change at once; otherwise only ``save`` and ``close`` write, and a guard that is
-            killed forgets what came after.
-        boot_id: of this boot; None: asked of the kernel.
+        state_file: File to load and save. Its directory is created. If None, state is kept in memory only.
+        auto_save: Save every change immediately. If False, only :meth:`save` and :meth:`close` write.
+        boot_id: Identifies the current boot. Defaults to the kernel's boot ID.
 
     Raises:
-        StateError: the file cannot be used, or a newer version has written it.
+        StateError: The file is unusable or was written by a newer version.
     """
 
     def __init__(
@@ -74,40 +73,39 @@ class StateManager:
 
     @property
     def path(self) -> Path | None:
-        """Where the state is kept."""
+        """Path of the state file, or None."""
         return self._file.path if self._file else None
 
     @property
     def unsaved(self) -> bool:
-        """Something is in memory only."""
+        """Whether there are unsaved changes."""
         with self._lock:
             return self._saved_count < self._changes_count
 
     def lock(self) -> None:
-        """Keep other guards out until ``close``, and read what the last one left. Raises ``StateError``."""
+        """Lock the state file until :meth:`close`, and reload it. Raises ``StateError`` if it is in use."""
         if self._file:
             self._file.lock()
             if not self.unsaved:
                 self.load()
 
     def check_lock(self) -> None:
-        """Log an error once if the lock file was removed. Nothing can be put right here; but whoever removed
-        it should hear of it before the next guard does."""
+        """Log an error, once, if the lock file has been removed."""
         is_there = self._file is None or self._file.lock_exists
         if self._lock_was_there and not is_there:
             assert self.path is not None
             _log.error(
-                "%s: the guard's lock was removed while it runs. It cannot be asked any more, and a second "
-                "guard would not be refused: end this one with `kill %d`, and start it again",
+                "%s: the guard's lock was removed, so it is unreachable and a second guard could start; "
+                "stop it with `kill %d` and restart it",
                 self.path.parent, os.getpid(),
             )  # fmt: skip
         self._lock_was_there = is_there
 
     def load(self) -> bool:
-        """Take over what the file holds, in place of what is in memory; False if it holds nothing.
+        """Replace the in-memory state with the file's contents. Returns False if there is no valid file.
 
         Raises:
-            StateError: it cannot be read, or a newer version has written it.
+            StateError: The file cannot be read or was written by a newer version.
         """
         if self._file is None:
             return False
@@ -121,7 +119,7 @@ class StateManager:
         return True
 
     def save(self) -> None:
-        """Write now. Raises ``StateError``."""
+        """Write the state file. Raises ``StateError`` on failure."""
         with self._lock:
             self._changes_count += 1
             self._durable_due = True
@@ -129,13 +127,13 @@ class StateManager:
         self._write_up_to(mine, told=True)
 
     def close(self) -> None:
-        """Let another guard use the file. Without ``auto_save``, what has changed is written first."""
+        """Release the lock. If ``auto_save`` is off, save pending changes first."""
         if self._file:
             if not self._auto_save and self.unsaved:
                 try:
                     self.save()
                 except StateError as error:
-                    _log.error("%s; what has changed since it was last written is lost", error)
+                    _log.error("%s; changes since the last save are lost", error)
             with self._writing:
                 self._file.close()
 
@@ -143,22 +141,22 @@ class StateManager:
 
     @property
     def document(self) -> Document:
-        """Everything, as of now; it does not change any more."""
+        """An immutable snapshot of the entire state."""
         with self._lock:
             return self._document
 
     def update(
         self, change: Callable[[Document], Document], *, durable: bool = True, later: bool = False
     ) -> Document:
-        """Change several things in one write; all or none of them are ever read.
+        """Apply a change atomically and return the new state.
 
         Args:
-            change: makes the new document of the present one; pure, and may raise to change nothing.
-            durable: a power failure must not undo it either.
-            later: the next change's write is soon enough.
+            change: Pure function from the current document to the new one. If it raises, nothing changes.
+            durable: Make the change survive a power failure.
+            later: Defer saving until the next change.
 
         Raises:
-            StateError: it is in memory, but could not be written. Said once, until a write succeeds again.
+            StateError: The change was applied in memory but not saved. Raised once until a save succeeds.
         """
         with self._lock:
             changed = change(self._document)
@@ -175,18 +173,15 @@ class StateManager:
     def update_anyway(
         self, change: Callable[[Document], Document], *, durable: bool = False, later: bool = False
     ) -> None:
-        """As ``update``, for those who go on in memory while the disk is full; that is logged, once.
-
-        ``durable`` is off: of a recovery's progress nothing is left after a power failure but dead processes.
-        """
+        """Like :meth:`update`, but only log a failed save. Not durable by default."""
         with contextlib.suppress(StateError):
             self.update(change, durable=durable, later=later)
 
     def update_if_kept(self, change: Callable[[Document], Document]) -> Document:
-        """As ``update``, but what cannot be written does not happen.
+        """Like :meth:`update`, but apply the change only if it can be saved.
 
         Raises:
-            StateError: it could not be written; nothing has changed.
+            StateError: The change could not be saved and was discarded.
         """
         if self._file is None or not self._auto_save:
             return self.update(change)
@@ -212,29 +207,25 @@ class StateManager:
     # --- workers
 
     def get_worker_state(self, worker_id: str) -> dict[str, Any]:
-        """What is known of a worker: the fields of ``update_worker_state``, ``tasks`` and what the recovery
-        keeps.
-
-        Empty for a worker that nobody has mentioned.
-        """
+        """Return a worker's custom fields, tasks, and recovery state. Empty for an unknown worker."""
         document = self.document
         mentioned = worker_id in document.workers or tasks.tasks_of(task_table(document), worker_id)
         return _state_of(document, worker_id) if mentioned else {}
 
     def worker_states(self) -> dict[str, dict[str, Any]]:
-        """``get_worker_state`` of each worker."""
+        """Return the state of every worker by worker ID."""
         document = self.document
         return {worker_id: _state_of(document, worker_id) for worker_id in document.workers}
 
     def update_worker_state(self, worker_id: str, **fields: Any) -> None:
-        """Remember something of a worker; JSON values.
+        """Store custom fields for a worker.
 
         Raises:
-            UsageError: a value is no JSON, or the recovery keeps a field of that name itself.
-            StateError: as in ``update``.
+            UsageError: A value is not JSON-serializable, or a field name is reserved.
+            StateError: The change could not be saved.
         """
         if taken := sorted(OWN_FIELDS & fields.keys()):
-            raise UsageError(f"worker {worker_id}: {taken[0]!r} is kept by the recovery; choose another name")
+            raise UsageError(f"worker {worker_id}: {taken[0]!r} is a reserved field; choose another name")
         kept = {name: _json(value, f"worker {worker_id}: {name}") for name, value in fields.items()}
 
         def change(document: Document) -> Document:
@@ -244,7 +235,7 @@ class StateManager:
         self.update(change)
 
     def forget_worker(self, worker_id: str) -> None:
-        """It is no longer there; its tasks go to the queue, for the next one that starts."""
+        """Remove a worker, and queue its tasks for the next worker that starts."""
 
         def change(document: Document) -> Document:
             table = task_table(document)
@@ -257,7 +248,7 @@ class StateManager:
     # --- tasks; all of these raise StateError as ``update`` does, and UsageError where the name does not fit
 
     def tasks(self) -> dict[str, dict[str, Any]]:
-        """Each task's ``worker_id``, ``payload`` and ``state``: assigned, queued or completed."""
+        """Return each task's ``worker_id``, ``payload``, and ``state`` (assigned, queued, or completed)."""
         return {
             task_id: {
                 "worker_id": task.worker_id,
@@ -268,32 +259,32 @@ class StateManager:
         }
 
     def task_queue(self) -> list[str]:
-        """Tasks of nobody, the first to be taken first."""
+        """Return the IDs of unassigned tasks in queue order."""
         return list(self.document.task_queue)
 
     def tasks_of(self, worker_id: str) -> list[str]:
-        """The tasks of a worker, in the order in which they were added."""
+        """Return a worker's task IDs in the order they were added."""
         return tasks.tasks_of(task_table(self.document), worker_id)
 
     def add_task(self, task_id: str, payload: Any = None, worker_id: str | None = None) -> None:
-        """Make a task of a worker, which it reaches at its next start; without one it goes to the queue."""
-        payload = _json(payload, f"task {task_id}: its payload")
+        """Add a task. The worker receives it at its next start. Without ``worker_id``, the task is queued."""
+        payload = _json(payload, f"task {task_id}: payload")
         _name(task_id, "task_id")
         if worker_id is not None:
             _name(worker_id, "worker_id")
         self._update_tasks(lambda table: tasks.add(table, task_id, payload, worker_id))
 
     def assign_task(self, task_id: str, worker_id: str) -> None:
-        """Give a task to a worker, from another one or from the queue."""
+        """Move a task to a worker, from the queue or from another worker."""
         _name(worker_id, "worker_id")
         self._update_tasks(lambda table: tasks.assign(table, task_id, worker_id))
 
     def enqueue_task(self, task_id: str, payload: Any = None) -> None:
-        """Make a task of nobody."""
+        """Add an unassigned task to the queue."""
         self.add_task(task_id, payload)
 
     def next_task(self, worker_id: str) -> str | None:
-        """Give a worker the first task of the queue; None if there is none."""
+        """Assign the first queued task to a worker. Returns its ID, or None if the queue is empty."""
         _name(worker_id, "worker_id")
         given: list[str | None] = []
 
@@ -306,18 +297,18 @@ class StateManager:
         return given[-1]
 
     def complete_task(self, task_id: str) -> None:
-        """The task is done; nobody gets it any more."""
+        """Mark a task as completed, so that it is never assigned again."""
         self._update_tasks(lambda table: tasks.complete(table, task_id))
 
     def reassign_tasks(self, failed: str | Iterable[str], target: str) -> list[str]:
-        """Give all tasks of those who failed to ``target``; which they were.
+        """Move all tasks of the failed workers to ``target``, and return the task IDs.
 
-        The caller knows that the failed are dead: of two living workers with one task, both would work on it.
+        The failed workers must have exited. Otherwise, two workers could process the same task.
         """
         sources = {failed} if isinstance(failed, str) else set(failed)
         _name(target, "target")
         if target in sources:
-            raise UsageError(f"target: {target!r} is one of those who failed; name another worker")
+            raise UsageError(f"target: {target!r} is one of the failed workers; choose another worker")
         given: list[str] = []
 
         def change(table: TaskTable) -> TaskTable:
@@ -353,7 +344,7 @@ class StateManager:
             except StateError as error:
                 self.write_error = str(error)
                 if first:
-                    _log.error("%s; ProcGuard goes on, and tries again with each change", error)
+                    _log.error("%s; continuing with the state in memory and retrying", error)
                 if first or told:
                     raise
                 return
@@ -366,14 +357,19 @@ class StateManager:
             self._durable_due = False
         if self.write_error:
             self.write_error = ""
-            _log.info("%s: can be written again", self.path)
+            _log.info("%s: writable again", self.path)
 
     def _write(self, content: bytes, durable: bool) -> None:
         assert self._file is not None
         self._file.write(content, durable)
 
     def _broken(self, aside: Path, wrong: str) -> None:
-        _log.warning("%s: cannot be understood (%s); kept as %s, and begun anew", self.path, wrong, aside)
+        _log.warning(
+            "%s: invalid state file (%s); moved it to %s and starting with an empty state",
+            self.path,
+            wrong,
+            aside,
+        )
 
     def _of_this_boot(self, found: Document) -> Document:
         if found.boot_id == self._boot_id:
@@ -425,13 +421,13 @@ def _json(value: Any, what: str) -> Any:
         text = json.dumps(value, allow_nan=False)
         from_json("[" * NESTING + text + "]" * NESTING)
     except (TypeError, ValueError, RecursionError) as error:
-        raise UsageError(f"{what}: {_short(value)} is no JSON value ({error})") from None
+        raise UsageError(f"{what}: {_short(value)} is not JSON-serializable ({error})") from None
     return from_json(text)
 
 
 def _name(value: Any, what: str) -> str:
     if not isinstance(value, str) or not value or not value.isprintable():
-        raise UsageError(f"{what}: {_short(value)} is not a name; write printable text")
+        raise UsageError(f"{what}: {_short(value)} is not a valid name; use a non-empty printable string")
     return value
 
 
@@ -439,5 +435,5 @@ def _short(value: Any) -> str:
     try:
         text = repr(value)
     except RecursionError:
-        return "what was given"
+        return "the value"
     return text if len(text) <= 60 else text[:60] + "..."

@@ -38,7 +38,7 @@ FILE_BYTES_MAX = 256 << 20
 LEFT_OUT_FINISHED = "it has finished"
 """In ``WorkerRecord.left_out``: it ended in good order, and the next guard does not start it either, should
 this one be killed."""
-REMEDY = "state_file must name a file in a directory that this user can write to, with space left"
+REMEDY = "state_file must be a file in a writable directory with free space"
 
 
 @dataclass(frozen=True, slots=True)
@@ -102,14 +102,12 @@ def check(document: Document) -> None:
     tasks.check(tasks.TaskTable(document.tasks, document.task_queue))
     for worker_id, record in document.workers.items():
         if not all(map(isfinite, [*record.restarts.due, record.start_due or 0.0])):
-            raise ValueError(f"workers.{worker_id}: a time that is none")
+            raise ValueError(f"workers.{worker_id}: invalid timestamp")
     journal = document.recovery
     if journal is None:
         return
     if not (0 <= journal.at <= len(journal.steps) and {Step.STOP, Step.RESTART} <= set(journal.steps)):
-        raise ValueError(
-            f"recovery: step {journal.at} of {len(journal.steps)} is none that a chain can be at"
-        )
+        raise ValueError(f"recovery: invalid step {journal.at} of {len(journal.steps)}")
 
 
 class StateFile:
@@ -118,7 +116,7 @@ class StateFile:
     def __init__(self, path: str | Path) -> None:
         self.path = Path(os.path.realpath(path))  # a rename would put the file in the place of a link to it
         self._lock: int | None = None
-        with self._or_state_error("cannot be kept here"):
+        with self._or_state_error("cannot be created"):
             self.path.parent.mkdir(parents=True, exist_ok=True)
 
     def lock(self) -> None:
@@ -134,8 +132,8 @@ class StateFile:
                 self._lock = lock_file(self._beside("lock"))
         except Locked as error:
             raise StateError(
-                f"{self.path}: in use by another guard (pid {error.pid}); stop that one, or give this one a "
-                "state.state_file of its own"
+                f"{self.path}: in use by another guard (pid {error.pid}); stop that guard, or use a "
+                "different state.state_file"
             ) from None
         own(self)  # or a forked child would hold the lock when we have ended
 
@@ -166,7 +164,7 @@ class StateFile:
         try:
             return self._understood(content)
         except ValueError as error:
-            with self._or_state_error("is broken, and cannot be set aside"):
+            with self._or_state_error("is corrupt and cannot be renamed"):
                 aside = self._set_aside()
             on_broken(aside, str(error))
             return None
@@ -203,11 +201,11 @@ class StateFile:
             version = _VERSIONED.validate_json(content).get("version")
             if type(version) is int and version > VERSION:
                 raise StateError(
-                    f"{self.path}: written by a newer ProcGuard (version {version} of the file, this one "
-                    f"knows {VERSION}); start that one, or give this one another state.state_file"
+                    f"{self.path}: written by a newer ProcGuard (format version {version}, supported: "
+                    f"{VERSION}); upgrade ProcGuard, or use a different state.state_file"
                 )
             if type(version) is not int or version != VERSION:
-                raise ValueError(f"version {version!r} is none that was ever written")
+                raise ValueError(f"unknown format version {version!r}")
             document = _DOCUMENT.validate_json(content)
         except ValidationError as error:
             first = error.errors(include_url=False)[0]

@@ -68,15 +68,15 @@ def check(table: TaskTable) -> None:
     for task_id, task in table.tasks.items():
         places = queued.pop(task_id, 0) + (task.worker_id is not None) + task.completed
         if places != 1:
-            raise ValueError(f"task {task_id!r} stands in {places} places")
+            raise ValueError(f"task {task_id!r} appears in {places} places")
     if queued:
-        raise ValueError(f"the queue holds {next(iter(queued))!r}, which is no task")
+        raise ValueError(f"the queue contains the unknown task {next(iter(queued))!r}")
 
 
 def add(table: TaskTable, task_id: str, payload: Any, worker_id: str | None) -> TaskTable:
     """With a new task, of a worker or at the end of the queue. Raises ``UsageError`` if the name is taken."""
     if task_id in table.tasks:
-        raise UsageError(f"task {task_id!r} exists already; complete it first, or use another task_id")
+        raise UsageError(f"task {task_id!r} already exists; use another task_id")
     queue = table.queue if worker_id is not None else (*table.queue, task_id)
     return TaskTable({**table.tasks, task_id: Task(payload, worker_id)}, queue)
 
@@ -163,10 +163,10 @@ def assign_orphans(
 
 def _open_task(table: TaskTable, task_id: str) -> Task:
     if task_id not in table.tasks:
-        raise UsageError(f"there is no task {task_id!r}; add_task makes one")
+        raise UsageError(f"unknown task {task_id!r}; create it with add_task")
     task = table.tasks[task_id]
     if task.completed:
-        raise UsageError(f"task {task_id!r} is completed; work that is to be done again needs a new task_id")
+        raise UsageError(f"task {task_id!r} is completed; use a new task_id to run it again")
     return task
 
 

@@ -238,7 +238,9 @@ class Workers:
                 environment[TASKS_FILE_VARIABLE] = str(path)
         if not environment:
             _log.error(
-                "%s starts without its tasks: too many for a variable, and no file for them", worker_id
+                "Starting %s without its tasks: the list is too long for PROCGUARD_TASKS, and there is no "
+                "tasks file",
+                worker_id,
             )
         return environment
 
@@ -261,7 +263,7 @@ def _written(path: Path, text: str) -> bool:
         path.parent.mkdir(parents=True, exist_ok=True)
         replace_file(path, text.encode())
     except OSError as error:
-        _log.error("%s: cannot be written (%s); its worker has its tasks from the variable", path, error)
+        _log.error("%s: cannot be written (%s); tasks are passed only in PROCGUARD_TASKS", path, error)
         return False
     return True
 

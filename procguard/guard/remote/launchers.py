@@ -94,7 +94,9 @@ class Launchers:
                 self._loop = EventLoop("procguard-launchers", lambda: None, self._clock)
                 for worker_id, known in self._list.read().items():
                     self._add(known)
-                    _log.info("%s: its launcher on %s is expected", worker_id, known.registration.host)
+                    _log.info(
+                        "%s: waiting for its launcher on %s to reconnect", worker_id, known.registration.host
+                    )
                 self._loop.call_soon(self._look)
 
     def close(self) -> None:
@@ -105,7 +107,7 @@ class Launchers:
             if loop is not None:
                 self._remember()
         for (worker_id, number), future in waiting.items():
-            future.set_result(CommandDone(worker_id, number, False, "the guard ends"))
+            future.set_result(CommandDone(worker_id, number, False, "the guard is shutting down"))
         if loop is not None:
             loop.close()
 
@@ -115,12 +117,12 @@ class Launchers:
         worker_id = registration.worker_id
         if self._is_local(worker_id):
             raise Conflict(
-                f"worker_id = {worker_id!r} is a worker of the guard's own machine; choose another name"
+                f"worker_id = {worker_id!r} is used by a local worker of the guard; choose another name"
             )
         config = settings_of(registration)
         with self._lock:
             if self._loop is None:
-                raise NotRegistered("the guard is starting, or about to end; register again")
+                raise NotRegistered("the guard is starting or shutting down; register again")
             if (session := self._sessions.get(worker_id)) is None:
                 self._add(KnownLauncher(registration=registration))
             else:
@@ -132,7 +134,7 @@ class Launchers:
             self._remember()
             self._loop.call_soon(self._look)
             log_ends = {stream: self._log(worker_id, stream).end for stream in self.log_paths(worker_id)}
-        _log.info("%s: its launcher on %s is here (pid %d)", worker_id, registration.host, registration.pid)
+        _log.info("%s: launcher on %s registered (pid %d)", worker_id, registration.host, registration.pid)
         return Registered(
             epoch=self.epoch,
             heartbeat_interval_s=self._timeout_s / HEARTBEATS_PER_TIMEOUT,
@@ -144,12 +146,12 @@ class Launchers:
     def heartbeat(self, worker_id: str, heartbeat: Heartbeat) -> HeartbeatAnswer:
         with self._registered(worker_id, heartbeat.launcher_id) as session:
             if heartbeat.epoch != self.epoch:
-                raise NotRegistered(f"{worker_id}: the guard was started anew; register again")
+                raise NotRegistered(f"{worker_id}: the guard has restarted; register again")
             was_lost = session.lost
             self._perform(session.heartbeat(heartbeat, self._clock()))
             self._heard_at[worker_id] = self._wall_clock()
             if was_lost:
-                _log.info("%s: its launcher on %s is back", worker_id, session.registration.host)
+                _log.info("%s: launcher on %s reconnected", worker_id, session.registration.host)
                 self._hears_again()
                 self._remember()
                 self._call_soon(self._look)
@@ -173,13 +175,13 @@ class Launchers:
             session = self._sessions.get(worker_id)
             if session is None:
                 known = ", ".join(self._sessions) or "none"
-                raise UsageError(f"no worker {worker_id!r} on another machine; there is {known}")
+                raise UsageError(f"no worker {worker_id!r} on another machine; remote workers: {known}")
             if not session.lost:
-                raise Conflict(f"{worker_id}: its launcher is in touch; stop that one first")
+                raise Conflict(f"{worker_id}: its launcher is still connected; stop the launcher first")
             del self._sessions[worker_id], self._configs[worker_id]
             self._remember()
             self._perform([Forgotten(worker_id)])
-        _log.info("%s is forgotten, as an operator says", worker_id)
+        _log.info("%s was removed by an operator", worker_id)
 
     def remote_workers(self) -> list[RemoteWorkerView]:
         with self._lock:
@@ -213,7 +215,7 @@ class Launchers:
         with self._lock:
             session = self._sessions.get(worker_id)
             if session is None or self._loop is None:
-                future.set_result(CommandDone(worker_id, 0, False, "its launcher is not known any more"))
+                future.set_result(CommandDone(worker_id, 0, False, "its launcher is no longer registered"))
                 return future
             number, effects = session.command(command)
             self._waiting[worker_id, number] = future
@@ -242,14 +244,14 @@ class Launchers:
         with self._lock:
             session = self._sessions.get(worker_id)
             if session is None or self._loop is None or self._is_local(worker_id):
-                raise NotRegistered(f"{worker_id}: the guard does not know this launcher; register first")
+                raise NotRegistered(f"{worker_id}: unknown launcher; register first")
             if launcher_id not in (None, session.registration.launcher_id):
                 raise NotRegistered(f"{worker_id}: another launcher is registered; register first")
             yield session
 
     def _add(self, known: KnownLauncher) -> None:
         if len(self._sessions) >= WORKERS_COUNT_MAX:
-            raise Conflict(f"this guard has {WORKERS_COUNT_MAX} workers on other machines already")
+            raise Conflict(f"this guard has reached its limit of {WORKERS_COUNT_MAX} remote workers")
         worker_id = known.registration.worker_id
         self._configs[worker_id] = settings_of(known.registration)
         self._sessions[worker_id] = RemoteSession(
@@ -264,7 +266,7 @@ class Launchers:
     def _log(self, worker_id: str, stream: str) -> LogCopy:
         paths = self.log_paths(worker_id)
         if stream not in paths:
-            raise UsageError(f"stream: {stream!r} is none; say {' or '.join(paths)}")
+            raise UsageError(f"stream: {stream!r} is invalid; use {' or '.join(paths)}")
         if (worker_id, stream) not in self._logs:
             rotation = self._configs[worker_id].log_rotation
             copy = LogCopy(paths[stream], rotation.max_bytes, rotation.backups)
@@ -310,7 +312,7 @@ class Launchers:
                 return
             now = self._clock()
             if now > self._next_look_at + STALL_S:
-                _log.warning("The guard was held up: no launcher is blamed for its silence")
+                _log.warning("The guard stalled; resetting launcher heartbeat deadlines")
                 for session in self._sessions.values():
                     session.heard_at = now
             lost = [session for session in self._sessions.values() if session.next_deadline() <= now]

@@ -110,4 +110,4 @@ class LogCopy:
         now = time.monotonic()
         if now >= self._silent_until:
             self._silent_until = now + REPORT_INTERVAL_S
-            _log.error("%s: a remote worker's output cannot be kept (%s)", self._path, error.strerror)
+            _log.error("%s: cannot save remote worker output (%s)", self._path, error.strerror)

@@ -49,7 +49,7 @@ class _Message(BaseModel):
 
 
 class ExitReport(_Message):
-    """How a process has ended; the fields of ``process.exits.Exit``."""
+    """How a worker process exited."""
 
     kind: ExitKind
     code: int | None = None
@@ -59,7 +59,7 @@ class ExitReport(_Message):
 
 
 class WorkerReport(_Message):
-    """The worker as it is now, as its launcher sees it."""
+    """A worker's current status, as reported by its launcher."""
 
     state: WorkerState
     health: HealthStatus = HealthStatus.UNKNOWN
@@ -81,7 +81,7 @@ class WorkerReport(_Message):
 
 
 class EventKind(str, Enum):
-    """What has happened to the worker."""
+    """The type of a worker event."""
 
     STARTED = "started"
     ENDED = "ended"
@@ -91,7 +91,7 @@ class EventKind(str, Enum):
 
 
 class RemoteEvent(_Message):
-    """Something that has happened to the worker's process."""
+    """A worker process event."""
 
     seq: Annotated[int, Field(gt=0, lt=1 << 62)]
     """Grows by one with each event of this launcher, also over its own restart."""
@@ -110,7 +110,7 @@ class RemoteEvent(_Message):
 
 
 class CommandVerb(str, Enum):
-    """What a launcher can be told."""
+    """The type of a launcher command."""
 
     START = "start"
     """Have the worker run; nothing happens when it does."""
@@ -119,7 +119,7 @@ class CommandVerb(str, Enum):
 
 
 class RemoteCommand(_Message):
-    """One command. To be done in the order of the numbers, each once."""
+    """A launcher command. Commands are executed once each, in numerical order."""
 
     number: Annotated[int, Field(gt=0, lt=1 << 62)]
     verb: CommandVerb
@@ -139,7 +139,7 @@ class RemoteCommand(_Message):
 
 
 class CommandResult(_Message):
-    """What came of a command: whether it is so now. ``error`` says why not, where that is known."""
+    """Whether a command succeeded, with the reason in ``error`` if it did not."""
 
     number: Number
     ok: bool
@@ -147,7 +147,7 @@ class CommandResult(_Message):
 
 
 class Registration(_Message):
-    """A launcher introduces itself and its worker."""
+    """A request to register a launcher and its worker."""
 
     worker_id: WorkerId
     launcher_id: LauncherId
@@ -165,7 +165,7 @@ class Registration(_Message):
 
 
 class Registered(_Message):
-    """The guard knows the launcher now."""
+    """The response to a successful registration."""
 
     epoch: Number
     """Of this start of the guard; command numbers count within it."""
@@ -180,7 +180,7 @@ class Registered(_Message):
 
 
 class Heartbeat(_Message):
-    """A sign of life, with all that the guard has not confirmed yet."""
+    """A launcher heartbeat, with all events and results that the guard has not acknowledged."""
 
     launcher_id: LauncherId
     epoch: Number
@@ -194,7 +194,7 @@ class Heartbeat(_Message):
 
 
 class HeartbeatAnswer(_Message):
-    """What the launcher is to know and to do."""
+    """Acknowledgments and commands for a launcher."""
 
     epoch: Number
     event_seq: Number

@@ -39,7 +39,7 @@ from procguard.guard.remote.messages import (
 COMMANDS_COUNT_MAX = 1_000
 """Of one worker, not confirmed."""
 _AT_REST = frozenset({WorkerState.STOPPED, WorkerState.FINISHED, WorkerState.FAILED})
-_UNKNOWN_EXIT = Exit(ExitKind.UNKNOWN, text="ended, nobody can tell how")
+_UNKNOWN_EXIT = Exit(ExitKind.UNKNOWN, text="exited with unknown status")
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,8 +153,8 @@ class RemoteSession:
         if registration.launcher_id != known.launcher_id:
             if not self.lost and now < self.heard_at + self._timeout_s:
                 raise Conflict(
-                    f"worker_id = {self.worker_id!r} is in use: its launcher runs on {known.host} (pid "
-                    f"{known.pid}); give this one another worker id, or stop that one"
+                    f"worker_id = {self.worker_id!r} is in use by a launcher on {known.host} (pid "
+                    f"{known.pid}); use another --worker-id, or stop that launcher"
                 )
             self.event_seq = registration.next_event - 1
             self._process_is_known = False
@@ -169,9 +169,7 @@ class RemoteSession:
             NotRegistered: it is of another launcher than the one that is registered.
         """
         if heartbeat.launcher_id != self.registration.launcher_id:
-            raise NotRegistered(
-                f"{self.worker_id}: this launcher is not registered; it has to register first"
-            )
+            raise NotRegistered(f"{self.worker_id}: this launcher is not registered; register first")
         effects: list[Effect] = []
         for event in heartbeat.events:
             if event.seq > self.event_seq:
@@ -226,7 +224,9 @@ class RemoteSession:
             Conflict: too many commands wait.
         """
         if len(self._commands) >= COMMANDS_COUNT_MAX:
-            raise Conflict(f"{self.worker_id}: {COMMANDS_COUNT_MAX} commands wait for its launcher already")
+            raise Conflict(
+                f"{self.worker_id}: {COMMANDS_COUNT_MAX} commands are already queued for its launcher"
+            )
         self._number += 1
         number = self._number
         if self.lost and command.verb is CommandVerb.SIGNAL:
@@ -305,7 +305,7 @@ class RemoteSession:
 
     @property
     def silence_text(self) -> str:
-        return f"no word from its launcher on {self.registration.host} for {self._timeout_s:g} s"
+        return f"no heartbeat from its launcher on {self.registration.host} for {self._timeout_s:g} s"
 
     @property
     def _is_down(self) -> bool:

@@ -186,7 +186,7 @@ class RemoteWorkers:
                 try:
                     callback(effect.event)
                 except Exception:  # noqa: BLE001 - a subscriber's mistake: logged, the others hear of it
-                    _log.exception("A subscriber of worker events failed; the event was %s", effect.event)
+                    _log.exception("A worker event subscriber raised an exception for %s", effect.event)
         elif isinstance(effect, HealthChanged):
             self._health_callback(effect.worker_id, effect.health, effect.reasons)
         elif isinstance(effect, LauncherBack):
@@ -207,5 +207,5 @@ def _tasks_in(path: str | None) -> tuple[dict[str, Any], ...]:
     try:
         return tuple(json.loads(Path(path).read_bytes()))
     except (OSError, ValueError) as error:
-        _log.error("%s: cannot be read (%s); the worker has its tasks from the variable", path, error)
+        _log.error("%s: cannot be read (%s); tasks are passed only in PROCGUARD_TASKS", path, error)
         return ()

@@ -115,9 +115,9 @@ class Admission:
             wait_s = int(guesses.since + GUESSES_WINDOW_S - now) + 1
             raise ApiError(
                 429,
-                "too many wrong tokens have come from this address",
+                "too many invalid tokens from this address",
                 f"{GUESSES_COUNT_MAX} in {GUESSES_WINDOW_S:g} s",
-                f"try again in {wait_s} s, with the right one",
+                f"try again in {wait_s} s with a valid token",
                 {"Retry-After": str(wait_s)},
             )
         if guesses is None:
@@ -158,17 +158,17 @@ def _check_origin(visit: Visit) -> None:
             return
     raise ApiError(
         403,
-        f"a page of {origin[:200]} may not ask this server",
-        "its Origin is not the Host that was asked",
-        "open the server's own page; a proxy before it must pass the header Host on as it is",
+        f"cross-origin requests from {origin[:200]} are not allowed",
+        "the Origin header does not match the Host header",
+        "use this server's dashboard; a reverse proxy must preserve the Host header",
     )
 
 
 def _strange_name(visit: Visit) -> ApiError:
     return ApiError(
         403,
-        f"this machine is not known as {_host_of(visit.headers['host'])[:200]}",
-        "the page of another site could have sent this request (DNS rebinding)",
+        f"unrecognized host name {_host_of(visit.headers['host'])[:200]}",
+        "the request could be a DNS rebinding attack",
         "use http://localhost with the port, or send the token",
     )
 
@@ -177,10 +177,10 @@ def _token_needed(visit: Visit) -> ApiError:
     given = visit.url_token or visit.cookie_token or visit.headers.get("authorization")
     return ApiError(
         401,
-        "the token is wrong" if given else "a token is needed",
+        "invalid token" if given else "a token is required",
         "the request comes from another machine, or through a proxy",
-        f"set {VARIABLE} for a launcher, or send the header `Authorization: Bearer TOKEN`; a token that "
-        "nobody has chosen stands in this server's log, at its start",
+        f"set {VARIABLE} for a launcher, or send the header `Authorization: Bearer TOKEN`; a generated "
+        "token is logged at startup",
         {"WWW-Authenticate": "Bearer"},
     )
 

@@ -100,7 +100,9 @@ class BoundedProtocol(HttpToolsProtocol):
         self._in_head = False
         # All of it may have come at once, and so have passed the look at one without end.
         if len(self.url) + sum(len(name) + len(value) + 4 for name, value in self.headers) > HEAD_BYTES_MAX:
-            raise ValueError("the head is too long")  # uvicorn answers with status 400, and hangs up
+            raise ValueError(
+                "the request headers are too large"
+            )  # uvicorn answers with status 400, and hangs up
         super().on_headers_complete()
 
     def on_message_complete(self) -> None:

@@ -50,7 +50,7 @@ class Gate:
                 await self._keep_token(scope, visit.url_token, send)
                 return
             if "\0" in scope["path"]:
-                raise ApiError(404, "there is no such path", "no name holds a NUL", "see /docs")
+                raise ApiError(404, "path not found", "the path contains a NUL character", "see /docs")
             if scope["method"] == "HEAD":
                 scope = {**scope, "method": "GET"}  # uvicorn keeps the body back
             elif scope["method"] != "GET":
@@ -64,7 +64,7 @@ class Gate:
         try:
             await self._app(scope, receive, send)
         except Exception:  # noqa: BLE001 - a bug of ours: the visitor has had a 500, the log hears the rest
-            _log.exception("A bug in ProcGuard at %s %s; please report it", scope["method"], scope["path"])
+            _log.exception("Internal error in %s %s; please report this bug", scope["method"], scope["path"])
 
     def _visit(self, scope: MutableMapping[str, Any], headers: dict[str, str]) -> Visit:
         client = scope.get("client")
@@ -121,7 +121,7 @@ async def _body(scope: MutableMapping[str, Any], headers: dict[str, str], receiv
     while more:
         message = await receive()
         if message["type"] != "http.request":
-            raise ApiError(400, "the request has no end", "its connection was lost")
+            raise ApiError(400, "incomplete request", "the connection was lost")
         parts.append(message.get("body", b""))
         size += len(parts[-1])
         if size > bytes_max:
@@ -136,7 +136,12 @@ async def _body(scope: MutableMapping[str, Any], headers: dict[str, str], receiv
 
 
 def _too_long(bytes_max: int) -> ApiError:
-    return ApiError(413, "the body is too long", f"this route takes {bytes_max} bytes", "send less at once")
+    return ApiError(
+        413,
+        "the request body is too large",
+        f"the limit for this route is {bytes_max} bytes",
+        "send a smaller request",
+    )
 
 
 def _status_only(send: Send) -> Send:
@@ -167,16 +172,16 @@ _SIGN_IN = """<!doctype html>
 <meta charset="utf-8">
 <meta name="viewport" content="width=device-width">
 <meta name="color-scheme" content="light dark">
-<title>ProcGuard: token needed</title>
+<title>ProcGuard: token required</title>
 <link rel="icon" href="data:,">
 <style>
 body { max-width: 30rem; margin: 18vh auto 0; padding: 0 1.25rem; font: 15px/1.5 system-ui, sans-serif; }
 h1 { font-size: 1.4rem; }
 input, button { padding: .4rem .7rem; font: inherit; }
 </style>
-<h1>A token is needed</h1>
-<p>It is the value of PROCGUARD_TOKEN or web.token. Where nobody has chosen one, it stands in the server's
-log, in the URL of this page.</p>
+<h1>A token is required</h1>
+<p>Enter the value of PROCGUARD_TOKEN or web.token. If neither is set, the server logs a generated token at
+startup, as part of the dashboard URL.</p>
 <form action="/">
 <label>Token <input name="token" type="password" required autofocus></label>
 <button>Open</button>

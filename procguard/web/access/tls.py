@@ -12,18 +12,20 @@ def tls_context(certfile: str, keyfile: str | None) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 
     def refuse_password() -> str:
-        raise ConfigError(f"web.keyfile = {keyfile or certfile!r} asks for a password; use a key without one")
+        raise ConfigError(
+            f"web.keyfile = {keyfile or certfile!r} is password-protected; use an unencrypted key"
+        )
 
     try:
         context.load_cert_chain(certfile, keyfile, refuse_password)
     except ssl.SSLError as error:
         raise ConfigError(
-            f"web.certfile = {certfile!r}, web.keyfile = {keyfile!r}: not a certificate and its key in PEM "
-            f"form ({error.reason or error}); name the two files that belong together"
+            f"web.certfile = {certfile!r}, web.keyfile = {keyfile!r}: invalid certificate or key "
+            f"({error.reason or error}); specify a matching pair in PEM format"
         ) from None
     except OSError as error:
         raise ConfigError(
-            f"web.certfile = {certfile!r}, web.keyfile = {keyfile!r}: one cannot be read ({error.strerror}); "
-            "correct the path, or let the guard's user read it"
+            f"web.certfile = {certfile!r}, web.keyfile = {keyfile!r}: cannot be read ({error.strerror}); "
+            "check the paths and permissions"
         ) from None
     return context

@@ -62,7 +62,11 @@ def _kept(path: Path) -> str:
         if not path.stat().st_mode & 0o077:
             with path.open(encoding="ascii") as file:
                 return token_text(file.read(FILE_BYTES_MAX).strip())
-        _log.warning("%s may be read by others; a new token is made, which launchers must be told", path)
+        _log.warning(
+            "%s is readable by other users; generating a new token. Update PROCGUARD_TOKEN for remote "
+            "workers",
+            path,
+        )
     token = secrets.token_urlsafe(TOKEN_BYTES)
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -70,5 +74,7 @@ def _kept(path: Path) -> str:
             os.unlink(path)
         replace_file(path, f"{token}\n".encode(), mode=0o600)
     except OSError as error:
-        _log.warning("%s cannot be written (%s): the next guard has another token", path, error.strerror)
+        _log.warning(
+            "%s cannot be written (%s); the token will change when the guard restarts", path, error.strerror
+        )
     return token

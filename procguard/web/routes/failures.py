@@ -18,7 +18,7 @@ FAILURES_COUNT_MAX = 1_000
 
 
 class Failure(BaseModel):
-    """A worker's failure; with `id` the whole report is found."""
+    """A worker failure. Use `id` to get the full report."""
 
     model_config = ConfigDict(extra="allow")
 
@@ -43,11 +43,11 @@ class FailureRoutes:
         return router
 
     async def failures(self, count: Annotated[int, Query(ge=0, le=FAILURES_COUNT_MAX)] = 100) -> Response:
-        """The last failures of workers, newest first."""
+        """List recent worker failures, newest first."""
         return json_answer(await self._pools.use_files(partial(self._guard.failures, count)))
 
     async def failure(self, failure_id: str) -> Response:
-        """The whole report of a failure."""
+        """Get the full report of a failure."""
         try:
             return json_answer(await self._pools.use_files(partial(self._guard.failure, failure_id)))
         except UsageError as error:

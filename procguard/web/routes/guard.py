@@ -26,7 +26,7 @@ from procguard.web.snapshots import Snapshots
 
 
 class Verb(str, Enum):
-    """What a worker can be told."""
+    """A worker command."""
 
     START = "start"
     STOP = "stop"
@@ -56,7 +56,7 @@ class ManyCommand(Command):
 
 
 class CommandOutcome(BaseModel):
-    """`ok`: it is so now. `changed`: it was not so before."""
+    """`ok` is true if the command succeeded. `changed` is true if it changed the worker's state."""
 
     worker_id: str
     command: Verb
@@ -85,19 +85,19 @@ class GuardRoutes:
         return router
 
     async def workers(self) -> Response:
-        """The guard, its workers and the recovery under way."""
+        """Get the status of the guard, its workers, and any running recovery."""
         return json_answer(await self._snapshots.get())
 
     async def worker(self, worker_id: str) -> Response:
-        """One worker."""
+        """Get the status of one worker."""
         check_workers(self._guard, [worker_id])
         for worker in (await self._snapshots.get()).workers:
             if worker.worker_id == worker_id:
                 return json_answer(worker)
-        raise ApiError(404, f"worker {worker_id} has come or gone this moment", remedy="ask again")
+        raise ApiError(404, f"worker {worker_id} was just added or removed", remedy="try again")
 
     async def command(self, worker_id: str, command: Command) -> CommandOutcome:
-        """Start, stop, restart or kill a worker. `start` and `stop` said again change nothing."""
+        """Start, stop, restart, or kill a worker. `start` and `stop` are idempotent."""
         return (await self._command([worker_id], command))[worker_id]
 
     async def command_many(self, command: ManyCommand) -> dict[str, CommandOutcome]:
@@ -106,7 +106,7 @@ class GuardRoutes:
         return await self._command(ids, command)
 
     async def tasks(self) -> dict[str, Any]:
-        """Which worker has which tasks, and those that nobody has."""
+        """List assigned and queued tasks."""
         return dict(await self._pools.read(self._guard.tasks))
 
     async def events(
@@ -115,12 +115,14 @@ class GuardRoutes:
         count: Annotated[int, Query(ge=0, le=EVENTS_COUNT_MAX)] = 100,
         status: bool = False,
     ) -> StreamingResponse:
-        """Server-sent events: the last `count`, or those after `Last-Event-ID`, and all that come.
+        """Stream server-sent events, starting with the last `count` or those after `Last-Event-ID`.
 
-        With `status` also the state of all workers, and then each change of it.
+        With `status`, the stream also includes the status of all workers and every change to it.
         """
         if self._stream.is_full:
-            raise ApiError(503, "too many read events already", remedy="close a page, or try again later")
+            raise ApiError(
+                503, "too many open event streams", remedy="close a dashboard tab, or try again later"
+            )
         chunks = self._stream.read(last_event_id, count, status)
         headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
         return StreamingResponse(chunks, media_type="text/event-stream", headers=headers)

@@ -17,7 +17,7 @@ from procguard.web.snapshots import Snapshots
 
 
 class Healthy(BaseModel):
-    """It is."""
+    """A successful probe."""
 
     status: Literal["ok"] = "ok"
 
@@ -47,28 +47,30 @@ class HealthRoutes:
         return router
 
     async def healthz(self) -> Healthy:
-        """The server answers. Needs no token."""
+        """Liveness probe. Does not require a token."""
         return Healthy()
 
     async def readyz(self) -> Healthy:
-        """The guard guards, or the lighthouse answers; otherwise status 503, with the reason.
+        """Readiness probe. Returns 503 unless the guard is supervising or the lighthouse is reachable.
 
-        Who has no token is told the status alone.
+        Without a token, the response has a status code but no body.
         """
         if self._snapshots is None:
             if error := (await self._lighthouse.look()).error:
-                raise ApiError(503, "the lighthouse does not answer", error)
+                raise ApiError(503, "the lighthouse is unreachable", error)
             return Healthy()
         if not self._has_started():
-            raise ApiError(503, "the guard is starting", remedy="ask again in a moment")
+            raise ApiError(503, "the guard is starting", remedy="try again shortly")
         guard = (await self._snapshots.get()).guard
         if guard.state in (GuardState.GAVE_UP, GuardState.STOPPING):
-            what = "has given up" if guard.state == GuardState.GAVE_UP else "is about to end"
+            what = (
+                "could not recover its workers" if guard.state == GuardState.GAVE_UP else "is shutting down"
+            )
             raise ApiError(503, f"the guard {what}", guard.reason)
         return Healthy()
 
     async def metrics(self) -> Response:
-        """For Prometheus."""
+        """Get metrics in Prometheus format."""
         guard = await self._snapshots.get() if self._snapshots else None
         snapshot = (await self._lighthouse.look()).snapshot
         text = exposition(guard, snapshot, has_lighthouse=self._lighthouse.is_named)

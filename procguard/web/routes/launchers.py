@@ -33,7 +33,7 @@ from procguard.web.snapshots import Snapshots
 
 
 class RemoteWorker(BaseModel):
-    """A launcher, and its worker as the guard sees it. Times are Unix seconds of the guard's machine."""
+    """A remote worker and its launcher. Times are Unix seconds on the guard's clock."""
 
     worker_id: str
     host: str
@@ -46,7 +46,7 @@ class RemoteWorker(BaseModel):
 
 
 class RemoteWorkerList(BaseModel):
-    """All workers of other machines."""
+    """All remote workers."""
 
     workers: list[RemoteWorker]
 
@@ -84,13 +84,13 @@ class LauncherRoutes:
         return router
 
     async def register(self, registration: Registration) -> Registered:
-        """A launcher introduces itself and its worker; again whenever it gets a 410."""
+        """Register a launcher and its worker. Repeat after any 410 response."""
         answer = await self._pools.read(partial(self._remote.register, registration))
         self._snapshots.forget()
         return answer
 
     async def heartbeat(self, worker_id: WorkerId, heartbeat: Heartbeat) -> Response:
-        """A launcher's sign of life. Waits up to `wait_s` seconds for a command."""
+        """Send a launcher heartbeat, and wait up to `wait_s` seconds for a command."""
         answer = self._remote.heartbeat(worker_id, heartbeat)
         if heartbeat.wait_s and not answer.commands and self._loop is not None:
             command = self._command_for(worker_id, self._loop)
@@ -109,20 +109,20 @@ class LauncherRoutes:
         offset: Annotated[int, Query(ge=0, lt=1 << 61)],
         launcher_id: LauncherId,
     ) -> LogEnd:
-        """Keep a part of a worker's output: raw bytes, the first of which is the worker's `offset`-th."""
+        """Append raw worker output that starts at byte `offset`."""
         content = await request.body()
         assert len(content) <= LOG_PART_BYTES_MAX  # the gate has seen to it
         call = partial(self._remote.append_log, worker_id, launcher_id, stream, offset, content)
         return LogEnd(end=await self._pools.use_files(call))
 
     async def remote_workers(self) -> Response:
-        """Launchers on other machines, with their workers."""
+        """List remote workers and their launchers."""
         views = await self._pools.read(self._remote.remote_workers)
         snapshots = {worker.worker_id: worker for worker in (await self._snapshots.get()).workers}
         return json_answer({"workers": [_with_worker(view, snapshots) for view in views]})
 
     async def forget(self, worker_id: str) -> None:
-        """Strike off a worker whose machine will not come back."""
+        """Remove a remote worker whose machine is permanently gone."""
         try:
             await self._pools.read(partial(self._remote.forget, worker_id))
         except UsageError as error:

@@ -21,11 +21,11 @@ from procguard.wire.snapshot_messages import Snapshot
 AGE_S_MAX = 0.5
 TIMEOUT_S = 2.0
 KILL_TIMEOUT_S = 10.0
-NOT_NAMED = "no lighthouse is named; set web.lighthouse, or PROCGUARD_LIGHTHOUSE"
+NOT_NAMED = "no lighthouse is configured; set web.lighthouse or PROCGUARD_LIGHTHOUSE"
 
 
 class LighthouseAnswer(BaseModel):
-    """What a lighthouse knows, as `procguard status --json` has it; or why it cannot be asked."""
+    """The lighthouse status in the format of `procguard status --json`, or the reason it is unavailable."""
 
     address: str
     reachable: bool
@@ -34,7 +34,7 @@ class LighthouseAnswer(BaseModel):
 
 
 class KillRequest(BaseModel):
-    """The replica whose present life is to end; `job_id` may be left out where its name says enough."""
+    """The replica to evict. `job_id` is optional if the replica ID is unambiguous."""
 
     model_config = ConfigDict(extra="forbid")
 
@@ -43,7 +43,7 @@ class KillRequest(BaseModel):
 
 
 class ReplicaKilled(BaseModel):
-    """The life that is over."""
+    """The replica incarnation that was evicted."""
 
     job_id: str
     replica_id: str
@@ -63,7 +63,7 @@ def no_events() -> APIRouter:
 
     @router.get("/events", status_code=204)
     async def events() -> None:
-        """There are no workers here. Status 204 is by what server-sent events end for good."""
+        """Return 204, because a standalone lighthouse has no worker events."""
 
     return router
 
@@ -93,7 +93,7 @@ class LighthouseRoutes:
         return await self._recent.get()
 
     async def lighthouse(self) -> Response:
-        """Members, quorum, notices and incidents of the lighthouse."""
+        """Get the lighthouse's members, quorum, failure notifications, and incidents."""
         snapshot, error = await self.look()
         return json_answer(
             {
@@ -105,11 +105,11 @@ class LighthouseRoutes:
         )
 
     async def kill(self, request: KillRequest) -> ReplicaKilled:
-        """End the present life of a replica, as `procguard kill` does; its process is not touched."""
+        """Evict a replica, like `procguard kill`. Its process is not signaled."""
         if self._target is None:
             raise as_api_error(UsageError(NOT_NAMED), 409)
         if self._target.keys is None:
-            raise ApiError(403, "this server has no operator's key", remedy=f"ending a replica {KEYS_NEEDED}")
+            raise ApiError(403, "this server has no operator key", remedy=f"evicting a replica {KEYS_NEEDED}")
         name, job = parse_name(request.replica_id), parse_name(request.job_id) if request.job_id else ""
         try:
             job_id, member = await self._pools.command(

@@ -26,8 +26,7 @@ _TEXT = "text/plain; charset=utf-8"
 
 
 class LogText(BaseModel):
-    """A part of a log. `offset` is that of its first byte, `next_offset` the one to ask for next, `end` the
-    log's end so far."""
+    """Part of a log, starting at `offset`. Request `next_offset` next. `end` is the log's current end."""
 
     worker_id: str
     stream: str
@@ -68,10 +67,10 @@ class LogRoutes:
         follow: Annotated[float, Query(ge=0, le=FOLLOW_S_MAX, allow_inf_nan=False)] = 0.0,
         accept: Annotated[str, Header()] = "",
     ) -> Response:
-        """What a worker has written: the last `tail` bytes, or up to `limit` from `offset` on.
+        """Read worker output: the last `tail` bytes, or up to `limit` bytes from `offset`.
 
-        With `follow` it waits up to so many seconds until there is something. The answer is text, with the
-        headers `X-Log-Offset` and `X-Log-End`; or JSON for `Accept: application/json`.
+        `follow` waits up to that many seconds for new output. The response is text with the headers
+        `X-Log-Offset` and `X-Log-End`, or JSON if the request has `Accept: application/json`.
         """
         check_workers(self._guard, [worker_id])
         count = tail if offset is None else limit
@@ -90,7 +89,7 @@ class LogRoutes:
         """The first part that holds something, or the last look at it."""
         if self._followers >= FOLLOWERS_COUNT_MAX:
             raise ApiError(
-                503, "too many follow logs already", remedy="ask without `follow`, or try again later"
+                503, "too many clients are following logs", remedy="omit `follow`, or try again later"
             )
         until = asyncio.get_running_loop().time() + follow_s
         self._followers += 1

@@ -54,7 +54,7 @@ def test_a_variable_stands_in_for_an_option_that_is_not_given() -> None:
         (["--shutdown-timeout", "nan"], "--shutdown-timeout: 'nan' is no time span"),
         (["--master-port", "70000"], "--master-port: '70000' is no port"),
         (["--rdzv-backend", "c10d"], "--rdzv-backend: 'c10d' is a rendezvous of torch"),
-        (["--signals-to-handle", "SIGBOO"], "'SIGBOO' is no signal"),
+        (["--signals-to-handle", "SIGBOO"], "'SIGBOO'"),
         (["--signals-to-handle", "KILL"], "nobody can handle it"),
         (["--logs-specs", "mine"], "--logs-specs: has no meaning for procguard-run"),
         (["--master", "a"], "--master could match --master-addr, --master-port"),

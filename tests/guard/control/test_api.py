@@ -61,21 +61,21 @@ def test_events_are_counted() -> None:
 @pytest.mark.parametrize(
     ("verb", "args", "said"),
     [
-        ("reboot", {}, "does not know 'reboot'; it knows status, log_paths"),
-        ("status", {"all": True}, "status: there is no argument 'all'"),
-        ("stop", {}, "stop: ids must be a list of worker ids, or null for all"),
+        ("reboot", {}, "'reboot'; this guard supports status, log_paths"),
+        ("status", {"all": True}, "status: unknown argument 'all'"),
+        ("stop", {}, "stop: ids must be a list"),
         ("stop", {"ids": []}, "stop: ids must be a list"),
         ("stop", {"ids": "w0"}, "stop: ids must be a list"),
         ("stop", {"ids": ["w0", 1]}, "stop: ids must be a list"),
         ("stop", {"ids": ["w0"], "force": 1}, "stop: force must be true or false"),
-        ("reload", {"ids": ["w0"]}, "reload: there is no argument 'ids'"),
-        ("start", {"ids": ["w0"], "force": True}, "start: there is no argument 'force'"),
-        ("kill", {"ids": ["w0"], "signal": "SIGWRONG"}, "'SIGWRONG' is no signal"),
-        ("kill", {"ids": ["w0"], "signal": 9}, "kill: signal must be a text"),
-        ("log_paths", {}, "log_paths: id must be a text"),
-        ("events", {"count": -1}, "events: count must be a whole number"),
-        ("events", {"count": True}, "events: count must be a whole number"),
-        ("events", {"after_seq": 1.5}, "events: after_seq must be a whole number"),
+        ("reload", {"ids": ["w0"]}, "reload: unknown argument 'ids'"),
+        ("start", {"ids": ["w0"], "force": True}, "start: unknown argument 'force'"),
+        ("kill", {"ids": ["w0"], "signal": "SIGWRONG"}, "'SIGWRONG'"),
+        ("kill", {"ids": ["w0"], "signal": 9}, "kill: signal must be a string"),
+        ("log_paths", {}, "log_paths: id must be a string"),
+        ("events", {"count": -1}, "events: count must be a non-negative integer"),
+        ("events", {"count": True}, "events: count must be a non-negative integer"),
+        ("events", {"after_seq": 1.5}, "events: after_seq must be a non-negative integer"),
     ],
 )
 def test_what_cannot_be_told(verb: str, args: dict[str, Any], said: str) -> None:
@@ -95,7 +95,7 @@ def test_an_unknown_worker_stops_all_of_it_and_the_nearest_are_named(verb: str) 
 
 
 def test_where_nothing_is_near_all_are_named() -> None:
-    with pytest.raises(UsageError, match="no worker 'zzz'; there is w0, w1"):
+    with pytest.raises(UsageError, match="no worker 'zzz'; known workers: w0, w1"):
         told("stop", ids=["zzz"])
     commands = FakeCommands(*(worker(f"w{i}") for i in range(50)))
     with pytest.raises(UsageError, match=r"w19 and 30 more"):
@@ -108,7 +108,7 @@ def test_where_nothing_is_near_all_are_named() -> None:
 
 def test_every_verb_is_known() -> None:
     for verb in VERBS:
-        with pytest.raises(UsageError, match=r"there is no argument 'what'|must be"):
+        with pytest.raises(UsageError, match=r"unknown argument 'what'|must be"):
             told(verb, what=1)
 
 

@@ -64,15 +64,15 @@ def test_it_asks_and_is_answered(folder: Path) -> None:
 
 
 def test_nobody_there(folder: Path) -> None:
-    with pytest.raises(GuardUnreachable, match=r"no guard runs at .*: there is no such socket"):
+    with pytest.raises(GuardUnreachable, match=r"socket does not exist"):
         ControlClient(folder / "none.sock").ask("status")
     claim(folder / "s.sock").close()
-    with pytest.raises(GuardUnreachable, match=r"the one that made this socket has ended"):
+    with pytest.raises(GuardUnreachable, match=r"has exited"):
         ControlClient(folder / "s.sock").ask("status")
     (folder / "file").write_text("")
-    with pytest.raises(GuardUnreachable, match="no guard runs at"):
+    with pytest.raises(GuardUnreachable, match="no guard is running at"):
         ControlClient(folder / "file").ask("status")
-    with pytest.raises(GuardUnreachable, match="cannot ask the guard at"):
+    with pytest.raises(GuardUnreachable, match="cannot reach"):
         ControlClient(folder / ("x" * 200)).ask("status")
 
 
@@ -82,7 +82,7 @@ def test_somebody_elses_guard(folder: Path, monkeypatch: pytest.MonkeyPatch) -> 
             raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr("procguard.guard.control.client.socket.socket", Socket)
-    with pytest.raises(GuardError, match=r"belongs to (\w+), and only \1 and root .* sudo -u \1 procguard"):
+    with pytest.raises(GuardError, match=r"belongs to (\w+), and only \1 or root .* sudo -u \1 procguard"):
         ControlClient(folder / "s.sock").ask("status")
 
 
@@ -92,7 +92,7 @@ def test_a_stranger_where_our_guard_would_be_is_not_asked(
     monkeypatch.setattr("procguard.guard.control.client.os.geteuid", lambda: 1234)
     monkeypatch.setattr("procguard.guard.control.client.peer_of", lambda connection: Peer(1, 4321))
     with fake_guard(folder) as (server, commands), ControlClient(server.path) as client:
-        with pytest.raises(GuardError, match="is uid 4321, not you"):
+        with pytest.raises(GuardError, match="uid 4321"):
             client.ask("stop", ids=["w0"])
         assert commands.told == []
 
@@ -101,7 +101,7 @@ def test_a_silent_guard_is_not_waited_for_without_end(folder: Path) -> None:
     commands = FakeCommands()
     commands.slow = {"stop"}
     with fake_guard(folder, commands) as (server, _), ControlClient(server.path, timeout_s=0.05) as client:
-        with pytest.raises(GuardUnreachable, match=rf"pid {os.getpid()} did not answer .* within 0.05 s"):
+        with pytest.raises(GuardUnreachable, match=rf"pid {os.getpid()} .* within 0.05 s"):
             client.ask("stop", ids=["w0"])
         client.timeout_s = DEADLINE_S
         assert (
@@ -114,7 +114,7 @@ def test_a_stranger_at_the_socket(folder: Path, says: bytes) -> None:
     with (
         somebody(folder / "s.sock", says),
         ControlClient(folder / "s.sock") as client,
-        pytest.raises(GuardError, match="does not understand"),
+        pytest.raises(GuardError, match="invalid response"),
     ):
         client.ask("status")
 
@@ -123,7 +123,7 @@ def test_one_who_hangs_up(folder: Path) -> None:
     with (
         somebody(folder / "s.sock", None),
         ControlClient(folder / "s.sock") as client,
-        pytest.raises(GuardUnreachable, match="ended, or cut the connection, before it answered"),
+        pytest.raises(GuardUnreachable, match="closed the connection"),
     ):
         client.ask("stop", ids=["w0"])
 
@@ -142,7 +142,7 @@ def test_what_changes_something_is_not_said_twice_by_itself(folder: Path) -> Non
         with fake_guard(folder):
             client.ask("tasks")
         with fake_guard(folder) as (_, commands):
-            with pytest.raises(GuardUnreachable, match="may have been done"):
+            with pytest.raises(GuardUnreachable, match="may have been executed"):
                 client.ask("restart", ids=["w0"])
             assert commands.told == []
             assert client.ask("restart", ids=["w0"]) == {"w0": True}

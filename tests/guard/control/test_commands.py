@@ -69,7 +69,7 @@ def commands(
 def test_a_failure_that_is_not_there() -> None:
     guard = commands(None)
     assert guard.failures(9) == []
-    with pytest.raises(UsageError, match="no failure 'x'; `procguard failures` lists those there are"):
+    with pytest.raises(UsageError, match="no failure 'x'"):
         guard.failure("x")
 
 
@@ -85,7 +85,7 @@ def test_the_snapshot_as_json() -> None:
         (WorkerRecord(wanted=True), 0, True),
         (WorkerRecord(wanted=False), 0, False),
         (WorkerRecord(wanted=True, start_due=1.0), 1, True),
-        (WorkerRecord(wanted=True, left_out="its settings say restart: never"), 1, False),
+        (WorkerRecord(wanted=True, left_out="configured with restart: never"), 1, False),
     ],
 )
 def test_a_failed_worker_is_recovered_until_it_is_left_out(

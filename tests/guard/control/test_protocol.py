@@ -38,8 +38,8 @@ def test_a_request_there_and_back() -> None:
         (b"[" * 100_000, "not a JSON object"),
         (b"[1]", "not a JSON object"),
         (b"9" * 10_000, "not a JSON object"),
-        (b'{"args": {}}', 'a request needs "verb"'),
-        (b'{"verb": 3}', 'a request needs "verb"'),
+        (b'{"args": {}}', '"verb" string'),
+        (b'{"verb": 3}', '"verb" string'),
         (b'{"verb": "stop", "args": []}', 'stop: "args" must be an object'),
         (b'{"verb": "stop", "arg": {}}', "stop: unknown key 'arg'"),
     ],
@@ -52,7 +52,7 @@ def test_no_request(line: bytes, said: str) -> None:
 
 
 def test_a_request_that_no_guard_takes_is_not_sent() -> None:
-    with pytest.raises(UsageError, match="name fewer workers, or --all"):
+    with pytest.raises(UsageError, match="--all"):
         request_line("stop", {"ids": ["w" * REQUEST_BYTES_MAX]})
 
 
@@ -67,7 +67,7 @@ def test_answers_there_and_back() -> None:
 
 def test_an_answer_that_is_too_long_is_a_refusal() -> None:
     line = result_line("x" * ANSWER_BYTES_MAX)
-    with pytest.raises(UsageError, match="ask for less"):
+    with pytest.raises(UsageError, match="too large"):
         read_answer(line)
 
 
@@ -75,7 +75,7 @@ def test_an_answer_that_is_too_long_is_a_refusal() -> None:
     "answer", [{}, {"ok": True}, {"ok": False}, {"ok": 1, "result": 1}, {"ok": False, "error": 3}]
 )
 def test_no_answer(answer: dict[str, object]) -> None:
-    with pytest.raises(ProtocolError, match="not a guard's answer"):
+    with pytest.raises(ProtocolError, match="not a guard response"):
         read_answer(json.dumps(answer).encode())
 
 

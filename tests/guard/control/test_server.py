@@ -56,7 +56,7 @@ def test_from_start_to_end(folder: Path) -> None:
 def test_two_guards_on_one_state_file(folder: Path) -> None:
     with (
         fake_guard(folder) as (server, _),
-        pytest.raises(StateError, match="a guard listens at"),
+        pytest.raises(StateError, match="already listening"),
         fake_guard(folder),
     ):
         pass
@@ -106,7 +106,7 @@ def test_without_a_register_it_runs_and_says_so(folder: Path, caplog: pytest.Log
     (folder / "run").chmod(0o755)
     with fake_guard(folder, folders=[folder / "run"]) as (server, _), ControlClient(server.path) as client:
         assert client.ask("tasks")["queue"] == ["t3"]
-    assert "verbs need --socket" in caplog.text
+    assert "--socket" in caplog.text
 
 
 def test_closing_twice_and_unstarted(folder: Path) -> None:
@@ -208,7 +208,7 @@ def test_a_bug_of_ours_is_one_sentence_and_a_log_entry(
     stage.commands.refusal = ZeroDivisionError("oh")
     with caplog.at_level(logging.ERROR):
         answer = client.asked(STOP)
-    assert answer["error"] == "the guard could not stop: ZeroDivisionError: oh; its log has more"
+    assert answer["error"] == "the guard could not stop: ZeroDivisionError: oh; see its log for details"
     assert "Traceback" in caplog.text
     assert client.asked()["ok"] is True
 
@@ -292,7 +292,7 @@ def test_who_has_asked_is_never_sent_away_for_others(stage: Stage) -> None:
         client.say(STOP)
     until(lambda: not stage.server._waiting, "all to be heard")
     answer = stage.client().answer()
-    assert answer["error"] == f"the guard is busy with {CONNECTIONS_MAX} requests; ask again later"
+    assert answer["error"] == f"the guard is busy with {CONNECTIONS_MAX} requests; try again later"
     stage.commands.go_on.set()
     assert all(client.answer()["ok"] for client in clients)
 

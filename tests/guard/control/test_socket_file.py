@@ -56,7 +56,7 @@ def test_a_living_guards_socket_is_not(short: Path) -> None:
     path = short / "s.sock"
     with closing(claim(path)):
         inode = path.stat().st_ino
-        with pytest.raises(StateError, match=rf"a guard listens at .* already \(pid {os.getpid()}\)"):
+        with pytest.raises(StateError, match=rf"already listening at .* \(pid {os.getpid()}\)"):
             claim(path)
         assert path.stat().st_ino == inode
 
@@ -85,7 +85,7 @@ def test_a_guard_with_a_full_backlog_is_alive(short: Path) -> None:
 def test_what_is_no_socket_is_left_alone(short: Path) -> None:
     path = short / "s.sock"
     path.write_text("precious")
-    with pytest.raises(StateError, match="is something else; move it away"):
+    with pytest.raises(StateError, match="not a socket"):
         claim(path)
     assert path.read_text() == "precious"
 
@@ -165,5 +165,5 @@ def test_folders_of_others_are_not_used(short: Path) -> None:
     assert make_private(short / "new")
     assert stat.S_IMODE((short / "new").stat().st_mode) == 0o700
     assert not is_private(short / "nothing")
-    with pytest.raises(StateError, match="must be mode 0700 and no link"):
+    with pytest.raises(StateError, match="0700"):
         open_listener(deep / "s.json", [short / "open"])

@@ -77,7 +77,7 @@ def test_evidence_that_cannot_be_had_does_not_stop_the_recovery(caplog: pytest.L
     delivery.callback = got.append
     delivery.deliver([failure("a")])
     until(lambda: got == [[failure("a")]])
-    assert "No report on the failure of a" in caplog.text
+    assert "failure report for a" in caplog.text
     delivery.close()
 
 
@@ -96,7 +96,7 @@ def test_a_report_that_cannot_be_made_does_not_stop_the_next(
     delivery = FailureDelivery(reports, lambda *_: "", always)
     delivery.deliver([failure("a"), failure("b")])
     until(lambda: reports.newest("b"))
-    assert "No report on the failure of a" in caplog.text
+    assert "failure report for a" in caplog.text
     delivery.close()
 
 

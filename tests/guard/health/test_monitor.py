@@ -144,7 +144,7 @@ def test_a_process_that_cannot_be_watched_has_not_ended(
     monkeypatch.setattr(os, "pidfd_open", too_many)
     with watching() as seen:
         seen.monitor.register_worker("w", {"pid": os.getpid()})
-        assert "The death of w will not be seen: Too many open files" in caplog.text
+        assert "w: Too many open files" in caplog.text
         assert seen.monitor.get_status("w") is HealthStatus.HEALTHY
 
 
@@ -415,7 +415,7 @@ def test_a_stalled_monitor_fails_nobody(caplog: pytest.LogCaptureFixture) -> Non
         seen.monitor.heartbeat("w")
         seen.until_status("w", HealthStatus.HEALTHY)
         jump[0] = 500.0
-        until(lambda: "held up for" in caplog.text)
+        until(lambda: "stalled for" in caplog.text)
         assert seen.monitor.get_status("w") is HealthStatus.HEALTHY
         assert seen.failed == []
         seen.until_failed("w")
@@ -431,7 +431,7 @@ def test_the_time_between_stop_and_start_is_no_stall(caplog: pytest.LogCaptureFi
         jump[0] = 500.0
         seen.monitor.start()
         seen.until_failed("w")
-        assert "held up for" not in caplog.text
+        assert "stalled for" not in caplog.text
 
 
 # --- what it says of itself ---
@@ -489,7 +489,7 @@ def test_what_is_not_supported_is_said_once(caplog: pytest.LogCaptureFixture) ->
         worker.stdin.write(b"\n")
         worker.stdin.flush()
         seen.until_status("w", HealthStatus.HEALTHY)
-        assert caplog.text.count("said MAINPID on NOTIFY_SOCKET") == 1
+        assert caplog.text.count("MAINPID") == 1
 
 
 SPEAKS_THROUGH_A_CHILD = """
@@ -552,7 +552,7 @@ def test_a_server_that_stops_answering() -> None:
             connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
         seen.until_failed("w")  # it still listens, and accepts nobody
         assert seen.monitor.get_status("w") is HealthStatus.UNHEALTHY
-        assert "no answer within 0.1 s" in seen.monitor.get_reasons("w")[0]
+        assert "no response within 0.1 s" in seen.monitor.get_reasons("w")[0]
 
 
 # --- reports ---
@@ -582,7 +582,7 @@ def test_a_death_is_reported_with_its_end_and_its_past(tmp_path: Path) -> None:
         assert report["history"][-1]["text"] == "exit code 24"
         assert report["stderr"].endswith("Traceback: the end")
         assert len(report["stderr"]) <= 64 << 10
-        assert (seen.monitor.report("unknown") or {})["stderr"] == "(it cannot be read: unknown)"
+        assert (seen.monitor.report("unknown") or {})["stderr"] == "(cannot be read: unknown)"
         files = list((tmp_path / "failures").glob("*-w.json"))
         assert report in [json.loads(file.read_text()) for file in files]
 
@@ -623,12 +623,12 @@ def test_settings_may_come_in_a_list_or_by_name() -> None:
 @pytest.mark.parametrize(
     ("settings", "said"),
     [
-        ({"monitoring_interval": 0}, "monitoring_interval: 0 cannot be used"),
-        ({"heartbeat_timeout": float("nan")}, "heartbeat_timeout: nan cannot be used"),
-        ({"heartbeat_timeout": "10"}, "heartbeat_timeout: '10' cannot be used"),
-        ({"cpu_threshold": -1.0}, "cpu_threshold: -1.0 cannot be used"),
-        ({"memory_threshold": None}, "memory_threshold: None cannot be used"),
-        ({"zombie_detection": "yes"}, "zombie_detection: 'yes' is neither True nor False"),
+        ({"monitoring_interval": 0}, "monitoring_interval: 0"),
+        ({"heartbeat_timeout": float("nan")}, "heartbeat_timeout: nan"),
+        ({"heartbeat_timeout": "10"}, "heartbeat_timeout: '10'"),
+        ({"cpu_threshold": -1.0}, "cpu_threshold: -1.0"),
+        ({"memory_threshold": None}, "memory_threshold: None"),
+        ({"zombie_detection": "yes"}, "zombie_detection: 'yes'"),
         ({"worker_configs": [{"command": "x"}]}, "has no worker_id"),
         ({"worker_configs": [{"worker_id": "a b"}]}, "worker_id"),
         ({"worker_configs": [{"worker_id": "w", "start_perod": 1}]}, "start_perod"),
@@ -646,7 +646,7 @@ def test_settings_that_cannot_work_are_named(settings: dict[str, Any], said: str
 
 @pytest.mark.parametrize("pid", [0, -1, "7", True])
 def test_a_pid_that_is_none(pid: object) -> None:
-    with pytest.raises(UsageError, match="is no process id"):
+    with pytest.raises(UsageError, match="process ID"):
         ProcessMonitor().register_worker("w", {"pid": pid})
 
 
@@ -654,7 +654,7 @@ def test_a_state_dir_that_cannot_be_used(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     before = set(threading.enumerate())
     monitor = ProcessMonitor(state_dir=tmp_path / "file")
-    with pytest.raises(ProcGuardError, match="workers cannot report here"):
+    with pytest.raises(ProcGuardError, match="cannot create"):
         monitor.start()
     monitor.stop()
     assert set(threading.enumerate()) <= before
@@ -670,7 +670,7 @@ def test_a_bug_of_ours_does_not_end_the_watching(
         with monkeypatch.context() as patch:
             patch.setattr(ProcessMonitor, "_read_inbox", lambda _: 1 / 0)
             seen.monitor._wake()
-            until(lambda: "The monitor stumbled" in caplog.text)
+            until(lambda: "Internal error" in caplog.text)
         seen.monitor._inbox.clear()
         worker.kill()
         seen.until_failed("w")

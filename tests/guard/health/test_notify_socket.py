@@ -182,7 +182,7 @@ def test_what_a_killed_guard_left_behind_is_replaced(tmp_path: Path) -> None:
 
 def test_a_place_that_cannot_be_used_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(StateError, match=r"file/notify\.sock: workers cannot report here"):
+    with pytest.raises(StateError, match=r"file/notify\.sock: cannot create"):
         NotifySocket(tmp_path / "file" / "notify.sock")
 
 
@@ -207,5 +207,5 @@ def test_a_directory_that_somebody_else_has_made_is_not_used(
     path.parent.mkdir()
     monkeypatch.setattr(os, "getuid", lambda: 12345)
     path.parent.rename(tmp_path / "procguard-12345")
-    with pytest.raises(StateError, match="belongs to somebody else"):
+    with pytest.raises(StateError, match="another user"):
         NotifySocket(tmp_path / "procguard-12345" / "x.sock")

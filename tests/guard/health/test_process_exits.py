@@ -68,7 +68,7 @@ def test_what_is_reaped_already() -> None:
         assert child.stdin is not None
         child.stdin.close()
         child.wait()
-        assert from_pid(child.pid).event == Ended(True, "ended, nobody can tell how")
+        assert from_pid(child.pid).event == Ended(True, "exited with unknown status")
         known = from_pid(child.pid, pidfd).event
         assert known in (
             Ended(False, "exit code 0"),
@@ -81,4 +81,4 @@ def test_without_a_descriptor_nobody_can_tell_how_a_stranger_ended() -> None:
     with process("import sys; sys.exit(3)") as ended:
         ended.wait()
         with no_descriptor_left():
-            assert from_pid(ended.pid).event == Ended(True, "ended, nobody can tell how", False)
+            assert from_pid(ended.pid).event == Ended(True, "exited with unknown status", False)

@@ -69,7 +69,7 @@ def test_a_place_that_cannot_be_written_costs_the_file_alone(
     (tmp_path / "failures").unlink()
     assert reports.add("w", 2.0, {}) is not None
     assert (reports.newest("w") or {})["at"] == 2.0
-    assert "The report on w's failure is lost" in caplog.text
+    assert "failure report for w" in caplog.text
 
 
 def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -410,7 +410,7 @@ def test_failures_in_a_row_make_it_unhealthy() -> None:
     for good in (False, False, True, False, False):
         story.advance(5.0).answer(good)
     assert story.causes == []
-    assert story.health.reasons() == ("2 of its last health checks failed: HTTP status 503",)
+    assert story.health.reasons() == ("2 recent health checks failed: HTTP status 503",)
     story.advance(5.0).answer(False)
     assert story.causes == [Cause.URL_FAILS]
     assert story.status is HealthStatus.UNHEALTHY
@@ -431,7 +431,7 @@ def test_failures_of_the_start_period_do_not_count() -> None:
 def test_no_answer_in_time_is_a_failure_and_its_late_answer_is_nothing() -> None:
     story = asked(Story(SERVER)).answer(True)
     story.advance(5.0).tell(UrlCheckStarted(2)).advance(2.0)
-    assert story.health.reasons() == ("1 of its last health checks failed: no answer within 2 s",)
+    assert story.health.reasons() == ("1 recent health checks failed: no response within 2 s",)
     story.tell(UrlCheckDone(2, True, "HTTP status 200"))
     assert story.health.reasons() != ()
     assert story.advance(3.0).questions == [1, 2, 3]

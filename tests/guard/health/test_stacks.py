@@ -54,7 +54,7 @@ def test_a_signal_that_is_not_caught_is_never_sent(number: int, tmp_path: Path) 
         until(lambda: letter_of(worker.pid) == "S")
         taken = take_stacks(worker.pid, [(worker.pid, number)])
         assert (taken.text, worker.poll()) == ("", None)
-        assert f"process {worker.pid} wrote nothing upon signal {number}" in taken.by
+        assert f"process {worker.pid} wrote no stack trace after signal {number}" in taken.by
 
 
 def test_stderr_that_is_no_file_cannot_be_read_back() -> None:
@@ -69,7 +69,7 @@ def test_who_asked_for_nothing_and_no_py_spy() -> None:
         taken = take_stacks(worker.pid)
         assert taken.text == ""
         assert taken.by.startswith(
-            "py-spy is not installed; no process of it called procguard.client.stack_dumps"
+            "py-spy is not installed; the worker did not call procguard.client.stack_dumps"
         )
 
 

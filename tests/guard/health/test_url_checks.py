@@ -67,9 +67,9 @@ def saying(text: bytes) -> Callable[[socket.socket, bytes], None]:
         (b"HTTP/1.1 302 Found\r\nLocation: /elsewhere\r\n\r\n", True, "HTTP status 302"),
         (b"HTTP/1.1 404 Not Found\r\n\r\n", False, "HTTP status 404"),
         (b"HTTP/1.1 503 Service Unavailable\r\n\r\n", False, "HTTP status 503"),
-        (b"SSH-2.0-OpenSSH_9.6\r\n", False, "its answer is not HTTP"),
-        (b"x" * 100_000, False, "its answer is not HTTP"),
-        (b"", False, "the connection was closed without an answer"),
+        (b"SSH-2.0-OpenSSH_9.6\r\n", False, "the response is not HTTP"),
+        (b"x" * 100_000, False, "the response is not HTTP"),
+        (b"", False, "the connection was closed without a response"),
     ],
 )
 def test_what_a_server_says(text: bytes, good: bool, said: str) -> None:
@@ -108,13 +108,13 @@ def test_a_server_that_takes_too_long_does_not_get_longer(
 ) -> None:
     with server(slow) as url:
         begun = time.monotonic()
-        assert ask(url, 0.2) == (False, "no answer within 0.2 s")
+        assert ask(url, 0.2) == (False, "no response within 0.2 s")
         assert time.monotonic() - begun < 15.0  # the server would go on for 30 s
 
 
 def test_a_tls_server_that_never_shakes_hands_does_not_get_longer() -> None:
     with server(hold) as url:
-        assert ask(url.replace("http:", "https:"), 0.2) == (False, "no answer within 0.2 s")
+        assert ask(url.replace("http:", "https:"), 0.2) == (False, "no response within 0.2 s")
 
 
 def test_nobody_listens() -> None:
@@ -131,7 +131,7 @@ def test_nobody_listens() -> None:
     ],
 )
 def test_a_url_that_cannot_be_asked_is_named(url: str) -> None:
-    with pytest.raises(UsageError, match=r"health_check_url: .* cannot be asked; write one such as"):
+    with pytest.raises(UsageError, match=r"health_check_url: .* is not a valid URL"):
         checked_url(url)
     assert not ask(url, 1.0)[0]
 
@@ -223,7 +223,7 @@ def test_without_any_thread_a_question_is_answered_and_counts_for_nothing(
         with monkeypatch.context() as patched:
             patched.setattr("procguard.guard.health.url_checks.threading.Thread", NoThread)
             checks.start("w", first, url, 30.0)
-        assert answers.answered["w"] == UrlCheckDone(first, False, "no thread could be started to ask")
+        assert answers.answered["w"] == UrlCheckDone(first, False, "could not start a health check thread")
         assert check.done(answers.answered["w"], counts=True) is None
         assert check.failures == 0
         second = check.next(5.0)

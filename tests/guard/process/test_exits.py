@@ -27,9 +27,9 @@ CORE_DUMPED = 0x80
         (3 << 8, True, ExitKind.ERROR, "exit code 3"),
         (127 << 8, False, ExitKind.ERROR, "exit code 127 (a command was not found)"),
         (9, False, ExitKind.SIGNAL, "killed by SIGKILL"),
-        (9, True, ExitKind.OOM, "killed for memory (oom)"),
+        (9, True, ExitKind.OOM, "killed by the OOM killer"),
         (11 | CORE_DUMPED, True, ExitKind.SIGNAL, "killed by SIGSEGV, core dumped"),
-        (None, False, ExitKind.UNKNOWN, "ended, nobody can tell how"),
+        (None, False, ExitKind.UNKNOWN, "exited with unknown status"),
     ],
 )
 def test_what_the_kernel_says(status: int | None, oom: bool, kind: ExitKind, text: str) -> None:

@@ -124,7 +124,7 @@ def test_who_ignores_the_signal_is_killed() -> None:
     exited, end_orphans = stage.step(MainProcessExited(SIGKILLED))
     assert end_orphans == EndOrphans(kill=True)
     assert isinstance(exited, PublishExit)
-    killed = "stopped by operator: it did not end within 10 s (stop_timeout) and was killed"
+    killed = "stopped by operator: killed because it did not exit within 10 s (stop_timeout)"
     assert (exited.exit.kind, exited.exit.text) == (ExitKind.OPERATOR, killed)
 
 
@@ -135,7 +135,7 @@ def test_a_hung_worker_that_had_to_be_killed_is_still_told_to_have_hung() -> Non
     stage.step(MainProcessExited(SIGKILLED))
     last = stage.lifecycle.last_exit
     assert last is not None
-    assert last.text.startswith("hung: no heartbeat for 10 s; it did not end within 10 s")
+    assert last.text.startswith("hung: no heartbeat for 10 s; killed because it did not exit within 10 s")
 
 
 def test_orphans_have_the_same_deadline() -> None:

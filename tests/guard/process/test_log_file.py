@@ -218,7 +218,7 @@ def test_a_copy_on_a_disk_that_takes_nothing(path: Path, caplog: pytest.LogCaptu
     copy = LogCopy(path.parent / "file" / "x.log", 4096, 1)
     assert copy.append(0, b"text") == copy.append(0, b"text") == 0
     (said,) = [record.getMessage() for record in caplog.records]
-    assert "cannot be kept (File exists)" in said or "cannot be kept (Not a directory)" in said
+    assert "(File exists)" in said or "(Not a directory)" in said
 
 
 def test_a_workers_whole_output_is_read_by_offset(manager: ProcessManager) -> None:

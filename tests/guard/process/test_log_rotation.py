@@ -156,7 +156,7 @@ def test_no_space_for_a_new_file_throws_the_output_away(
     descriptor = log_files.open(tmp_path / "x.log", bytes_max=SIZE_MAX, backups=2)
     assert os.path.samestat(os.fstat(descriptor), os.stat(os.devnull))
     os.close(descriptor)
-    assert "no space for a worker's output" in caplog.text
+    assert "no space" in caplog.text
 
 
 def test_what_is_no_file_is_written_to_and_left_alone(log_files: LogFiles, tmp_path: Path) -> None:

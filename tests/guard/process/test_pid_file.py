@@ -37,5 +37,5 @@ def test_a_start_that_fails_leaves_nothing_new(tmp_path: Path) -> None:
 
 
 def test_one_that_cannot_be_written(tmp_path: Path) -> None:
-    with pytest.raises(UsageError, match=r"w0: pid_file: .* name a file in a directory"):
+    with pytest.raises(UsageError, match=r"w0: pid_file: .* writable directory"):
         PidFile("w0", tmp_path / "missing" / "pid").prepare()

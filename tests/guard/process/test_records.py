@@ -49,7 +49,7 @@ def test_what_is_no_record_counts_as_lost(
     book = RecordBook(tmp_path)
     (tmp_path / "processes" / "w0.json").write_text(content)
     assert book.read_all() == {}
-    assert "counts as lost" in caplog.text
+    assert "invalid process record" in caplog.text
 
 
 GOOD: dict[str, Any] = {
@@ -74,7 +74,7 @@ def test_a_disk_that_takes_nothing_is_reported(tmp_path: Path, caplog: pytest.Lo
     (tmp_path / "processes").rmdir()
     with caplog.at_level(logging.ERROR):
         book.write(RECORD)
-    assert "no record of this start could be written" in caplog.text
+    assert "process record" in caplog.text
 
 
 def test_equal_configurations_have_one_hash() -> None:

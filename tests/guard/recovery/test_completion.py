@@ -43,7 +43,7 @@ def test_one_that_failed_will_restart_unless_something_says_no() -> None:
     assert completion(FINISHED, FAILED, restart="never") == Completion(("w1",))
     assert completion(FAILED, record=WorkerRecord(left_out="it could not be killed")) == Completion(("w0",))
     assert completion(FAILED, record=WorkerRecord(exhausted=True)) == Completion(("w0",))
-    assert Completion(("w0", "w1")).text == "failed for good: w0, w1"
+    assert Completion(("w0", "w1")).text == "failed permanently: w0, w1"
 
 
 def test_who_runs_always_never_ends() -> None:

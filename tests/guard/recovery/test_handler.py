@@ -221,7 +221,7 @@ def test_without_auto_recovery_a_good_end_is_called_that(
     guard = town.running(enable_auto_recovery=False)
     town.world.end("b", WorkerState.FINISHED)
     assert guard.failures.handle_end(["b"]).kind is OutcomeKind.DISABLED
-    assert "b ended in good order; enable_auto_recovery is off" in caplog.text
+    assert "b exited successfully; enable_auto_recovery is off" in caplog.text
     assert "failed" not in caplog.text
 
 
@@ -229,7 +229,7 @@ def test_unknown_workers_are_named(town: Town, caplog: pytest.LogCaptureFixture)
     guard = town.running(**ALONE)
     with pytest.raises(UsageError, match="failed_workers: 'x', 'y': not registered"):
         guard.failures.handle_failure(["x", "y"])
-    with pytest.raises(UsageError, match="no worker 'x'; these are known: a, b, c"):
+    with pytest.raises(UsageError, match="no worker 'x'; known workers: a, b, c"):
         guard.failures.start(["x"])
     assert town.fail(guard, "a", "x").restarted == ("a",)  # the known one is not left alone for it
     assert "'x'" in caplog.text
@@ -302,7 +302,7 @@ def test_tasks_move_to_the_least_loaded_and_the_failed_stays_out(town: Town) -> 
     guard.state.add_task("more", worker_id="b")
     outcome = town.fail(guard, "a")
     assert outcome.kind is OutcomeKind.DEGRADED
-    assert outcome.left_out == (("a", "its tasks went to c"),)
+    assert outcome.left_out == (("a", "its tasks were reassigned to c"),)
     assert guard.state.tasks_of("c") == ["ta", "tc"]
     assert town.world.holders() == {"tb": ["b"], "more": ["b"], "tc": ["c"], "ta": ["c"]}
     assert guard.failures.start(["a"]) == {"a": True}
@@ -365,7 +365,7 @@ def test_tasks_do_not_move_while_the_disk_is_full(town: Town, caplog: pytest.Log
     outcome = town.fail(guard, "a")
     assert (outcome.kind, outcome.moves) == (OutcomeKind.RECOVERED, ())
     assert town.world.holders() == {"ta": ["a"], "tb": ["b"], "tc": ["c"]}
-    assert "No task is reassigned" in caplog.text
+    assert "not reassigned" in caplog.text
 
 
 def test_too_many_tasks_for_a_variable_come_by_file(town: Town) -> None:
@@ -422,7 +422,7 @@ def test_one_that_is_exhausted_stays_out_where_the_others_do_not_stop_for_it(tow
     guard = town.running(named("ab", max_restarts=0), **ALONE)
     outcome = town.fail(guard, "a")
     assert outcome.kind is OutcomeKind.DEGRADED
-    assert outcome.left_out == (("a", "failed, and may not be restarted (max_restarts 0)"),)
+    assert outcome.left_out == (("a", "failed, and restarts are disabled (max_restarts 0)"),)
     assert guard.state.get_worker_state("a")["exhausted"]
     assert set(town.world.living) == {"b"}
     guard.failures.start(["a"])
@@ -433,7 +433,7 @@ def test_one_that_is_exhausted_stays_out_where_the_others_do_not_stop_for_it(tow
 def test_restart_never(town: Town) -> None:
     guard = town.running(by_id(worker("a", restart="never"), worker("b")))
     outcome = town.fail(guard, "a")
-    assert outcome.left_out == (("a", "its settings say restart: never"),)
+    assert outcome.left_out == (("a", "configured with restart: never"),)
     assert set(town.world.living) == {"b"}
 
 
@@ -502,7 +502,7 @@ def test_what_cannot_start_is_tried_again_and_then_all_is_given_up(town: Town) -
     guard.manager.unstartable = {"b"}
     outcome = town.fail(guard, "b")
     assert (outcome.kind, outcome.attempts, outcome.exit_code) == (OutcomeKind.GAVE_UP, 3, EXIT_GAVE_UP)
-    assert outcome.reason == "b could not be started; given up after attempt 3"
+    assert outcome.reason == "b could not be started; reached max_recovery_attempts (3)"
     assert guard.manager.asked.count("start b") == 3
     assert town.world.starts == {"a": 1, "c": 1}
     assert town.world.living == {}
@@ -568,7 +568,7 @@ def test_all_is_given_up_if_one_of_all_cannot_be_killed(town: Town) -> None:
     guard = town.running()
     guard.manager.unkillable = {"c"}
     outcome = town.fail(guard, "a")
-    assert outcome.reason == "c could not be stopped; given up after attempt 3"
+    assert outcome.reason == "c could not be stopped; reached max_recovery_attempts (3)"
     assert set(town.world.living) == {"c"}
 
 
@@ -584,7 +584,7 @@ def test_a_chain_that_takes_too_long_for_good_is_given_up(town: Town) -> None:
     guard = town.running(recovery_timeout=20.0, max_recovery_attempts=1)
     guard.manager.on_stop = lambda worker_id: guard.advance(10.0)
     outcome = town.fail(guard, "b")
-    assert outcome.reason == "took longer than recovery_timeout (20 s); given up after attempt 1"
+    assert outcome.reason == "took longer than recovery_timeout (20 s); reached max_recovery_attempts (1)"
     assert town.world.living == {}
 
 
@@ -638,7 +638,7 @@ def test_the_chain_waits_for_the_quorum(town: Town) -> None:
 def test_without_a_quorum_all_are_stopped_and_started_again_and_then_given_up(town: Town) -> None:
     guard = town.running(adapter=Quorum(town, 10_000.0), recovery_timeout=20.0, max_recovery_attempts=2)
     outcome = town.fail(guard, "b")
-    why = "the workers were not ready within recovery_timeout (20 s); given up after attempt 2"
+    why = "the workers were not ready within recovery_timeout (20 s); reached max_recovery_attempts (2)"
     assert (outcome.kind, outcome.reason) == (OutcomeKind.GAVE_UP, why)
     assert town.world.starts == {"a": 2, "b": 2, "c": 2}
     assert guard.state.get_worker_state("b")["restarts"] == 1  # a second attempt is not a second failure
@@ -717,7 +717,7 @@ def test_a_hook_that_hangs_is_left_behind(town: Town, caplog: pytest.LogCaptureF
 
     guard = town.running(checkpoint=Hanging(), recovery_timeout=0.1)
     assert town.fail(guard, "b").kind is OutcomeKind.RECOVERED
-    assert "before_stop of the checkpoint adapter takes longer than" in caplog.text
+    assert "before_stop timed out" in caplog.text
     over.set()
 
 
@@ -809,10 +809,10 @@ def test_a_guard_that_is_about_to_end_starts_nobody_any_more(town: Town) -> None
     guard.failures.stop(["a"])
     guard.failures.close()
     for ask in (guard.failures.start, guard.failures.restart):
-        with pytest.raises(GuardError, match="about to end"):
+        with pytest.raises(GuardError, match="shutting down"):
             ask(["a"])
     assert guard.state.get_worker_state("a")["wanted"] is False, "the next guard does not do it either"
-    with pytest.raises(GuardError, match="about to end"), guard.failures.between_recoveries() as desired:
+    with pytest.raises(GuardError, match="shutting down"), guard.failures.between_recoveries() as desired:
         desired.start(["a"])
     assert guard.manager.asked == ["stop a"]
 
@@ -988,7 +988,7 @@ def test_workers_that_come_back_together_are_looked_at_together(town: Town) -> N
     guard = town.running(**ALONE)
     for worker_id in ABC:
         town.world.away[worker_id] = {}
-        guard.failures.handle_failure([worker_id], hung={worker_id: "no word from its launcher"})
+        guard.failures.handle_failure([worker_id], hung={worker_id: "no heartbeat from its launcher"})
     with guard.failures._turn:  # a recovery is under way
         for worker_id in ABC:
             town.world.come_back(worker_id)
@@ -1067,7 +1067,7 @@ def test_a_guard_after_one_that_gave_up_begins_anew(town: Town, caplog: pytest.L
     guard.failures.resume("ab")
     assert set(town.world.living) == {"a", "b"}
     assert guard.failures.gave_up is None
-    assert "The guard before this one gave up: a failed, and may not be restarted" in caplog.text
+    assert "previous guard: a failed" in caplog.text
 
 
 def test_a_worker_that_is_gone_from_the_configuration_holds_up_no_chain(town: Town) -> None:
@@ -1138,7 +1138,7 @@ def test_what_finished_before_all_were_ready_is_not_started_by_the_next_guard(to
 @pytest.mark.parametrize(
     ("config", "said"),
     [
-        ({"stop_all": True}, "recovery.stop_all: there is no such key; these are: enable_auto_recovery"),
+        ({"stop_all": True}, "recovery.stop_all: unknown key; valid keys: enable_auto_recovery"),
         ({"recovery_timeout": "soon"}, "recovery.recovery_timeout: 'soon': "),
         ({"recovery_timeout": 0}, "recovery.recovery_timeout: 0: "),
         ({"recovery_timeout": float("nan")}, "recovery.recovery_timeout: nan: "),

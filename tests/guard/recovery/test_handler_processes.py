@@ -110,7 +110,7 @@ def test_the_next_guard_finishes_the_chain(folder: Path, place: int) -> None:
         assert {name: len(pids) for name, pids in living.items()} == {"b": 1, "c": 1}
         held = [task for pids in living.values() for task in tasks_of_process(pids[0])]
         assert sorted(held) == ["ta", "tb", "tc"]
-        assert state.get_worker_state("a")["left_out"] == "its tasks went to b"
+        assert state.get_worker_state("a")["left_out"] == "its tasks were reassigned to b"
     state.close()
     deadline = time.monotonic() + DEADLINE_S
     while sleepers(folder) and time.monotonic() < deadline:

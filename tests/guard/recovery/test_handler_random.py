@@ -197,7 +197,9 @@ class Drama:
             self.guard.failures.bring_back(worker_id)
         elif not again and self.in_touch([worker_id]):
             self.world.away[worker_id] = {}
-            self.guard.failures.handle_failure([worker_id], hung={worker_id: "no word from its launcher"})
+            self.guard.failures.handle_failure(
+                [worker_id], hung={worker_id: "no heartbeat from its launcher"}
+            )
 
     def check_at_rest(self) -> None:
         """Nothing is under way."""

@@ -98,7 +98,7 @@ def test_a_close_that_cannot_write_says_what_is_lost_and_lets_go(
     state.add_task("t1")
     state.full = True
     state.close()
-    assert "what has changed since it was last written is lost" in caplog.text
+    assert "are lost" in caplog.text
     StateManager(path).lock()
 
 
@@ -162,7 +162,7 @@ def test_a_full_disk_is_told_once_and_tried_again(caplog: pytest.LogCaptureFixtu
     state.full = False
     state.add_task("t5")
     assert not state.unsaved
-    assert "can be written again" in caplog.text
+    assert "writable again" in caplog.text
     assert StateManager(path).task_queue() == ["t1", "t2", "t3", "t4", "t5"]
     state.full = True
     with pytest.raises(StateError):

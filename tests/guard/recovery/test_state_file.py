@@ -133,7 +133,7 @@ def test_a_newer_version_is_left_alone(path: Path) -> None:
     path.parent.mkdir(parents=True)
     content = b'{"version": 2, "workers": {"a": {"new": 1}}}'
     path.write_bytes(content)
-    with pytest.raises(StateError, match=r"written by a newer ProcGuard \(version 2 .* this one knows 1\)"):
+    with pytest.raises(StateError, match=r"written by a newer ProcGuard .*version 2.*1\)"):
         Read(path)
     assert path.read_bytes() == content
     assert os.listdir(path.parent) == [path.name]
@@ -147,9 +147,7 @@ def test_a_write_that_fails_leaves_the_old_one(path: Path, monkeypatch: pytest.M
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(os, "fsync", full)
-    with pytest.raises(
-        StateError, match=r"cannot be written \(No space left on device\); state_file must name"
-    ):
+    with pytest.raises(StateError, match=r"cannot be written \(No space left on device\); state_file"):
         file.write(encoded(Document()), durable=False)
     monkeypatch.undo()
     assert Read(path).document == FULL
@@ -172,7 +170,7 @@ def test_a_directory_or_a_fifo_is_no_file(tmp_path: Path) -> None:
 
 def test_a_directory_that_cannot_be(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("", encoding="utf-8")
-    with pytest.raises(StateError, match="cannot be kept here"):
+    with pytest.raises(StateError, match="cannot be created"):
         StateFile(tmp_path / "file" / "state.json")
 
 

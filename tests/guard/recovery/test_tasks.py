@@ -88,9 +88,9 @@ def test_completed_tasks_are_remembered_up_to_a_limit(monkeypatch: pytest.Monkey
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        (lambda b: tasks.add(b, "t1", None, "b"), "task 't1' exists already"),
-        (lambda b: tasks.assign(b, "t9", "b"), "there is no task 't9'"),
-        (lambda b: tasks.complete(b, "t9"), "there is no task 't9'"),
+        (lambda b: tasks.add(b, "t1", None, "b"), "task 't1' already exists"),
+        (lambda b: tasks.assign(b, "t9", "b"), "unknown task 't9'"),
+        (lambda b: tasks.complete(b, "t9"), "unknown task 't9'"),
         (lambda b: tasks.assign(tasks.complete(b, "t1"), "t1", "b"), "task 't1' is completed"),
     ],
 )

@@ -239,7 +239,7 @@ def test_the_next_guard_expects_the_launchers_and_does_what_was_decided(new_guar
     guard = new_guard()
     far.launchers = guard.remote_workers.launchers
     assert "far" in guard.remote_workers
-    with pytest.raises(NotRegistered, match="started anew"):
+    with pytest.raises(NotRegistered, match="register again"):
         far.beat()
     far.launchers.on_command(lambda worker_id: far.beat())
     far.register()
@@ -254,21 +254,21 @@ def test_a_machine_that_will_not_come_back_is_struck_off(new_guard: MakesGuards)
     far.register(tasks=["shard-0"])
     assert guard.failure_handler.start(["far"]) == {"far": True}
     assert guard.state_manager.tasks_of("far") == ["shard-0"]
-    with pytest.raises(Conflict, match="in touch"):
+    with pytest.raises(Conflict, match="still connected"):
         guard.remote_workers.launchers.forget("far")
     far.silent = True
     until(lambda: guard.remote_workers.statuses()["far"].state is WorkerState.UNREACHABLE)
     until(lambda: not guard.failure_handler.in_progress)
     guard.remote_workers.launchers.forget("far")
     until(lambda: guard.state_manager.task_queue() == ["shard-0"])
-    with pytest.raises(UsageError, match="no worker 'far' on another machine; there is none"):
+    with pytest.raises(UsageError, match="no worker 'far' on another machine"):
         guard.remote_workers.launchers.forget("far")
 
 
 def test_a_name_is_one_workers(new_guard: MakesGuards) -> None:
     guard = new_guard()
-    with pytest.raises(Conflict, match="'here' is a worker of the guard's own machine"):
+    with pytest.raises(Conflict, match=r"'here' .*local worker"):
         FakeLauncher(guard.remote_workers.launchers, "here").register()
     FakeLauncher(guard.remote_workers.launchers).register()
-    with pytest.raises(Conflict, match=r"in use: its launcher runs on node7 \(pid 70\)"):
+    with pytest.raises(Conflict, match=r"in use .* node7 \(pid 70\)"):
         FakeLauncher(guard.remote_workers.launchers, name="b").register()

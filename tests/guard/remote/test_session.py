@@ -38,7 +38,7 @@ DOWN = WorkerReport(state=WorkerState.STOPPED, health=HealthStatus.STOPPED, stay
 START = RemoteCommand(number=1, verb=CommandVerb.START)
 STOP = RemoteCommand(number=1, verb=CommandVerb.STOP)
 SIGNAL = RemoteCommand(number=1, verb=CommandVerb.SIGNAL, signal=10)
-SILENCE = "no word from its launcher on node7 for 10 s"
+SILENCE = "no heartbeat from its launcher on node7 for 10 s"
 
 
 def registration(worker: WorkerReport = RUNS, launcher: str = LAUNCHER, next_event: int = 1) -> Registration:
@@ -205,7 +205,7 @@ def test_the_next_guard_tells_a_launcher_that_was_lost_what_it_missed() -> None:
 
 def test_a_second_launcher_is_refused_while_the_first_is_in_touch() -> None:
     remote = session()
-    with pytest.raises(Conflict, match=r"'w' is in use: its launcher runs on node7 \(pid 70\)"):
+    with pytest.raises(Conflict, match=r"'w' is in use .* node7 \(pid 70\)"):
         remote.register(registration(launcher=OTHER), 9.9)
     with pytest.raises(NotRegistered):
         remote.heartbeat(heartbeat(launcher=OTHER), 9.9)

@@ -173,7 +173,7 @@ def test_https(tmp_path: Path) -> None:
 def test_files_that_are_no_certificate_are_told(tmp_path: Path) -> None:
     nothing = tmp_path / "nothing.pem"
     nothing.write_text("nothing")
-    for file, said in ((nothing, "not a certificate"), (tmp_path / "missing", "cannot be read")):
+    for file, said in ((nothing, "invalid certificate"), (tmp_path / "missing", "cannot be read")):
         with pytest.raises(ConfigError, match=f"web.certfile = '{file}'.*{said}"):
             WebServer(WebConfig(certfile=str(file)), FakePageGuard()).start()
 
