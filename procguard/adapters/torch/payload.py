@@ -87,7 +87,8 @@ class Payload:
 
     def _copy(self, kind: Kind, tensors: list[torch.Tensor]) -> torch.Tensor:
         flat = self._pool.take(kind, sum(tensor.numel() for tensor in tensors))
-        torch.cat([tensor.reshape(-1).to(kind.device) for tensor in tensors], out=flat)
+        sources = [tensor if tensor.device == kind.device else tensor.cpu() for tensor in tensors]
+        torch.cat([source.reshape(-1) for source in sources], out=flat)
         self._copied.append((kind, tensors, flat))
         return flat
 

@@ -86,7 +86,7 @@ def prepare(
     parallelism = parallelism_of(model, rank, ranks)
     if ranks > 1:
         _broadcast_unsharded(model)
-    arguments = DEFAULTS | manager_arguments | {"rank": rank, "world_size": ranks}
+    arguments: dict[str, Any] = DEFAULTS | manager_arguments | {"rank": rank, "world_size": ranks}
     group = arguments["pg"] = arguments.get("pg") or process_group_for(device)
     group.confirms_steps = True  # no replica commits while another has gradients left to send
     manager = join_for_trainer(device=device, each_its_own=["model.buffers"], **arguments)
