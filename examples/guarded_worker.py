@@ -1,10 +1,10 @@
-"""A worker of the guard: works on the tasks that it is given, and says that it gets on.
+"""A worker that processes its assigned tasks and sends heartbeats to the guard.
 
-Run by ``configs/example_config.yaml``, and just as well by hand, where no guard is and nothing is said::
+``configs/example_config.yaml`` runs this script. It also runs without a guard::
 
     PROCGUARD_TASKS='["shard-0"]' python examples/guarded_worker.py
 
-The two places that make it a guarded worker are numbered.
+The two ProcGuard-specific parts are numbered.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ STEPS_PER_LINE = 100
 
 
 def main() -> None:
-    # Ask to end rather than be killed: the step under way is finished.
+    # On SIGTERM, finish the current step before exiting.
     asked_to_end: list[int] = []
     signal.signal(signal.SIGTERM, lambda number, frame: asked_to_end.append(number))
 
-    # 1. What to work on: told at the start, and anew at each one.
+    # 1. The guard passes the assigned tasks at every start.
     tasks = json.loads(os.environ.get("PROCGUARD_TASKS") or "[]")
     print(f"working on {', '.join(map(str, tasks)) or 'nothing'}", flush=True)
 
     for step in count(1):
-        # 2. "I get on": from the first one on, silence for heartbeat_timeout is a hang.
+        # 2. Report progress. After the first call, a gap longer than heartbeat_timeout counts as a hang.
         beat()
         time.sleep(STEP_S)
         if step % STEPS_PER_LINE == 0:

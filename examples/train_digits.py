@@ -1,21 +1,19 @@
-"""Train a small classifier on handwritten digits, and survive the death of any replica.
+"""Fault-tolerant training of a small NumPy classifier on scikit-learn's 1,797 handwritten digits.
 
-Start a lighthouse, then as many replicas as you like, each in a shell of its own::
+Start a lighthouse and any number of replicas, each in its own shell::
 
     procguard-lighthouse --port 29510
     PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=0 python examples/train_digits.py
     PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=1 python examples/train_digits.py
 
-Kill one with ``kill -9`` and start it again: the others go on at once, the newcomer takes over their weights.
-The five places that make it so are numbered. ``kill -USR1``, which a batch system such as Slurm can send
-before the time is up, ends all replicas after the same step, with the same weights. SIGTERM, which Kubernetes
-sends, ends the one that gets it after its step; its exit status, 143, says that it was not done.
+Kill a replica with ``kill -9`` and restart it. The others continue immediately, and the restarted replica
+loads their weights. The five ProcGuard-specific parts are numbered.
 
-In a replica group of several ranks each rank trains a model of its own, as the members of an ensemble: it
-averages gradients with the same rank of the other groups, and a step counts if it went well on every rank.
+SIGUSR1, which Slurm can send before the time limit, stops all replicas after the same step. SIGTERM, which
+Kubernetes sends, stops only the receiving replica after its current step, with exit code 143.
 
-The data are scikit-learn's 1,797 real images of digits; the model is written out in numpy, so that nothing
-but the train loop needs explaining.
+In a replica group with multiple ranks, each rank trains its own model, as in an ensemble. It averages
+gradients with the same rank of the other groups, and a step is committed only if it succeeds on every rank.
 """
 
 from __future__ import annotations
@@ -48,12 +46,12 @@ BATCH = 32
 HIDDEN = 48
 LEARNING_RATE = 0.2
 TEST_SHARE = 5
-"""Every fifth image is for the test."""
+"""Every fifth image is held out for testing."""
 STOPPED_EARLY = SIGNAL_BASE + signal.SIGTERM
-"""The exit status by which a scheduler knows that it should start this replica again."""
+"""The exit code that makes a scheduler restart this replica."""
 SAY_EVERY_STEPS = 100
 END_EVERY_STEPS = 50
-"""Who was asked to end does so after a round number of steps: the ranks of a group hear of it apart."""
+"""SIGUSR1 takes effect at a multiple of this step count, because ranks receive it at different times."""
 
 
 def train(manager: Manager, model: Model, steps: int, step_time_s: float, journal: Journal) -> None:
@@ -62,12 +60,12 @@ def train(manager: Manager, model: Model, steps: int, step_time_s: float, journa
     asked_to_end: list[int] = []
     signal.signal(signal.SIGUSR1, lambda number, frame: asked_to_end.append(number))
     while manager.current_step() < steps and not manager.should_stop():
-        manager.start_quorum()  # 1: who is alive? runs beside the computation
+        manager.start_quorum()  # 1: request a quorum in the background
         gradients = model.gradients(*data.batch(manager.current_step(), own_share))
         time.sleep(step_time_s)
-        last = np.array([float(len(asked_to_end))])  # averaged like a gradient: if one is asked, all know
-        manager.allreduce([*gradients.values(), last]).wait()  # 2: ends at once if a peer dies
-        committed = manager.should_commit()  # 3: did all of it go well?
+        last = np.array([float(len(asked_to_end))])  # averaged like a gradient: all replicas see it
+        manager.allreduce([*gradients.values(), last]).wait()  # 2: aborts if a peer fails
+        committed = manager.should_commit()  # 3: check that the step succeeded
         if committed:
             model.apply(gradients)
         journal.step(manager, committed)
@@ -82,7 +80,7 @@ def train(manager: Manager, model: Model, steps: int, step_time_s: float, journa
 
 
 class Digits:
-    """The images, split: 64 pixels of 0..1 each, and the digit 0..9."""
+    """Training and test sets: 64 pixels in [0, 1] and a label from 0 to 9."""
 
     def __init__(self) -> None:
         pixels, digits = load_digits(return_X_y=True)
@@ -91,14 +89,14 @@ class Digits:
         self.test: tuple[Array, Labels] = (pixels[is_test] / 16, digits[is_test])
 
     def batch(self, step: int, share: int) -> tuple[Array, Labels]:
-        """What a replica learns from in a step: other images than the others, and always the same."""
+        """Return a deterministic random batch for this step and replica."""
         pixels, digits = self.train
         chosen = np.random.default_rng((step, share)).choice(len(digits), BATCH, replace=False)
         return pixels[chosen], digits[chosen]
 
 
 class Model:
-    """64 pixels -> hidden layer -> 10 digits, with its gradient by hand."""
+    """64 pixels -> hidden layer -> 10 digits, with manual backpropagation."""
 
     def __init__(self, seed: int | None) -> None:
         rng = np.random.default_rng(seed)
@@ -136,7 +134,7 @@ class Model:
         return float((self.forward(pixels)[1].argmax(axis=1) == digits).mean())
 
     def digest(self) -> str:
-        """Equal for equal weights, to the last bit."""
+        """Return a hash of the weights."""
         content = b"".join(self.weights[name].tobytes() for name in sorted(self.weights))
         return hashlib.sha256(content).hexdigest()[:16]
 
@@ -145,7 +143,7 @@ class Model:
 
 
 class Journal:
-    """What happened when, as JSON lines for a program that watches; ``at`` is monotonic seconds."""
+    """Records events as JSON lines. ``at`` is monotonic time in seconds."""
 
     def __init__(self, file: BinaryIO | None) -> None:
         self._file = file
@@ -153,7 +151,7 @@ class Journal:
     def write(self, event: str, **facts: Any) -> None:
         if self._file:
             self._file.write(json.dumps({"at": time.monotonic(), "event": event, **facts}).encode() + b"\n")
-            self._file.flush()  # what was written must be there after a kill -9
+            self._file.flush()  # the entry must survive SIGKILL
 
     def step(self, manager: Manager, committed: bool) -> None:
         quorum = manager.state_dict()["committed_in"]
@@ -164,26 +162,26 @@ class Journal:
 
 
 @click.command()
-@click.option("--steps", default=2000, show_default=True, help="How many steps to train.")
+@click.option("--steps", default=2000, show_default=True, help="Number of training steps.")
 @click.option(
     "--step-time-ms",
     type=click.IntRange(min=0),
     default=10,
     show_default=True,
-    help="Idle time a step, as of a larger model.",
+    help="Sleep per step, to simulate a larger model.",
 )
-@click.option("--min-replicas", default=1, show_default=True, help="Fewer than this commit no step.")
+@click.option("--min-replicas", default=1, show_default=True, help="Replicas required to commit a step.")
 @click.option(
     "--timeout",
     type=click.IntRange(1, 1_000_000),
     default=60,
     show_default=True,
-    help="Seconds a collective may take.",
+    help="Collective timeout in seconds.",
 )
 @click.option(
-    "--seed", type=click.IntRange(min=0), help="Of the first weights; healing makes them alike anyway."
+    "--seed", type=click.IntRange(min=0), help="Seed of the initial weights, which replicas synchronize."
 )
-@click.option("--journal", type=click.File("ab"), help="Write what happens to this file as JSON lines.")
+@click.option("--journal", type=click.File("ab"), help="Write events to this file as JSON lines.")
 def main(
     *,
     steps: int,
@@ -197,7 +195,7 @@ def main(
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     model, diary = Model(seed), Journal(journal)
     try:
-        manager = Manager(  # 4: join, and say how to take over and give out the weights
+        manager = Manager(  # 4: join the job, with callbacks that load and return the weights
             pg=RingProcessGroup(),
             load_state_dict=model.load,
             state_dict=lambda: model.weights,
@@ -207,7 +205,7 @@ def main(
         )
         manager.on_failure(diary.told)
         train(manager, model, steps, step_time_ms / 1000, diary)
-        manager.shutdown()  # 5: leave, so that nobody waits
+        manager.shutdown()  # 5: leave the job gracefully
         if manager.should_stop() and manager.current_step() < steps:
             raise SystemExit(STOPPED_EARLY)
     except ProcGuardError as error:

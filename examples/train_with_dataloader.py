@@ -1,14 +1,15 @@
-"""A PyTorch train loop with all that people put into one, which survives the death of any replica.
+"""A typical PyTorch training loop, made fault tolerant.
 
-AdamW, a schedule of the learning rate, batch norm, dropout, and a ``DataLoader`` with worker processes. Start
-a lighthouse, then each replica in a shell of its own::
+It uses AdamW, a learning rate scheduler, batch normalization, dropout, and ``DataLoader`` workers. Start a
+lighthouse and the replicas, each in its own shell::
 
     procguard-lighthouse --port 29510
     PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=0 python examples/train_with_dataloader.py
     PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=1 python examples/train_with_dataloader.py
 
-Kill one with ``kill -9`` and start it again: the others go on, and the newcomer takes over weights, optimizer
-and schedule. All end with the same weights. What ProcGuard adds to the loop is numbered.
+Kill a replica with ``kill -9`` and restart it. The others continue, and the restarted replica loads their
+model, optimizer, and scheduler state. All finish with identical weights. The ProcGuard-specific parts are
+numbered.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ Batch = tuple[torch.Tensor, torch.Tensor]
 
 
 class Training:
-    """What is trained, and what a replica that comes back needs of it; the schedule comes by itself."""
+    """The state that a restarted replica needs. ``Optimizer`` registers the scheduler automatically."""
 
     def __init__(self, steps: int) -> None:
         self.model = nn.Sequential(
@@ -53,13 +54,13 @@ class Training:
         self.adamw.load_state_dict(state["adamw"])
 
     def digest(self) -> str:
-        """Equal for equal weights, to the last bit."""
+        """Return a hash of the weights."""
         weights = b"".join(weight.detach().numpy().tobytes() for weight in self.model.parameters())
         return hashlib.sha256(weights).hexdigest()[:16]
 
 
 def digits(workers: int, start_method: str | None = None) -> DataLoader[Batch]:
-    """scikit-learn's 1,797 images. Each replica shuffles by itself, so each learns from other images."""
+    """Load scikit-learn's 1,797 images. Each replica shuffles them independently."""
     pixels, labels = load_digits(return_X_y=True)
     dataset = TensorDataset(torch.tensor(pixels, dtype=torch.float32) / 16, torch.tensor(labels))
     return DataLoader(
@@ -74,19 +75,19 @@ def digits(workers: int, start_method: str | None = None) -> DataLoader[Batch]:
 
 
 def batches(loader: DataLoader[Batch]) -> Iterator[Batch]:
-    """Epoch after epoch, without end."""
+    """Yield batches indefinitely."""
     while True:
         yield from loader
 
 
 def join(training: Training) -> Manager:
-    """Become one of the replicas that train together."""
-    return Manager(  # 1: say how to take over the state, and how to give it out
+    """Join the job as a replica."""
+    return Manager(  # 1: provide callbacks that load and return the state
         pg=ProcessGroupGloo(),
         load_state_dict=training.load_state_dict,
         state_dict=training.state_dict,
         min_replica_size=1,
-        check_state_every=100,  # tells of replicas that drift apart
+        check_state_every=100,  # detects diverging replicas
     )
 
 
@@ -98,13 +99,13 @@ def train(
     steps: int,
     step_time_s: float,
 ) -> None:
-    """The loop, with the wrapped model and the wrapped optimizer."""
+    """Run the training loop with the wrapped model and optimizer."""
     for images, labels in batches(loader):
-        optimizer.zero_grad()  # 3: who is alive? runs beside the forward pass
+        optimizer.zero_grad()  # 3: requests a quorum in the background
         loss = nn.functional.cross_entropy(model(images), labels)
         time.sleep(step_time_s)
-        loss.backward()  # 4: averages the gradients; ends at once if a peer dies
-        optimizer.step()  # 5: on all replicas, or on none; the schedule follows the steps that count
+        loss.backward()  # 4: averages the gradients; aborts if a peer fails
+        optimizer.step()  # 5: updates the weights and the scheduler only if the step is committed
         step = manager.current_step()
         if step % SAY_EVERY_STEPS == 0:
             click.echo(f"step {step}: loss {loss.item():.3f}, {manager.num_participants()} replicas")
@@ -113,9 +114,9 @@ def train(
 
 
 @click.command()
-@click.option("--steps", default=2000, show_default=True, help="How many steps to train.")
-@click.option("--workers", default=2, show_default=True, help="Processes of the DataLoader.")
-@click.option("--step-time-ms", default=10, show_default=True, help="Idle, a step, as of a larger model.")
+@click.option("--steps", default=2000, show_default=True, help="Number of training steps.")
+@click.option("--workers", default=2, show_default=True, help="Number of DataLoader workers.")
+@click.option("--step-time-ms", default=10, show_default=True, help="Simulated compute time per step.")
 def main(*, steps: int, workers: int, step_time_ms: int) -> None:
     """Train a classifier of handwritten digits together with the other replicas."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
@@ -127,7 +128,7 @@ def main(*, steps: int, workers: int, step_time_ms: int) -> None:
         optimizer = Optimizer(manager, training.adamw, training.schedule)
         train(manager, model, optimizer, digits(workers), steps, step_time_ms / 1000)
         click.echo(f"done at step {manager.current_step()}: weights {training.digest()}")
-        manager.shutdown()  # 6: leave, so that nobody waits
+        manager.shutdown()  # 6: leave the job gracefully
     except ProcGuardError as error:
         raise click.ClickException(str(error)) from None
 

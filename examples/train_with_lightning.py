@@ -1,14 +1,14 @@
-"""A Lightning script as people write them, which survives the death of any replica.
+"""Fault-tolerant training with Lightning.
 
-What ProcGuard adds is one argument of the ``Trainer``. Start a lighthouse, then each replica in a
-shell of its own::
+The only change is the ``strategy`` argument of the ``Trainer``. Start a lighthouse and the replicas, each in
+its own shell::
 
     procguard-lighthouse --port 29510
     PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=0 python examples/train_with_lightning.py
     PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=1 python examples/train_with_lightning.py
 
-Kill one with ``kill -9`` and start it again: the others go on, and the newcomer takes over weights,
-optimizer, schedule, callbacks and its place in the data.
+Kill a replica with ``kill -9`` and restart it. The others continue, and the restarted replica loads their
+model, optimizer, scheduler, callback state, and data position.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class Digits(lightning.LightningModule):
 
 
 @click.command()
-@click.option("--steps", default=3000, show_default=True, help="How many steps to train.")
+@click.option("--steps", default=3000, show_default=True, help="Number of training steps.")
 def main(*, steps: int) -> None:
     """Train together with the other replicas."""
     torch.set_num_threads(1)  # the images are tiny, and the replicas share this machine
@@ -63,12 +63,12 @@ def main(*, steps: int) -> None:
         accelerator="cpu",
         max_steps=steps,
         callbacks=[ModelCheckpoint("checkpoints", every_n_train_steps=500, save_last=True)],
-        strategy=ProcGuardStrategy(min_replica_size=1),  # the one line
+        strategy=ProcGuardStrategy(min_replica_size=1),  # enables fault tolerance
     )
     loader = DataLoader(training, 32, shuffle=True, num_workers=2)
     try:
         trainer.fit(Digits(steps), loader, DataLoader(held_back, 128))
-    except ProcGuardError as error:  # no lighthouse, say
+    except ProcGuardError as error:  # for example, the lighthouse is unreachable
         raise click.ClickException(str(error)) from None
 
 

@@ -1,14 +1,14 @@
-"""A small GPT that learns from Python's own source text, and survives the death of any replica.
+"""Fault-tolerant training of a small GPT on Python source code, with Transformers.
 
-What ProcGuard adds is another name for ``Trainer`` and two arguments. Nothing is downloaded. Start a
-lighthouse, then each replica in a shell of its own::
+``ProcGuardTrainer`` replaces ``Trainer`` and takes two more arguments. Nothing is downloaded. Start a
+lighthouse and the replicas, each in its own shell::
 
     procguard-lighthouse --port 29510
     PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=0 python examples/train_with_transformers.py
     PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=1 python examples/train_with_transformers.py
 
-Kill one with ``kill -9`` and start it again: the others go on, and the newcomer takes over weights,
-optimizer, schedule, callbacks and its place in the data.
+Kill a replica with ``kill -9`` and restart it. The others continue, and the restarted replica loads their
+model, optimizer, scheduler, callback state, and data position.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LENGTH = 64
 
 
 class SourceText(Dataset[Any]):
-    """Pieces of a module of the standard library, byte by byte."""
+    """Fixed-length byte sequences from a standard library module."""
 
     def __init__(self) -> None:
         self.text = torch.tensor([*inspect.getsource(argparse).encode()])
@@ -43,7 +43,7 @@ class SourceText(Dataset[Any]):
 
 
 @click.command()
-@click.option("--epochs", default=20, show_default=True, help="How often to go through the text.")
+@click.option("--epochs", default=20, show_default=True, help="Number of training epochs.")
 def main(*, epochs: int) -> None:
     """Train together with the other replicas."""
     torch.set_num_threads(1)  # the model is tiny, and the replicas share this machine
@@ -60,16 +60,16 @@ def main(*, epochs: int) -> None:
         save_steps=500,
         report_to=[],
     )
-    trainer = ProcGuardTrainer(  # in the place of Trainer
+    trainer = ProcGuardTrainer(  # replaces Trainer
         GPT2LMHeadModel(GPT2Config(**size, bos_token_id=0, eos_token_id=0)),
         arguments,
         train_dataset=SourceText(),
-        min_replica_size=1,  # fewer replicas than this commit no step
-        replicas=2,  # how many there are as a rule: how many steps an epoch has
+        min_replica_size=1,  # replicas required to commit a step
+        replicas=2,  # expected replica count, which determines the steps per epoch
     )
     try:
         trainer.train()
-    except ProcGuardError as error:  # no lighthouse, say
+    except ProcGuardError as error:  # for example, the lighthouse is unreachable
         raise click.ClickException(str(error)) from None
 
 

@@ -83,21 +83,21 @@ def test_an_operator_ends_a_life_and_nobody_else_does(job: Job, duo: list[Traine
     key_of_a, key_of_op = str(keys.path("a")), str(keys.directory)
     refused = procguard(job, "kill", "b", PROCGUARD_KEYS=key_of_a)
     assert refused.exit_code == 1
-    assert "member a" in refused.stderr and "is no operator" in refused.stderr
+    assert "member a" in refused.stderr and "is not an operator" in refused.stderr
     keyless = procguard(job, "kill", "b")
     assert keyless.exit_code == 2
-    assert "needs an operator's key" in keyless.stderr
+    assert "requires an operator key" in keyless.stderr
     unknown = procguard(job, "kill", "zz", PROCGUARD_KEYS=key_of_op)
     assert unknown.exit_code == 2
-    assert "no replica zz in any job; there is a (job default), b (job default)" in unknown.stderr
+    assert "no replica zz in any job; known replicas: a (job default), b (job default)" in unknown.stderr
     nowhere = procguard(job, "kill", "b", "--job=other", PROCGUARD_KEYS=key_of_op)
-    assert "no replica b in job other; there is nobody" in nowhere.stderr
+    assert "no replica b in job other; known replicas: none" in nowhere.stderr
     assert not survivor.said("told", incarnation=victim.incarnation)
 
     victim.struck.append(life := victim.incarnation)
     done = procguard(job, "kill", "b", "--job=default", PROCGUARD_KEYS=key_of_op)
     assert done.exit_code == 0, done.stderr
-    assert done.stdout == f"Replica b of job default: incarnation {life} is over\n"
+    assert done.stdout == f"Replica b of job default: incarnation {life} was evicted\n"
     assert job.told(victim, [survivor]) == {"ended by an operator (op)"}
     job.trains(survivor, victim)
     assert victim.incarnation != life
@@ -114,13 +114,13 @@ def test_an_operator_drains_a_replica_and_nobody_loses_a_step(
     survivor, leaver = duo
     refused = procguard(job, "drain", "b", PROCGUARD_KEYS=str(keys.path("a")))
     assert refused.exit_code == 1
-    assert "is no operator. procguard drain needs an operator's key" in refused.stderr
+    assert "is not an operator. procguard drain requires an operator key" in refused.stderr
     lost_before = survivor.said("step", committed=False)
     leaver.struck.append(leaver.incarnation)
     done = procguard(job, "drain", "b", "--reason=new disk", PROCGUARD_KEYS=str(keys.directory))
     assert done.exit_code == 0, done.stderr
     assert done.stdout.startswith(
-        "Replica b of job default ends after the next step\nReplica b has left at step "
+        "Replica b of job default will stop after the next step\nReplica b has left at step "
     )
     assert leaver.exit_code() == 0
     assert job.told(leaver, [survivor]) == {"left (op: new disk)"}

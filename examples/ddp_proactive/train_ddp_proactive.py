@@ -1,8 +1,7 @@
-"""Two replicas train a small CNN on handwritten digits; at step 3 replica 0 ends, and the other goes on.
+"""Two replicas train a small CNN. Replica 0 fails or leaves at step 3, and the other continues.
 
-The README beside this file says how to run it. The five places that make the train loop fault tolerant are
-numbered; the rest is a train loop of PyTorch like any other, and the ways in which replica 0 can end. The
-images are the 1,797 real ones that come with scikit-learn.
+See the README in this directory for instructions. The five parts that make the training loop fault tolerant
+are numbered. The dataset is scikit-learn's 1,797 handwritten digits.
 """
 
 from __future__ import annotations
@@ -41,11 +40,11 @@ BATCH = 32
 LEARNING_RATE = 0.05
 MOMENTUM = 0.9
 TEST_SHARE = 5
-"""Every fifth image is for the test."""
+"""Every fifth image is held out for testing."""
 ENDING_GROUP = 0
-"""The replica group that ends."""
+"""The replica group that fails or leaves."""
 GATHER_TIMEOUT_S = 60.0
-"""Who was started in another shell has so long to come; then the others begin without it."""
+"""Time to wait for the other replicas before training starts without them."""
 ASK_EVERY_S = 0.1
 
 Batch = tuple[torch.Tensor, torch.Tensor]
@@ -53,15 +52,15 @@ Batch = tuple[torch.Tensor, torch.Tensor]
 
 def train(manager: Manager, model: nn.Module, optimizer: Optimizer, steps: int, replica: Replica) -> None:
     for images, labels in replica.batches():
-        optimizer.zero_grad()  # 3: who is alive? runs beside the computation
+        optimizer.zero_grad()  # 3: requests a quorum in the background
         loss = nn.functional.cross_entropy(model(images), labels)
         replica.compute()
         if replica.ends(manager):
             return
         began, step = time.monotonic(), manager.current_step()
-        loss.backward()  # 4: averages the gradients; ends at once if a peer dies
+        loss.backward()  # 4: averages the gradients; aborts if a peer fails
         waited_s = time.monotonic() - began
-        optimizer.step()  # 5: on all replicas, or on none
+        optimizer.step()  # 5: updates the weights only if the step is committed
         replica.report(manager, step, loss.item(), waited_s)
         if manager.current_step() >= steps:
             return
@@ -81,13 +80,13 @@ def cnn() -> nn.Sequential:
 
 
 class Replica:
-    """One replica group: its share of the images, how it ends, and what it says on the way.
+    """The data shard, fault injection, and logging of one replica group.
 
     Args:
-        how: leave, kill, stop, wedge or none.
-        at_step: after so many steps; later, if not all groups take part by then.
-        step_time_s: idle time a step, as of a larger model.
-        journal: takes what happens as JSON lines; ``at`` is monotonic seconds.
+        how: The fault: leave, kill, stop, wedge (hang), or none.
+        at_step: Step at which to inject the fault. It is delayed until all groups participate.
+        step_time_s: Sleep per step, to simulate a larger model.
+        journal: File that receives events as JSON lines. ``at`` is monotonic time in seconds.
     """
 
     def __init__(self, how: str, at_step: int, step_time_s: float, journal: BinaryIO | None) -> None:
@@ -107,7 +106,7 @@ class Replica:
         self._test = images[is_test], labels[is_test]
 
     def batches(self) -> Iterator[Batch]:
-        """Of this replica's own share, without end."""
+        """Yield batches from this replica's shard indefinitely."""
         sampler = DistributedSampler(self._train, self.group, self._groups)
         loader = DataLoader(self._train, BATCH, sampler=sampler, drop_last=True)
         epoch = 0
@@ -117,7 +116,7 @@ class Replica:
             epoch += 1
 
     def gather(self) -> None:
-        """Wait until the lighthouse knows all groups, so that the first step is everybody's."""
+        """Wait until all groups have registered, so that all participate in the first step."""
         lighthouse = status.find(None)
         until = time.monotonic() + GATHER_TIMEOUT_S
         while time.monotonic() < until:
@@ -132,8 +131,7 @@ class Replica:
         time.sleep(self._step_time_s)
 
     def ends(self, manager: Manager) -> bool:
-        """End this replica, if that is due: in the middle of a step, so that the others wait for it in their
-        all-reduce. True: leave the train loop."""
+        """Inject the fault mid-step if it is due. Return True to leave the training loop."""
         how, step = self._how, manager.current_step()
         if how == "none" or step < self._at_step or manager.num_participants() < self._groups:
             return False
@@ -143,13 +141,13 @@ class Replica:
         if how == "kill":
             os.kill(os.getpid(), signal.SIGKILL)
         elif how == "stop":
-            os.kill(os.getpid(), signal.SIGSTOP)  # after a SIGCONT it heals, and goes on
+            os.kill(os.getpid(), signal.SIGSTOP)  # after a SIGCONT it heals and continues
         elif how == "wedge":
-            threading.Event().wait()  # alive, its heartbeats too
+            threading.Event().wait()  # hangs while heartbeats continue
         return how == "leave"
 
     def report(self, manager: Manager, before: int, loss: float, waited_s: float) -> None:
-        """Say how the step went."""
+        """Log the outcome of a step."""
         step, count = manager.current_step(), manager.num_participants()
         verdict = f"loss {loss:.3f}" if step > before else "not committed, trying again"
         self.say(
@@ -158,11 +156,11 @@ class Replica:
         self.write("step", step=step, committed=step > before, loss=loss, replicas=count)
 
     def told(self, notice: Notice) -> None:
-        """A peer is over; on the failure thread."""
+        """Record that a peer failed or left. Runs on the failure notification thread."""
         self.write("told", replica_id=notice.replica_id, cause=str(notice.cause), left=notice.left)
 
     def conclude(self, manager: Manager, model: nn.Module) -> None:
-        """Test what was learned."""
+        """Evaluate the model on the test set."""
         images, labels = self._test
         with torch.no_grad():
             accuracy = (model(images).argmax(dim=1) == labels).float().mean().item()
@@ -179,7 +177,7 @@ class Replica:
             self._journal.write(
                 json.dumps({"at": time.monotonic(), "event": event, **facts}).encode() + b"\n"
             )
-            self._journal.flush()  # what was written must be there after a kill -9
+            self._journal.flush()  # the entry must survive SIGKILL
 
 
 @click.command()
@@ -188,21 +186,23 @@ class Replica:
     type=click.Choice(["leave", "kill", "stop", "wedge", "none"]),
     default="leave",
     show_default=True,
-    help="How replica group 0 ends: in good order, by SIGKILL, by SIGSTOP, or alive without any progress.",
+    help="Fault in replica group 0: graceful exit, SIGKILL, SIGSTOP, hang (wedge), or none.",
 )
-@click.option("--at-step", type=click.IntRange(min=1), default=3, show_default=True, help="When it ends.")
-@click.option("--steps", type=click.IntRange(min=1), default=60, show_default=True, help="To be trained.")
 @click.option(
-    "--step-time-ms", type=click.IntRange(min=0), default=250, show_default=True, help="Idle, a step."
+    "--at-step", type=click.IntRange(min=1), default=3, show_default=True, help="Step of the fault."
 )
-@click.option("--timeout", default=10.0, show_default=True, help="Seconds a collective may take.")
+@click.option("--steps", type=click.IntRange(min=1), default=60, show_default=True, help="Training steps.")
+@click.option(
+    "--step-time-ms", type=click.IntRange(min=0), default=250, show_default=True, help="Sleep per step."
+)
+@click.option("--timeout", default=10.0, show_default=True, help="Collective timeout in seconds.")
 @click.option(
     "--progress-timeout",
     default=2.0,
     show_default=True,
-    help="Seconds a step may compute: else it is wedged.",
+    help="Seconds without progress after which a replica is considered hung.",
 )
-@click.option("--journal", type=click.File("ab"), help="Write what happens to this file as JSON lines.")
+@click.option("--journal", type=click.File("ab"), help="Write events to this file as JSON lines.")
 def main(
     *,
     how: str,
@@ -213,7 +213,7 @@ def main(
     progress_timeout: float,
     journal: BinaryIO | None,
 ) -> None:
-    """Train a CNN together with the other replica groups; group 0 ends on the way."""
+    """Train a CNN together with the other replica groups; group 0 fails or leaves during training."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     torch.set_num_threads(1)  # the images are tiny, and the replicas share this machine
     model = cnn()
@@ -225,7 +225,7 @@ def main(
 
     try:
         replica = Replica(how, at_step, step_time_ms / 1000, journal)
-        manager = Manager(  # 1: join, and say how to take over and give out the state
+        manager = Manager(  # 1: join the job, with callbacks that load and return the state
             pg=ProcessGroupGloo(),
             load_state_dict=load,
             state_dict=lambda: {"model": model.state_dict(), "sgd": sgd.state_dict()},
@@ -238,7 +238,7 @@ def main(
         replica.gather()
         train(manager, parallel, optimizer, steps, replica)
         replica.conclude(manager, model)
-        manager.shutdown()  # leave, so that nobody waits
+        manager.shutdown()  # leave the job gracefully
     except ProcGuardError as error:
         raise click.ClickException(str(error)) from None
 

@@ -1,8 +1,7 @@
-"""Train on handwritten digits, each node of a Slurm job a replica; ``train.sbatch`` beside this starts it.
+"""Train a linear NumPy model on handwritten digits, with one replica per Slurm node.
 
-What a job of a scheduler needs beside the train loop is numbered: it goes on where an earlier run of it has
-stopped, and stops in good order before its time is over. The model is a linear one in numpy, so that nothing
-else needs explaining.
+Submit it with ``train.sbatch``. The numbered parts resume from a checkpoint and stop gracefully before the
+time limit.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ weights: npt.NDArray[np.float64] = np.zeros((64, 10))
 
 
 def gradient(pixels: npt.NDArray[np.float64], digits: npt.NDArray[np.int64]) -> npt.NDArray[np.float64]:
-    """Of the cross entropy, as of the present weights."""
+    """Return the cross-entropy gradient at the current weights."""
     odds = np.exp(pixels @ weights)
     odds /= odds.sum(axis=1, keepdims=True)
     odds[np.arange(len(digits)), digits] -= 1
@@ -41,21 +40,21 @@ def load(state: npt.NDArray[np.float64]) -> None:
 
 
 def save(manager: Manager, checkpoint: Path) -> None:
-    partial = f"{checkpoint}.{manager.replica_id()}"  # two may write when all are told to end
+    partial = f"{checkpoint}.{manager.replica_id()}"  # two replicas may write during shutdown
     with open(partial, "wb") as file:
         np.savez(file, weights=weights, manager=json.dumps(manager.state_dict()))
-    os.replace(partial, checkpoint)  # whole or not at all, whenever this replica dies
+    os.replace(partial, checkpoint)  # atomic, even if this replica crashes
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=2000)
-    parser.add_argument("--folder", type=Path, default=Path(), help="seen by all nodes")
+    parser.add_argument("--folder", type=Path, default=Path(), help="directory shared by all nodes")
     parser.add_argument(
         "--stop-scope",
         choices=["job", "group"],
         default="job",
-        help="group: where each replica is a job of its own",
+        help="use 'group' if each replica is a separate Slurm job",
     )
     options = parser.parse_args()
     checkpoint = options.folder / "checkpoint.npz"
@@ -64,15 +63,15 @@ def main() -> None:
         load_state_dict=load,
         state_dict=lambda: weights,
         min_replica_size=1,
-        stop_signals=["SIGUSR1"],  # 1: what Slurm sends to all before it takes the nodes
-        stop_scope=options.stop_scope,  # "job": so all replicas stop after the same step
+        stop_signals=["SIGUSR1"],  # 1: Slurm sends this before it reclaims the nodes
+        stop_scope=options.stop_scope,  # with "job", all replicas stop after the same step
     )
-    if checkpoint.exists():  # 2: an earlier run of this job has left it
+    if checkpoint.exists():  # 2: resume from an earlier run
         with np.load(checkpoint) as saved:
             load(saved["weights"])
             manager.load_state_dict(json.loads(str(saved["manager"])))
     if manager.current_step() < options.steps:
-        (options.folder / "finished").unlink(missing_ok=True)  # a shorter training has left it
+        (options.folder / "finished").unlink(missing_ok=True)  # left by a run with fewer steps
     print(f"replica {manager.replica_id()} begins after step {manager.current_step()}", flush=True)
     random, lost = np.random.default_rng(), 0
     while manager.current_step() < options.steps and not manager.should_stop():  # 3
@@ -89,10 +88,10 @@ def main() -> None:
             replicas = manager.num_participants()
             print(f"step {manager.current_step()}: accuracy {accuracy:.3f}, {replicas} replicas", flush=True)
             save(manager, checkpoint)
-    if manager.participating_rank() == 0:  # 4: what has been learned since the last one
+    if manager.participating_rank() == 0:  # 4: save a final checkpoint
         save(manager, checkpoint)
     is_finished = manager.current_step() >= options.steps
-    (options.folder / ("finished" if is_finished else "stopped")).touch()  # 5: tell the batch script
+    (options.folder / ("finished" if is_finished else "stopped")).touch()  # 5: notify the batch script
     alike = hashlib.sha256(weights.tobytes()).hexdigest()[:8]
     step = manager.current_step()
     print(f"replica {manager.replica_id()} ends after step {step}, {lost} lost, weights {alike}", flush=True)

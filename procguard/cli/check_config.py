@@ -21,13 +21,16 @@ INVALID = 2
 
 @click.command("check-config")
 @click.argument("file", type=click.Path(path_type=Path))
-@click.option("--json", "json_wanted", is_flag=True, help="One JSON object.")
+@click.option("--json", "json_wanted", is_flag=True, help="Print one JSON object.")
 @click.option(
-    "--elsewhere", is_flag=True, help="Do not look for programs and folders: the file is for another machine."
+    "--elsewhere", is_flag=True, help="Skip the checks that programs and directories exist on this machine."
 )
 @click.pass_context
 def check_config(ctx: click.Context, *, file: Path, json_wanted: bool, elsewhere: bool) -> None:
-    """Say all that is wrong with a guard's YAML file. Exit code 2 if anything is."""
+    """Validate a guard configuration file and list all errors.
+
+    Exits with code 2 if the file is invalid.
+    """
     config, problems = checked(
         file, elsewhere=elsewhere, warn=lambda warning: click.echo(f"Warning: {warning}", err=True)
     )

@@ -72,7 +72,7 @@ class EndedGuard:
     def failure(self, failure_id: str) -> dict[str, Any]:
         report = self._reports.find(failure_id)
         if report is None:
-            raise UsageError(f"the report {failure_id} is gone: newer ones have taken its place")
+            raise UsageError(f"report {failure_id} was deleted to make room for newer reports")
         return report
 
 
@@ -168,7 +168,5 @@ def ask_all(sources: Sources) -> Known:
 def _jobs(target: Target, sources: Sources) -> tuple[JobView, ...]:
     jobs = ask(target, sources.job_id, sources.timeout_s).jobs
     if sources.job_id and not jobs:
-        raise UsageError(
-            f"no job {sources.job_id!r} at this lighthouse; `procguard status` lists those there are"
-        )
+        raise UsageError(f"no job {sources.job_id!r} at this lighthouse; run `procguard status` to list jobs")
     return jobs

@@ -26,17 +26,17 @@ REPORTS_SHOWN_MAX = 5
 """Whole ones on a page."""
 PIPE_WIDTH = 1_000
 """Where no terminal breaks the lines, a failure is one line, for grep."""
-RULE = """
-Who is asked: the guard that runs here and the lighthouse that PROCGUARD_LIGHTHOUSE names, if there are both;
-if there is neither, the lighthouse at localhost. Flags of one side leave out the other. --config also finds
-what a guard that has ended has left.
-"""
+RULE = (
+    "By default, this command queries the local guard and the lighthouse in PROCGUARD_LIGHTHOUSE. If "
+    "there is neither, it queries the lighthouse on localhost. Passing options for only one of them "
+    "excludes the other. With --config, it also reads the reports of a guard that has exited."
+)
 
 
 def _asks(command: Callable[..., Any]) -> Callable[..., Any]:
     """The flags that say who is asked, and how."""
     job = click.option(
-        "--job", default="", metavar="ID", callback=not_empty, help="Of a lighthouse: only this job."
+        "--job", default="", metavar="ID", callback=not_empty, help="Show only this job (lighthouse only)."
     )
     for option in (timeout_option, keys_option, job, lighthouse_option, guard_flags, guard_option):
         command = option(command)
@@ -57,15 +57,21 @@ def _end(known: Known) -> None:
 @click.command(epilog=RULE)
 @click.argument("which", required=False)
 @click.option(
-    "-n", "--lines", "count", default=20, type=click.IntRange(1), show_default=True, help="Of each list."
+    "-n",
+    "--lines",
+    "count",
+    default=20,
+    type=click.IntRange(1),
+    show_default=True,
+    help="Number of entries per list.",
 )
 @_asks
-@click.option("--json", "json_wanted", is_flag=True, help="One JSON object with all that is known.")
+@click.option("--json", "json_wanted", is_flag=True, help="Print one JSON object.")
 def failures(*, which: str | None, count: int, json_wanted: bool, **given: Any) -> None:
-    """Show what failed last: replicas of jobs with what that cost, and workers of a guard.
+    """Show recent replica and worker failures and their cost.
 
-    WHICH is a guard's worker, or the id of one of its reports: then the whole report is shown, with the
-    end of stderr, earlier runs, and the stacks of one that hung.
+    WHICH is a worker name or a report ID. If given, the full report is shown, including the end of stderr,
+    earlier runs, and the stack traces of a hung worker.
     """
     sources = find_sources(given)
     if which:
@@ -82,12 +88,12 @@ def failures(*, which: str | None, count: int, json_wanted: bool, **given: Any) 
 def _show_report(guard: KnowsFailures | None, which: str, json_wanted: bool) -> None:
     if guard is None:
         raise UsageError(
-            f"{which}: only a guard has reports, and none runs here for you; --config FILE finds what one "
-            "has left"
+            f"{which}: failure reports require a guard, and none is running; use --config FILE to "
+            "read the reports of a guard that has exited"
         )
     failure = worker_failures.chosen(which, guard.failures(REPORTS_MAX))
     if failure is None:
-        raise UsageError(f"no failure of {which[:80]!r}; `procguard failures` lists those there are")
+        raise UsageError(f"no failure found for {which[:80]!r}; run `procguard failures` to list failures")
     report = guard.failure(failure["id"])
     text = json.dumps(report, indent=2) if json_wanted else "\n".join(worker_failures.report_lines(report))
     click.echo(text)
@@ -113,7 +119,7 @@ def _as_json(known: Known) -> dict[str, Any]:
 
 def _print(known: Known, count: int) -> None:
     if known.jobs == ():
-        click.echo("No job at this lighthouse")
+        click.echo("No jobs at this lighthouse")
     for job in known.jobs or ():
         click.echo(f"Job {printable(job.job_id)}: {incidents.summary(job)}")
         told = incidents.worth_telling(job.incidents)
@@ -121,8 +127,8 @@ def _print(known: Known, count: int) -> None:
         _print_table(incidents.HEADINGS, rows, incidents.NUMBERS)
     if known.failures is not None:
         shown = known.failures[:count]
-        kept = f"The guard has reports of {incidents.counted(len(known.failures), 'failure')}"
-        click.echo(f"{kept}; `procguard failures WORKER` shows the last one of a worker" if shown else kept)
+        kept = f"The guard recorded {incidents.counted(len(known.failures), 'failure')}"
+        click.echo(f"{kept}; run `procguard failures WORKER` for a worker's latest report" if shown else kept)
         rows = [worker_failures.row(one) for one in reversed(shown)]
         _print_table(worker_failures.HEADINGS, rows)
 
@@ -147,10 +153,10 @@ def _print_table(headings: Sequence[str], rows: Sequence[Sequence[str]], right: 
 @click.command(epilog=RULE)
 @_asks
 def report(**given: Any) -> None:
-    """Write a Markdown page on the failures of jobs, for others to read: procguard report > report.md
+    """Print a failure report in Markdown.
 
-    It says what happened and why, who failed most and what it cost. With a guard, it has the last words of
-    the workers that failed, too.
+    The report lists failures, their causes, and their cost. With a guard, it includes the last output of each
+    failed worker. Example: procguard report > report.md
     """
     sources = find_sources(given)
     known = ask_all(sources)

@@ -51,15 +51,15 @@ def find_guard(config: str | None = None, socket: str | None = None) -> Found:
     if found:
         return found
     raise GuardUnreachable(
-        f"no guard runs here for you ({_user()}). {START}; one that runs where this cannot see it (another "
-        "/tmp, another user) is named with --socket PATH or --config FILE"
+        f"no guard is running for this user ({_user()}). {START}, or use --socket PATH or --config "
+        "FILE to select a guard that has a different user or /tmp directory"
     )
 
 
 def named_guard(config: str | None, socket: str | None) -> Found | None:
     """The one that a flag or the variable names, or None if none does."""
     if config and socket:
-        raise UsageError("--config and --socket both name a guard; leave one out")
+        raise UsageError("--config and --socket are mutually exclusive; remove one")
     if socket:
         return Found(parse_path(socket), "--socket")
     if config:
@@ -73,9 +73,9 @@ def only_guard() -> Found | None:
     guards = running(guard_folders())
     if len(guards) > 1:
         raise UsageError(
-            f"{len(guards)} guards run here for you ({_user()}); name one of them:\n{_listed(guards)}"
+            f"{len(guards)} guards are running for this user ({_user()}); select one:\n{_listed(guards)}"
         )
-    return Found(Path(guards[0].socket), "the guard that runs here") if guards else None
+    return Found(Path(guards[0].socket), "the local guard") if guards else None
 
 
 def _listed(guards: Sequence[Entry], *, by_config: bool = True) -> str:
@@ -102,10 +102,10 @@ def _of_config(config: Path) -> Found:
     for place in places:
         if _has_listener(place):
             return Found(place, origin)
-    looked = f" (looked at {places[0]})" if places else ""
-    others = f". Others run with this file:\n{_listed(guards, by_config=False)}" if guards else ""
+    looked = f" (checked {places[0]})" if places else ""
+    others = f". Other guards that use this file:\n{_listed(guards, by_config=False)}" if guards else ""
     raise GuardUnreachable(
-        f"no guard runs with {config}{looked}. Start it with `procguard --config {config}`{others}"
+        f"no guard is running with {config}{looked}. Start it with `procguard --config {config}`{others}"
     )
 
 
@@ -123,7 +123,9 @@ def _meant(guards: Sequence[Entry], config: Path) -> Entry | None:
         if len(guards) == 1:
             return guards[0]
         listed = _listed(guards, by_config=False)
-        raise UsageError(f"{error}\n{len(guards)} guards run with this file; name one:\n{listed}") from None
+        raise UsageError(
+            f"{error}\n{len(guards)} guards are running with this file; select one:\n{listed}"
+        ) from None
     for guard in guards:
         if guard.state_file == state_file:
             return guard
@@ -154,7 +156,7 @@ def _user() -> str:
 def not_empty(context: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
     """For flags that say who is meant: ``--config "$UNSET"`` must not mean whoever runs here."""
     if value == "" and context.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE:
-        raise UsageError(f"{parameter.opts[0]} is empty; say what is meant, or leave it out")
+        raise UsageError(f"{parameter.opts[0]} is empty; provide a value or omit the option")
     return value
 
 
@@ -164,12 +166,12 @@ def guard_flags(command: Callable[..., Any]) -> Callable[..., Any]:
         "--socket",
         metavar="PATH",
         callback=not_empty,
-        help=f"The guard behind this socket.  [default: {GUARD_SOCKET.name}]",
+        help=f"Control socket of the guard.  [default: {GUARD_SOCKET.name}]",
     )
     config = click.option(
         "--config",
         metavar="FILE",
         callback=not_empty,
-        help="The guard of this YAML file.  [default: the only one that runs]",
+        help="Configuration file of the guard.  [default: the only running guard]",
     )
     return config(socket(command))

@@ -94,7 +94,7 @@ def guard_lines(
     workers: list[Worker] = list(snapshot.get("workers", ()))
     above = [*_heading(snapshot.get("guard", {}), workers, now, width), *_recovery(snapshot, now, width)]
     if not workers:
-        return [*above, (), (Piece("No workers: the configuration names none, or they are remote"),)]
+        return [*above, (), (Piece("No workers: none are configured, or all are remote"),)]
     room = None if height is None else max(3, height - len(above) - 1)
     return [*above, (), *_table(workers, now, width, room)]
 
@@ -165,9 +165,9 @@ def _table(workers: Sequence[Worker], now: float, width: int | None, room: int |
     widths = {i: max(len(_COLUMNS[i].title), *(len(row[i]) for row in cells.values())) for i in columns}
     if width:
         widths[0] = min(widths[0], max(8, width - sum(w + len(GAP) for i, w in widths.items() if i)))
-    head = (Piece(_row([c.title for c in _COLUMNS], widths) + GAP + "WHY, AND WHAT NEXT", Style.DIM),)
+    head = (Piece(_row([c.title for c in _COLUMNS], widths) + GAP + "DETAILS", Style.DIM),)
     table_width = sum(widths.values()) + len(GAP) * (len(widths) - 1)
-    if width and table_width + len(GAP) + len("WHY, AND WHAT NEXT") > width:
+    if width and table_width + len(GAP) + len("DETAILS") > width:
         head = (Piece(_row([c.title for c in _COLUMNS], widths), Style.DIM),)
     blocks = []
     for worker in workers:
@@ -294,7 +294,7 @@ def why(worker: Worker, now: float) -> str:
         if worker.get("adopted"):
             said.append("adopted from an earlier guard")
         if last.get("text") and last.get("at") and worker.get("restarts"):
-            said.append(f"before that: {last['text']}, {span(max(0.0, now - last['at']))} ago")
+            said.append(f"previous exit: {last['text']}, {span(max(0.0, now - last['at']))} ago")
     elif last.get("text"):
         said.insert(0, str(last["text"]))
     if state == "waiting" and worker.get("next_start_at"):
@@ -305,11 +305,11 @@ def why(worker: Worker, now: float) -> str:
         most = worker.get("max_restarts")
         said.append(f"gave up after {most} restarts{within}" if most else "gave up")
     elif state == "unreachable":
-        said.append("when its launcher is back, it does what the others did meanwhile")
+        said.append("will be synchronized when its launcher reconnects")
     elif state == "failed" and worker.get("recovering"):
-        said.append("is being recovered")
+        said.append("recovery in progress")
     elif state == "failed":
-        said.append("nothing is due; `procguard start` brings it back")
+        said.append("no restart scheduled; run `procguard start`")
     return printable("; ".join(dict.fromkeys(said)))
 
 
@@ -328,7 +328,7 @@ def without_usage(snapshot: Snapshot) -> object:
 def task_rows(tasks: Mapping[str, Any]) -> list[tuple[str, str]]:
     """Task and worker, worker by worker; last those that wait for one."""
     assigned = [(str(task), worker) for worker, ids in tasks.get("workers", {}).items() for task in ids]
-    waiting = [(str(task), "(nobody yet: in the queue)") for task in tasks.get("queue", ())]
+    waiting = [(str(task), "(unassigned)") for task in tasks.get("queue", ())]
     return [(printable(task), printable(str(worker))) for task, worker in (*assigned, *waiting)]
 
 

@@ -55,13 +55,13 @@ def _timeout_flag(default_s: float) -> Callable[[C], C]:
         "--timeout",
         default=f"{default_s:g}",
         metavar="SECONDS",
-        help=f"How long to wait for an answer.  [default: {default_s:g}]",
+        help=f"Time to wait for a response.  [default: {default_s:g}]",
     )
 
 
-_json_flag = click.option("--json", "json_wanted", is_flag=True, help="As JSON.")
+_json_flag = click.option("--json", "json_wanted", is_flag=True, help="Print JSON.")
 _names = click.argument("names", metavar="WORKER...", nargs=-1)
-_all_flag = click.option("--all", "all_workers", is_flag=True, help="All workers of the guard.")
+_all_flag = click.option("--all", "all_workers", is_flag=True, help="Apply to all workers.")
 
 
 def _client(found: Found, timeout: str) -> ControlClient:
@@ -82,10 +82,11 @@ def _print_json(value: object, one_line: bool = False) -> None:
 def _chosen(verb: str, names: Sequence[str], all_workers: bool) -> list[str] | None:
     """The workers by name, or None for all. Nothing is never all."""
     if all_workers and names:
-        raise UsageError(f"--all and {names[0]} both say which workers; leave one out")
+        raise UsageError(f"--all cannot be combined with a worker name ({names[0]}); remove one")
     if not all_workers and not names:
         raise UsageError(
-            f"which workers? Say `procguard {verb} WORKER...`, or --all; `procguard status` lists them"
+            f"no workers specified; use `procguard {verb} WORKER...` or --all. Run `procguard "
+            "status` to list workers"
         )
     return None if all_workers else list(names)
 
@@ -150,24 +151,33 @@ def _changes_workers(command: Callable[..., Any]) -> Callable[..., Any]:
 @click.command()
 @_changes_workers
 def start(**given: Any) -> None:
-    """Start workers, also those that have given up. One that runs goes on as it is."""
-    _change("start", "runs", "does not run; `procguard status` says why", given)
+    """Start workers, including those that reached their restart limit.
+
+    Running workers are not affected.
+    """
+    _change("start", "running", "not running; see `procguard status`", given)
 
 
 @click.command()
 @_changes_workers
-@click.option("--force", is_flag=True, help="With SIGKILL at once, without the worker's stop_timeout.")
+@click.option("--force", is_flag=True, help="Send SIGKILL immediately, ignoring stop_timeout.")
 def stop(*, force: bool, **given: Any) -> None:
-    """Stop workers and all that they have started. They stay down until they are started."""
-    not_done = "not all of it has ended; `procguard status` says why"
+    """Stop workers and their child processes.
+
+    The workers remain stopped until you start them.
+    """
+    not_done = "some processes are still running; see `procguard status`"
     _change("stop", "stopped", not_done, given, force=force)
 
 
 @click.command()
 @_changes_workers
 def restart(**given: Any) -> None:
-    """Stop workers and start them again. That does not count as one of their max_restarts."""
-    _change("restart", "runs anew", "does not run; `procguard status` says why", given)
+    """Restart workers.
+
+    A manual restart does not count toward max_restarts.
+    """
+    _change("restart", "restarted", "not running; see `procguard status`", given)
 
 
 @click.command()
@@ -175,10 +185,10 @@ def restart(**given: Any) -> None:
 @_json_flag
 @_timeout_flag(CHANGE_TIMEOUT_S)
 def reload(*, config: str | None, socket: str | None, json_wanted: bool, timeout: str) -> None:
-    """Have the guard read its YAML file again, and follow it.
+    """Reload the guard's configuration file.
 
-    Workers that are new start, those that are gone stop, those with other settings are restarted. The
-    others go on. A mistake in the file changes nothing.
+    Added workers are started, removed workers are stopped, and changed workers are restarted. Other workers
+    keep running. If the file is invalid, nothing changes.
     """
     with _client(find_guard(config, socket), timeout) as client:
         try:
@@ -202,7 +212,7 @@ def _tell_reload(outcome: Mapping[str, Any]) -> None:
     if not outcome["workers"]:
         click.echo("This guard has no workers")
     for key in outcome["needs_restart"]:
-        click.echo(f"{key}: needs a restart of the guard", err=True)
+        click.echo(f"{key}: requires a guard restart", err=True)
 
 
 def kill_workers(found: Found, names: Sequence[str], signal: str, timeout: str, *, json_wanted: bool) -> None:
@@ -214,8 +224,8 @@ def kill_workers(found: Found, names: Sequence[str], signal: str, timeout: str, 
     except UsageError as error:
         if "no worker" not in str(error):
             raise
-        raise UsageError(f"{error} (If a replica is meant, name its lighthouse with --lighthouse)") from None
-    _report(outcome, f"got {signal_name(number)}", "does not run: nobody got the signal", json_wanted)
+        raise UsageError(f"{error} (To evict a replica, specify --lighthouse)") from None
+    _report(outcome, f"received {signal_name(number)}", "not running; no signal was sent", json_wanted)
 
 
 # --- what only looks
@@ -257,7 +267,7 @@ def coloured(lines: Sequence[Line]) -> str:
 @_json_flag
 @_timeout_flag(5)
 def tasks(*, config: str | None, socket: str | None, json_wanted: bool, timeout: str) -> None:
-    """Show which worker has which tasks, and which wait for one."""
+    """Show assigned and queued tasks."""
     with _client(find_guard(config, socket), timeout) as client:
         assigned = client.ask("tasks")
     if json_wanted:
@@ -268,15 +278,15 @@ def tasks(*, config: str | None, socket: str | None, json_wanted: bool, timeout:
 
 
 @click.command()
-@click.option("-f", "--follow", is_flag=True, help="Go on until Ctrl-C, also over a restart of the guard.")
+@click.option("-f", "--follow", is_flag=True, help="Follow new events until Ctrl-C, across guard restarts.")
 @click.option("-n", "--lines", "count", default=20, type=click.IntRange(0, 1000), show_default=True)
 @guard_flags
-@click.option("--json", "json_wanted", is_flag=True, help="One JSON object a line.")
+@click.option("--json", "json_wanted", is_flag=True, help="Print one JSON object per line.")
 @_timeout_flag(5)
 def events(
     *, follow: bool, count: int, config: str | None, socket: str | None, json_wanted: bool, timeout: str
 ) -> None:
-    """Show what happened last: starts, deaths, recoveries, commands."""
+    """Show recent starts, exits, recoveries, and commands."""
 
     def show(happened: Sequence[Mapping[str, Any]]) -> None:
         for event in happened:
@@ -312,11 +322,11 @@ def new_events(
             happened = client.ask("events", after_seq=after_seq, count=EVENTS_PER_LOOK_MAX)
         except GuardError as error:
             if not away:
-                click.echo(f"{error}; still asking", err=True)
+                click.echo(f"{error}; retrying", err=True)
             away = True
         else:
             if away:
-                click.echo(f"The guard answers again (pid {client.guard_pid})", err=True)
+                click.echo(f"Reconnected to the guard (pid {client.guard_pid})", err=True)
             away = False
             if client.guard_pid != guard_pid:  # another guard counts anew: all that it has is news
                 guard_pid, after_seq = client.guard_pid, 0
@@ -332,14 +342,22 @@ def new_events(
 
 @click.command()
 @click.argument("name", metavar="WORKER")
-@click.option("-f", "--follow", is_flag=True, help="Go on until Ctrl-C, over rotations and restarts.")
 @click.option(
-    "-n", "--lines", "count", default=50, type=click.IntRange(0), show_default=True, help="Of each stream."
+    "-f", "--follow", is_flag=True, help="Follow output until Ctrl-C, across rotations and restarts."
 )
-@click.option("--stdout", "stream", flag_value="stdout", help="Only what it wrote to stdout.")
-@click.option("--stderr", "stream", flag_value="stderr", help="Only what it wrote to stderr.")
+@click.option(
+    "-n",
+    "--lines",
+    "count",
+    default=50,
+    type=click.IntRange(0),
+    show_default=True,
+    help="Number of lines per stream.",
+)
+@click.option("--stdout", "stream", flag_value="stdout", help="Show only stdout.")
+@click.option("--stderr", "stream", flag_value="stderr", help="Show only stderr.")
 @guard_flags
-@click.option("--json", "json_wanted", is_flag=True, help="One JSON object a line.")
+@click.option("--json", "json_wanted", is_flag=True, help="Print one JSON object per line.")
 @_timeout_flag(5)
 def logs(
     name: str,
@@ -352,7 +370,7 @@ def logs(
     json_wanted: bool,
     timeout: str,
 ) -> None:
-    """Show the last that a worker wrote, to stdout and to stderr."""
+    """Show a worker's recent stdout and stderr."""
     with _client(find_guard(config, socket), timeout) as client:
         paths = log_paths(client, name, stream)
         printer = LogPrinter(name, json_wanted=json_wanted, several=len(paths) > 1)
@@ -374,7 +392,7 @@ def log_paths(client: ControlClient, name: str, stream: str | None) -> dict[str,
     if len(set(paths.values())) < len(paths):
         paths = {"output": next(iter(paths.values()))}
     if not paths:
-        raise GuardError(f"the guard keeps no {stream or 'output'} of {name}")
+        raise GuardError(f"the guard does not capture {stream or 'output'} of {name}")
     return paths
 
 

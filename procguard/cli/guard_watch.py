@@ -104,7 +104,7 @@ class Printed:
 
     def away(self, error: str, now: float) -> None:
         if not self._away:
-            click.echo(f"{_time_of_day(now)} {error}; still asking", err=True)
+            click.echo(f"{_time_of_day(now)} {error}; retrying", err=True)
         self._away = True
 
 
@@ -127,13 +127,15 @@ def live_screen(console: Any = None) -> Iterator[Screen]:
 
         def show(self, snapshot: Any, now: float) -> None:
             self._snapshot, self._silent_since = snapshot, None
-            self._draw(now, f"{_time_of_day(now)}   Ctrl-C leaves")
+            self._draw(now, f"{_time_of_day(now)}   Ctrl-C to quit")
 
         def away(self, error: str, now: float) -> None:
             self._silent_since = self._silent_since or now
             since = _time_of_day(self._silent_since)
             self._draw(
-                self._silent_since, f"NO ANSWER since {since}, the last picture is above. {error}", Style.BAD
+                self._silent_since,
+                f"NO RESPONSE since {since}; showing the last known state. {error}",
+                Style.BAD,
             )
 
         def _draw(self, now: float, below: str, style: Style = Style.DIM) -> None:

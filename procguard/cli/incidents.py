@@ -18,7 +18,7 @@ from procguard.wire.snapshot_messages import IncidentView, JobView
 if TYPE_CHECKING:
     from rich.table import Table
 
-HEADINGS = ("When", "Replica", "What happened", "Others told", "Next step after", "Lost", "Back after")
+HEADINGS = ("When", "Replica", "Cause", "Notified", "Next step after", "Lost", "Rejoined")
 NAMED_BY_THEMSELVES = 3
 """So many first cells need no heading to be understood."""
 GAP = 2
@@ -99,18 +99,18 @@ def summary(job: JobView) -> str:
     """How many failed, and what that cost the job."""
     cost = job.cost
     if cost is None:
-        return "This lighthouse is of a version that does not keep what failures cost."
+        return "This lighthouse version does not record the cost of failures."
     who = f"{counted(cost.failures, 'replica')} failed" if cost.failures else "No replica failed"
     if cost.departures:
-        who += f", and {cost.departures} ended in good order"
+        who += f", and {cost.departures} left gracefully"
     if cost.training_ratio is None:
-        return f"{who}. No training was seen yet."
+        return f"{who}. No training steps recorded yet."
     observed = span(cost.observed_s)
     if not cost.steps_lost and cost.seconds_lost < 0.001:
         return f"{who}. Nothing was lost in {observed} of training."
     return (
         f"{who}. In {observed} the job lost {lost(cost.steps_lost, cost.seconds_lost, ' and ')}: "
-        f"{share(cost.training_ratio)} of the time went into training."
+        f"{share(cost.training_ratio)} of the time was spent training."
     )
 
 

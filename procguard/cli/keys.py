@@ -46,7 +46,7 @@ _directory = click.argument("directory", metavar="DIR", type=click.Path(path_typ
 
 @click.group()
 def keys() -> None:
-    """Make and list the keys by which lighthouse and members know each other."""
+    """Manage authentication keys for the lighthouse and replicas."""
 
 
 @keys.command(cls=_Lists)
@@ -56,13 +56,19 @@ def keys() -> None:
     multiple=True,
     required=True,
     metavar="NAME...",
-    help="Replicas that get a key, by REPLICA_ID.",
+    help="Replicas to create keys for, by REPLICA_ID.",
 )
 @click.option(
-    "--operator", "operators", multiple=True, metavar="NAME", help="One who may `procguard kill`; repeatable."
+    "--operator",
+    "operators",
+    multiple=True,
+    metavar="NAME",
+    help="Operator who can run `procguard kill` and `drain`. Repeatable.",
 )
 def new(directory: Path, members: tuple[str, ...], operators: tuple[str, ...]) -> None:
-    """Make all keys of a new cluster in DIR, which must not exist yet or be empty.
+    """Create the keys for a new cluster.
+
+    DIR must be empty or not exist.
 
     \b
     procguard keys new keys --members a b c --operator me
@@ -71,17 +77,20 @@ def new(directory: Path, members: tuple[str, ...], operators: tuple[str, ...]) -
     _show(directory)
     first = directory / FOLDERS[MEMBER] / f"{members[0]}{SUFFIX}"
     click.echo(
-        f"\nLighthouse:  procguard-lighthouse --keys {directory}\n"
-        f"Each member: export {VARIABLE}={first}   (its own file; all ranks of a replica use the same)"
+        f"\nLighthouse:  procguard-lighthouse --keys {directory}\nEach member: export "
+        f"{VARIABLE}={first}   (one file per replica, shared by its ranks)"
     )
 
 
 @keys.command()
 @_directory
 @click.argument("name")
-@click.option("--operator", is_flag=True, help="One who may `procguard kill`, instead of a member.")
+@click.option("--operator", is_flag=True, help="Create an operator key instead of a member key.")
 def add(directory: Path, name: str, operator: bool) -> None:
-    """Make one more key and list it; a running lighthouse lets it in within a second."""
+    """Create and authorize a key.
+
+    A running lighthouse accepts it within a second.
+    """
     click.echo(add_key(directory, Listed(OPERATOR if operator else MEMBER, name)))
 
 
@@ -89,15 +98,18 @@ def add(directory: Path, name: str, operator: bool) -> None:
 @_directory
 @click.argument("name")
 def revoke(directory: Path, name: str) -> None:
-    """Take a key off the list; a running lighthouse stops listening to it within a second."""
+    """Revoke a key.
+
+    A running lighthouse rejects it within a second.
+    """
     revoke_key(directory, name)
-    click.echo(f"{name} is no longer listed in {directory}")
+    click.echo(f"{name} was revoked in {directory}")
 
 
 @keys.command("list")
 @_directory
 def list_(directory: Path) -> None:
-    """Names and fingerprints, never a secret."""
+    """List key names and fingerprints. Secrets are never printed."""
     _show(directory)
 
 

@@ -60,11 +60,17 @@ class Life(NamedTuple):
 
 @click.command()
 @click.argument("replica", metavar="REPLICA")
-@click.option("--reason", default="", metavar="TEXT", help="For the logs of trainers and lighthouse.")
-@click.option("--whole-job", is_flag=True, help="All replicas of its job end, after the same step.")
-@click.option("--no-wait", is_flag=True, help="Do not wait until it has ended.")
 @click.option(
-    "--job", default="", metavar="ID", callback=not_empty, help="Where several jobs have that replica."
+    "--reason", default="", metavar="TEXT", help="Reason to record in the trainer and lighthouse logs."
+)
+@click.option("--whole-job", is_flag=True, help="Stop all replicas of the job after the same step.")
+@click.option("--no-wait", is_flag=True, help="Do not wait for the replica to leave.")
+@click.option(
+    "--job",
+    default="",
+    metavar="ID",
+    callback=not_empty,
+    help="Job of the replica, if its name is ambiguous.",
 )
 @lighthouse_option
 @keys_option
@@ -80,10 +86,10 @@ def drain(
     keys: str | None,
     timeout: str,
 ) -> None:
-    """Ask a replica to save a checkpoint and end, after its next step.
+    """Stop a replica gracefully after its next step.
 
-    The others go on without it and lose no step. Its train loop has to look at manager.should_stop(). That
-    needs an operator's key.
+    The other replicas continue without losing a step. The training loop must check manager.should_stop(), and
+    can then save a checkpoint. Requires an operator key.
     """
     name = parsed("REPLICA", parse_name, replica)
     target = find(lighthouse, keys)
@@ -101,7 +107,11 @@ def drain(
         command(target, Drain(*life, scope, reason), timeout_s)
 
     ask_to_end(Life(job_id, name, member.incarnation))
-    who = f"All replicas of job {job_id} end" if whole_job else f"Replica {name} of job {job_id} ends"
+    who = (
+        f"All replicas of job {job_id} will stop"
+        if whole_job
+        else f"Replica {name} of job {job_id} will stop"
+    )
     click.echo(f"{who} after the next step")
     if not no_wait:
         living = [other for other in wanted.members if other.state <= MemberState.SUSPECT]
@@ -146,10 +156,10 @@ def wait_for_end(
             hint_at = float("inf")
             names = ", ".join(life.replica_id for life in lives)
             click.echo(
-                f"Still there: {names}. A train loop ends only if it looks at manager.should_stop()", err=True
+                f"Still running: {names}. The training loop must check manager.should_stop()", err=True
             )
     if failed:
-        raise LighthouseError(f"failed before it had left: {', '.join(failed)}")
+        raise LighthouseError(f"failed while draining: {', '.join(failed)}")
 
 
 def _ask_anew(lives: dict[Life, int], snapshot: Snapshot, ask_to_end: Callable[[Life], None]) -> None:

@@ -28,8 +28,8 @@ RETURN_TIMEOUTS = 2
 anew whenever one of them has come back."""
 NAMES_SHOWN_MAX = 20
 KEYS_NEEDED = (
-    "needs an operator's key: make one with `procguard keys add DIR NAME --operator` where the lighthouse's "
-    f"--keys are, and name its file with --keys or {VARIABLE}"
+    "requires an operator key: create one with `procguard keys add DIR NAME --operator`, where DIR "
+    f"is the lighthouse's --keys directory, and pass its file with --keys or {VARIABLE}"
 )
 
 
@@ -50,13 +50,13 @@ def choose(snapshot: Snapshot, replica_id: str, job_id: str) -> tuple[str, Membe
         return living[0]
     if living:
         jobs = ", ".join(job for job, _ in living)
-        raise UsageError(f"replica {replica_id} is in several jobs ({jobs}): name one with --job")
+        raise UsageError(f"replica {replica_id} is in several jobs ({jobs}): select one with --job")
     if found:
         job, member = found[0]
         state = member.state.name.lower()
-        raise UsageError(f"replica {replica_id} of job {job} has {state} already: {member.cause}")
+        raise UsageError(f"replica {replica_id} of job {job} has already {state}: {member.cause}")
     where = f"in job {job_id}" if job_id else "in any job"
-    raise UsageError(f"no replica {replica_id} {where}; there is {_names(snapshot.jobs, job_id)}")
+    raise UsageError(f"no replica {replica_id} {where}; known replicas: {_names(snapshot.jobs, job_id)}")
 
 
 def look_up(
@@ -97,7 +97,7 @@ def _names(jobs: tuple[JobView, ...], job_id: str) -> str:
         if job_id in ("", job.job_id) and member.state <= MemberState.SUSPECT
     ]
     more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
-    return ", ".join(names[:NAMES_SHOWN_MAX]) + more if names else "nobody"
+    return ", ".join(names[:NAMES_SHOWN_MAX]) + more if names else "none"
 
 
 def command(target: Target, asks: Kill | Drain, timeout_s: float) -> None:
@@ -110,17 +110,18 @@ def command(target: Target, asks: Kill | Drain, timeout_s: float) -> None:
     try:
         result = exchange(target, asks, _result_in, timeout_s)
     except LighthouseUnreachable as error:
-        text = f"Whether that was done is not known; see `procguard status`, or ask again. {error}"
+        text = f"The outcome is unknown; check `procguard status` or retry. {error}"
         raise LighthouseUnreachable(text) from None
     if result is OperatorResult.NOT_ALLOWED:
         assert target.keys is not None
         raise LighthouseRejected(
-            f"the lighthouse at {target.address} refused: {target.keys.role} {target.keys.name} "
-            f"({target.keys.origin}) is no operator. {_verb(asks)} {KEYS_NEEDED}"
+            f"the lighthouse at {target.address} rejected the request: {target.keys.role} "
+            f"{target.keys.name} ({target.keys.origin}) is not an operator. {_verb(asks)} "
+            f"{KEYS_NEEDED}"
         )
     if result is OperatorResult.UNKNOWN:
         raise LighthouseRejected(
-            f"replica {asks.replica_id} has gone from the lighthouse at {target.address} meanwhile"
+            f"replica {asks.replica_id} is no longer registered with the lighthouse at {target.address}"
         )
 
 
@@ -148,7 +149,7 @@ def end_replica(
         ended = {"job_id": job_id, "replica_id": name, "incarnation": str(member.incarnation)}
         click.echo(json.dumps(ended, indent=2))
     else:
-        click.echo(f"Replica {name} of job {job_id}: incarnation {member.incarnation} is over")
+        click.echo(f"Replica {name} of job {job_id}: incarnation {member.incarnation} was evicted")
 
 
 def kill_replica(target: Target, name: str, job: str, timeout_s: float) -> tuple[str, MemberView]:

@@ -127,11 +127,11 @@ def exchange(target: Target, question: Message, read: Callable[[bytes], T | None
             transport.reconnect()  # the other of a name's addresses, perhaps
         refused = transport.explain()
     if refused:
-        raise LighthouseUnreachable(f"No answer from {address} ({target.origin}): {refused}")
+        raise LighthouseUnreachable(f"No response from {address} ({target.origin}): {refused}")
     raise LighthouseUnreachable(
-        f"No lighthouse answered at {address} ({target.origin}) within {timeout_s:g} s. "
-        "Is procguard-lighthouse running there, on this port? If on another machine, was it started with "
-        f"--bind? If its address is another one, name it with --lighthouse or {VARIABLE}"
+        f"No lighthouse responded at {address} ({target.origin}) within {timeout_s:g} s. Check that "
+        "procguard-lighthouse is running on that port and, if it is remote, that it was started "
+        f"with --bind. To use another address, set --lighthouse or {VARIABLE}"
     )
 
 
@@ -140,10 +140,10 @@ def _snapshot_in(address: Address, frame: bytes) -> Snapshot:
         answer = decode(frame)
     except ProtocolError as error:
         raise LighthouseError(
-            f"{address} answered what this version of procguard does not understand: {error}"
+            f"{address} sent a response that this version of procguard cannot decode: {error}"
         ) from None
     if not isinstance(answer, Snapshot):
-        raise LighthouseError(f"{address} answered with {type(answer).__name__} instead of Snapshot")
+        raise LighthouseError(f"{address} responded with {type(answer).__name__} instead of Snapshot")
     return answer
 
 
@@ -173,7 +173,7 @@ def _fields(record: Any) -> dict[str, Any]:
 
 # --- as text
 
-_COLUMNS = ("REPLICA", "STATE", "FOR", "LAST BEAT", "STEP", "PHASE", "INCARNATION", "PROCESS")
+_COLUMNS = ("REPLICA", "STATE", "FOR", "HEARTBEAT", "STEP", "PHASE", "INCARNATION", "PROCESS")
 _NUMBERS = (2, 3, 4)
 """Columns of the members' table that are aligned to the right."""
 _TROUBLED_FIRST = (MemberState.SUSPECT, MemberState.FAILED, MemberState.ALIVE, MemberState.LEFT)
@@ -192,18 +192,18 @@ def as_text(
     """
     settings = snapshot.settings
     lines = [
-        f"Lighthouse {address}: up for {span(snapshot.uptime_s)}, epoch {snapshot.epoch}, heartbeat every "
-        f"{span(settings.heartbeat_interval_s)}, lost after {span(settings.heartbeat_timeout_s)}"
+        f"Lighthouse {address}: up for {span(snapshot.uptime_s)}, epoch {snapshot.epoch}, heartbeat "
+        f"every {span(settings.heartbeat_interval_s)}, timeout {span(settings.heartbeat_timeout_s)}"
     ]
     for job in snapshot.jobs:
         lines += ["", *(_in_short(job, size, len(snapshot.jobs)) if size else _job_lines(job))]
     if job_id and not snapshot.jobs:
-        lines += ["", f"No job {job_id!r} here; `procguard status` without --job shows those there are"]
+        lines += ["", f"No job {job_id!r} here; run `procguard status` without --job to list jobs"]
     elif not snapshot.jobs:
         lines += ["", f"No replicas. In each trainer: export {VARIABLE}={address}"]
     counters = [f"  {counter.value:>7} {counter.name}" for counter in snapshot.counters]
     if counters and (size is None or len(lines) + 2 + len(counters) < size.lines):
-        lines += ["", "Since it started", *counters]
+        lines += ["", "Since startup", *counters]
     lines = [printable(line) for line in lines]
     if size:
         shown = _first_of(lines, size.lines - 1)  # the cursor stands in the last one
@@ -237,7 +237,7 @@ def _first_of(lines: list[str], room: int) -> list[str]:
 
 def _job_lines(job: JobView) -> Iterator[str]:
     if not job.members:
-        yield f"Job {job.job_id}: nobody is left of it; `procguard failures` says what happened"
+        yield f"Job {job.job_id}: no replicas remain; see `procguard failures`"
         return
     alive = f"{sum(member.state is MemberState.ALIVE for member in job.members)} of {len(job.members)}"
     if job.run:
@@ -251,10 +251,10 @@ def _job_lines(job: JobView) -> Iterator[str]:
     yield from table([_COLUMNS, *rows], _NUMBERS)
     for member in job.members:
         if member.stop_reason:
-            yield f"  {member.replica_id} is to end after its next step ({member.stop_reason})"
+            yield f"  {member.replica_id} will stop after its next step ({member.stop_reason})"
     if job.notices:
         yield ""
-        yield "  Last notices"
+        yield "  Recent notifications"
         yield from table([_notice_row(notice) for notice in job.notices])
 
 
@@ -263,7 +263,7 @@ def _run_lines(run: RunView) -> Iterator[str]:
     number = status.round.number
     yield f"  Round {number}: {listed(run.nodes)}" if number else "  No round yet"
     if status.called_off:
-        yield f"  It is over: {status.called_off}"
+        yield f"  Canceled: {status.called_off}"
     if status.restart_count:
         yield f"  Restarts: {status.restart_count}"
     if status.waiting.have:
@@ -276,7 +276,7 @@ def _run_lines(run: RunView) -> Iterator[str]:
 def _quorum_lines(job: JobView) -> Iterator[str]:
     if job.quorum:
         members = listed(job.quorum.replica_ids)
-        stands = ", stands" if job.quorum.stands else ""
+        stands = ", cached" if job.quorum.stands else ""
         yield f"  Quorum {job.quorum.quorum_id}, {span(job.quorum.age_s)} old{stands}: {members}"
     else:
         yield "  No quorum yet"
@@ -293,7 +293,7 @@ def _member_rows(member: MemberView) -> Iterator[tuple[str, ...]]:
     if single and member.ranks:
         yield (*state, *_rank_cells(member.ranks[0], str(member.incarnation)))
         return
-    there = f"{len(member.ranks)} of {member.group_world_size} ranks" if member.ranks else "not back yet"
+    there = f"{len(member.ranks)} of {member.group_world_size} ranks" if member.ranks else "not reconnected"
     oldest_s = max([rank.beat_age_s for rank in member.ranks], default=member.in_state_s)
     yield (*state, span(oldest_s), str(member.step), "", str(member.incarnation), there)
     for rank in member.ranks:
@@ -366,7 +366,7 @@ def _watch(shown: Callable[[], str], redraw: bool) -> None:
         try:
             text = shown()
         except LighthouseError as error:
-            click.echo(f"{datetime.now():%H:%M:%S} {error}; still asking", err=True)
+            click.echo(f"{datetime.now():%H:%M:%S} {error}; retrying", err=True)
         else:
             if redraw:
                 click.clear()

@@ -23,31 +23,31 @@ MOST_MAX = 10
 """Replicas and machines in the lists of who failed most."""
 
 CLASSES = {
-    "error": "Ended by itself, with an error",
+    "error": "Exited with an error",
     "signal": "Killed by a signal",
     "oom": "Out of memory",
     "watchdog": "Hung",
-    "unknown": "Ended unseen",
-    "defunct": "Ended, and not reaped by its parent",
+    "unknown": "Unknown exit status",
+    "defunct": "Exited but not reaped",
     "no_heartbeat": "No heartbeat",
-    "watchdog_triggered": "Asked to be called hung",
-    "url_fails": "Its health URL failed",
+    "watchdog_triggered": "Reported itself as hung",
+    "url_fails": "Health check failed",
     "idle": "Idle for too long",
-    "not_ready": "Not ready in time",
+    "not_ready": "Startup timed out",
     "not_stopping": "Did not stop",
 }
 """Of a guard's failures: the class of the exit, or the cause where the process lived."""
 
 MEANINGS = """\
-## How the figures are meant
+## Definitions
 
-- **Others told**: how many listeners of other replicas were told. All spans of time begin then.
-- **Next step after**: until the first step without the replica was committed.
-- **Lost**: steps that were given up, or done again from a checkpoint; and the time in which nothing was done
-  that was kept. Failures that overlap all show the same loss, and the job counts it once.
-- **Back after**: until the replica was up to date again, and the steps that were committed by then.
-- The share of the time that **went into training** counts from the first quorum, or from the last start of
-  the lighthouse. A job that is slower while a replica heals or is missing has lost nothing by that."""
+- **Notified**: the number of monitor processes that were notified. All durations start at that time.
+- **Next step after**: the time until the first step without the replica was committed.
+- **Lost**: steps that were discarded or repeated from a checkpoint, and the time without lasting progress.
+  Overlapping failures show the same loss, which the job total counts once.
+- **Rejoined**: the time until the replica was up to date again, and the steps committed in that time.
+- The time **spent training** is measured from the first quorum or the last lighthouse restart. It does not
+  account for reduced throughput while a replica is missing or healing."""
 
 
 def report_page(
@@ -65,7 +65,7 @@ def report_page(
         now: Unix seconds.
     """
     zone = datetime.fromtimestamp(now).astimezone().strftime("UTC%z")
-    parts = ["# What failed, and what it cost", f"As of {clock(now)} ({zone})."]
+    parts = ["# Failure report", f"As of {clock(now)} ({zone})."]
     if jobs == ():
         parts.append("The lighthouse has no jobs.")
     for job in jobs or ():
@@ -87,14 +87,17 @@ def _job(job: JobView, now: float) -> Iterator[str]:
     yield _present(job)
     told = incidents.worth_telling(job.incidents)
     if told:
-        yield "### What happened"
+        yield "### Incidents"
         yield _table(incidents.HEADINGS, [incidents.row(incident, now) for incident in told])
     if job.cost and job.cost.failures > len(failed):
-        yield f"These are the last ones; {job.cost.failures - len(failed)} earlier failures are only counted."
+        yield (
+            f"Only recent incidents are listed; {job.cost.failures - len(failed)} earlier failures are "
+            "included in the totals."
+        )
     if failed:
         yield "### Causes"
         yield _table(("Cause", "Failures", "Replicas"), _causes(failed))
-        yield "### Who failed most"
+        yield "### Most frequent failures"
         yield _table(("Replica or machine", "Failures"), _most(failed))
 
 
@@ -104,7 +107,7 @@ def _present(job: JobView) -> str:
         return "No replica is alive now."
     text = f"{len(alive)} of {counted(len(job.members), 'replica')} alive now"
     if job.quorum:
-        text += f", the last quorum is of {_escaped(', '.join(job.quorum.replica_ids))}"
+        text += f", last quorum: {_escaped(', '.join(job.quorum.replica_ids))}"
     return f"{text}, at step {max(member.step for member in alive)}."
 
 
@@ -131,9 +134,9 @@ def _most(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
 
 
 def _workers(failures: Sequence[Mapping[str, Any]], reports: Sequence[Mapping[str, Any]]) -> Iterator[str]:
-    yield "## Workers of the guard"
+    yield "## Guard workers"
     if not failures:
-        yield "None has failed."
+        yield "No worker has failed."
         return
     by_class: dict[str, Counter[str]] = {}
     for failure in failures:

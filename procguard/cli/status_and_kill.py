@@ -19,12 +19,12 @@ from procguard.env import LIGHTHOUSE_PORT, Variable
 from procguard.errors import LighthouseUnreachable, ProcGuardError, UsageError
 
 LIGHTHOUSE = "PROCGUARD_LIGHTHOUSE"
-RULE = f"""
-Who is asked: a lighthouse, if you name one (--lighthouse or {LIGHTHOUSE}); otherwise the guard that
-runs here; if none does, the lighthouse at localhost:{LIGHTHOUSE_PORT}. --guard, --config and --socket
-name the guard.
-"""
-NO_GUARD = f"no guard runs here for you, and no lighthouse is named. {START}. As for a lighthouse"
+RULE = (
+    f"This command uses the lighthouse if --lighthouse or {LIGHTHOUSE} is set. Otherwise it uses the "
+    f"local guard or, if none is running, the lighthouse at localhost:{LIGHTHOUSE_PORT}. Use --guard, "
+    "--config, or --socket to select a guard."
+)
+NO_GUARD = f"no guard is running for this user, and no lighthouse is specified. {START}. Default lighthouse"
 
 
 def choose_guard(
@@ -37,7 +37,7 @@ def choose_guard(
     guard = [flag for flag, value in for_guard.items() if value]
     lighthouse = [flag for flag, value in for_lighthouse.items() if value]
     if guard and lighthouse:
-        raise UsageError(f"{guard[0]} is about a guard and {lighthouse[0]} about a lighthouse; leave one out")
+        raise UsageError(f"{guard[0]} applies to a guard and {lighthouse[0]} to a lighthouse; remove one")
     if guard:
         return find_guard(config, socket)
     if lighthouse or lighthouse_is_named():
@@ -58,21 +58,21 @@ def _guard_is_here_too() -> bool:
         return True
 
 
-guard_option = click.option("--guard", is_flag=True, help=f"The guard, though {LIGHTHOUSE} is set.")
+guard_option = click.option("--guard", is_flag=True, help=f"Use the guard even if {LIGHTHOUSE} is set.")
 lighthouse_option = click.option(
     "--lighthouse",
     metavar="ADDRESS",
     callback=not_empty,
-    help=f"The lighthouse at host:port.  [default: {LIGHTHOUSE}, or localhost:{LIGHTHOUSE_PORT}]",
+    help=f"Lighthouse address, as host:port.  [default: {LIGHTHOUSE}, or localhost:{LIGHTHOUSE_PORT}]",
 )
 keys_option = click.option(
     "--keys",
     metavar="PATH",
     callback=not_empty,
-    help="Of a lighthouse: key file, or directory of them, to ask with.  [default: PROCGUARD_KEYS]",
+    help="Key file or key directory for the lighthouse.  [default: PROCGUARD_KEYS]",
 )
 timeout_option = click.option(
-    "--timeout", default="5", metavar="SECONDS", help="How long to wait for an answer.  [default: 5]"
+    "--timeout", default="5", metavar="SECONDS", help="Time to wait for a response.  [default: 5]"
 )
 
 
@@ -80,10 +80,14 @@ timeout_option = click.option(
 @guard_option
 @guard_flags
 @lighthouse_option
-@click.option("--job", default="", metavar="ID", callback=not_empty, help="Of a lighthouse: only this job.")
+@click.option(
+    "--job", default="", metavar="ID", callback=not_empty, help="Show only this job (lighthouse only)."
+)
 @keys_option
-@click.option("--watch", is_flag=True, help="Live, until Ctrl-C.")
-@click.option("--json", "json_wanted", is_flag=True, help="One JSON object; with --watch one a line.")
+@click.option("--watch", is_flag=True, help="Refresh continuously until Ctrl-C.")
+@click.option(
+    "--json", "json_wanted", is_flag=True, help="Print one JSON object, or one per line with --watch."
+)
 @timeout_option
 def status(
     *,
@@ -97,7 +101,7 @@ def status(
     json_wanted: bool,
     timeout: str,
 ) -> None:
-    """Show the workers of a guard, or members, quorum and last notices of a lighthouse."""
+    """Show a guard's workers, or a lighthouse's replicas and quorum."""
     of_lighthouse = {"--lighthouse": lighthouse, "--job": job, "--keys": keys}
     found = choose_guard(
         {"--guard": guard, "--config": config, "--socket": socket}, of_lighthouse, config, socket
@@ -116,7 +120,7 @@ def status(
             raise
         raise LighthouseUnreachable(f"{NO_GUARD}: {error}") from None
     if not json_wanted and not lighthouse and _guard_is_here_too():
-        click.echo("\nA guard runs here, too: procguard status --guard", err=True)
+        click.echo("\nA local guard is also running: procguard status --guard", err=True)
 
 
 @click.command(epilog=RULE)
@@ -128,7 +132,7 @@ def status(
     "signal_name",
     metavar="NAME",
     callback=not_empty,
-    help="Of a guard: the signal that the worker's processes get.  [default: KILL]",
+    help="Signal to send to the worker's processes (guard only).  [default: KILL]",
 )
 @lighthouse_option
 @click.option(
@@ -136,10 +140,10 @@ def status(
     default="",
     metavar="ID",
     callback=not_empty,
-    help="Of a lighthouse: where several have that replica.",
+    help="Job of the replica, if its name is ambiguous.",
 )
 @keys_option
-@click.option("--json", "json_wanted", is_flag=True, help="One JSON object.")
+@click.option("--json", "json_wanted", is_flag=True, help="Print one JSON object.")
 @timeout_option
 def kill(
     *,
@@ -154,12 +158,12 @@ def kill(
     json_wanted: bool,
     timeout: str,
 ) -> None:
-    """Signal workers of a guard, or end the present life of a replica of a lighthouse.
+    """Send a signal to workers, or evict a replica.
 
-    A killed worker has failed, and the guard recovers it; `procguard stop` is for one that is to stay down.
+    The guard treats a killed worker as failed and recovers it. Use `procguard stop` to keep a worker stopped.
 
-    A replica's process is not touched: the others go on without it, and it has to join again. That needs an
-    operator's key.
+    Evicting a replica does not signal its process. The other replicas continue, and the evicted replica must
+    rejoin. Requires an operator key.
     """
     found = choose_guard(
         {"--guard": guard, "--config": config, "--socket": socket, "--signal": signal_name},
@@ -175,7 +179,7 @@ def kill(
     from procguard.cli.lighthouse_kill import end_replica
 
     if len(names) > 1:
-        raise UsageError(f"a lighthouse ends one replica at a time, and {len(names)} are named")
+        raise UsageError(f"a lighthouse evicts one replica at a time, but {len(names)} were given")
     try:
         end_replica(names[0], job, lighthouse, keys, timeout, json_wanted=json_wanted)
     except ProcGuardError as error:

@@ -13,7 +13,7 @@ from procguard.cli.incidents import clock, counted
 from procguard.system.logs import printable
 from procguard.system.text import amount, span
 
-HEADINGS = ("When", "Worker", "What happened", "Report")
+HEADINGS = ("When", "Worker", "Cause", "Report")
 STACK_LINES, STDERR_LINES = 200, 30
 """So many of the end are shown; ``--json`` has all that was kept."""
 
@@ -53,17 +53,21 @@ def sections(report: Failure, stack_lines: int, stderr_lines: int) -> dict[str, 
     """What it hung at, if it did, and its last words, by title."""
     found = {}
     if report.get("stacks"):
-        found["Where it hung"] = last_lines(report["stacks"], stack_lines)
+        found["Stack traces"] = last_lines(report["stacks"], stack_lines)
     elif report.get("threads"):
-        why = printable(str(report.get("stacks_by") or "no reason is known"))
-        found[f"Where it hung, without stacks ({why})"] = [_thread(each) for each in report["threads"]]
+        why = printable(str(report.get("stacks_by") or "unknown reason"))
+        found[f"Thread states; stack traces unavailable ({why})"] = [
+            _thread(each) for each in report["threads"]
+        ]
     if report.get("stderr"):
-        found["The end of what it wrote to stderr"] = last_lines(report["stderr"], stderr_lines)
+        found["Last lines of stderr"] = last_lines(report["stderr"], stderr_lines)
     return found
 
 
 def _thread(thread: Mapping[str, Any]) -> str:
-    sleeps = f"sleeps in {thread['sleeps_in']}" if thread.get("sleeps_in") else f"state {thread.get('state')}"
+    sleeps = (
+        f"blocked in {thread['sleeps_in']}" if thread.get("sleeps_in") else f"state {thread.get('state')}"
+    )
     return printable(f"thread {thread.get('thread')} ({thread.get('name')}) {sleeps}")
 
 
@@ -73,21 +77,24 @@ def facts(report: Failure) -> Iterator[str]:
     if ended.get("kind"):
         more = ended.get("text") or ""
         yield printable(f"Exit class: {ended['kind']}" + (f", {more}" if more != report.get("text") else ""))
-    process = f"Process {report['pid']}" if report.get("pid") else "Its process"
+    process = f"Process {report['pid']}" if report.get("pid") else "The process"
     if report.get("started_at"):
-        yield f"{process} had run for {span(max(0.0, report['at'] - report['started_at']))}"
+        yield f"{process} ran for {span(max(0.0, report['at'] - report['started_at']))}"
     earlier = [run for run in report.get("history") or () if run.get("pid") != report.get("pid")]
     if earlier:
         yield f"{counted(len(earlier), 'earlier run')}:"
         yield from (f"  {line}" for line in map(_run, earlier))
     if machine := report.get("machine"):
         free = f"{amount(machine['memory_available_bytes'])} of {amount(machine['memory_bytes'])} memory free"
-        yield f"The machine then: load {machine['load'][0]:.1f} on {counted(machine['cpus'], 'CPU')}, {free}"
+        yield (
+            f"Host at the time of failure: load {machine['load'][0]:.1f} on "
+            f"{counted(machine['cpus'], 'CPU')}, {free}"
+        )
 
 
 def _run(run: Mapping[str, Any]) -> str:
     since = clock(run["started_at"]) if run.get("started_at") else "?"
-    return f"{since}  pid {run.get('pid') or '?'}: {printable(str(run.get('text') or 'no word of its end'))}"
+    return f"{since}  pid {run.get('pid') or '?'}: {printable(str(run.get('text') or 'exit status unknown'))}"
 
 
 def last_lines(text: str, count_max: int) -> list[str]:

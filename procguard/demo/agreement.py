@@ -33,10 +33,15 @@ def disagreements(chronicle: Chronicle, look: LastLook) -> list[str]:
     struck = [incident.fault.replica_id for incident in noted]
     if [failure.replica_id for failure in failures] != struck:
         told = ", ".join(failure.replica_id for failure in failures) or "none"
-        return [f"the lighthouse has incidents of the replicas {told}, and {', '.join(struck)} were struck"]
+        return [
+            (
+                f"the lighthouse recorded incidents for replicas {told}, but faults were injected into "
+                f"{', '.join(struck)}"
+            )
+        ]
     found = []
     for own, seen in zip(noted, failures, strict=True):
-        about = f"of replica {seen.replica_id} the lighthouse says"
+        about = f"for replica {seen.replica_id} the lighthouse reports"
         found += [
             f"{about} {what}" for what in (*_steps(own, seen), *_times(own, seen, look, chronicle.proactive))
         ]
@@ -48,7 +53,7 @@ def _steps(noted: Incident, seen: IncidentView) -> list[str]:
     least, most = noted.steps_lost, noted.lost.total()
     if least <= seen.steps_lost <= most:
         return []
-    return [f"that {seen.steps_lost} steps were lost, and the survivors lost {least}"]
+    return [f"that {seen.steps_lost} steps were lost, but the survivors lost {least}"]
 
 
 def _times(noted: Incident, seen: IncidentView, look: LastLook, proactive: bool) -> list[str]:
@@ -56,17 +61,17 @@ def _times(noted: Incident, seen: IncidentView, look: LastLook, proactive: bool)
     earliest, latest = look.asked_at - seen.age_s - SLACK_S, look.answered_at - seen.age_s + SLACK_S
     found = []
     if latest < noted.at:
-        found.append("that the others were told before it happened")
+        found.append("a notification time before the fault")
     if proactive and noted.told and earliest > min(noted.told.values()):
-        found.append("that the others were told later than they heard of it")
+        found.append("a notification time after the survivors received it")
     for what, after_s, done_at in (
-        ("that the next step was done", seen.next_step_s, min(noted.resumed.values(), default=None)),
-        ("that it had healed", seen.healed_s, noted.healed_at),
+        ("the next step", seen.next_step_s, min(noted.resumed.values(), default=None)),
+        ("healing", seen.healed_s, noted.healed_at),
     ):
         if (after_s is None) != (done_at is None):
             found.append(
-                f"{what} {'never' if after_s is None else 'at last'}, and the survivors say otherwise"
+                f"{what} as {'incomplete' if after_s is None else 'complete'}, but the survivors disagree"
             )
         elif after_s is not None and done_at is not None and latest + after_s < done_at:
-            found.append(f"{what} before it was")
+            found.append(f"{what} earlier than it occurred")
     return found

@@ -34,19 +34,19 @@ NEEDED = {"numpy": "numpy", "sklearn": "scikit-learn", "psutil": "psutil"}
 @click.option(
     "--replicas",
     type=click.IntRange(2, REPLICAS_MAX),
-    help="How many train.  [default: 4, or 3 of several ranks]",
+    help="Number of replicas.  [default: 4, or 3 with multiple ranks]",
 )
 @click.option(
     "--ranks",
     type=click.IntRange(1, RANKS_MAX),
     default=1,
     show_default=True,
-    help="Processes in each replica, a group that lives and dies as one.",
+    help="Processes per replica. If one fails, the entire replica restarts.",
 )
 @click.option(
     "--kills",
     type=click.IntRange(min=0),
-    help="How many are killed, in turn.  [default: 1, or 2 of several ranks]",
+    help="Number of replicas to kill, one at a time.  [default: 1, or 2 with multiple ranks]",
 )
 @click.option(
     "--lighthouse-outage",
@@ -55,14 +55,21 @@ NEEDED = {"numpy": "numpy", "sklearn": "scikit-learn", "psutil": "psutil"}
     default=0.0,
     flag_value=OUTAGE_S,
     is_flag=False,
-    help=f"Also kill the lighthouse, and start it again after so many seconds.  [{OUTAGE_S:g} if not said]",
+    help=(
+        f"Also kill the lighthouse, and restart it after this many seconds.  [{OUTAGE_S:g} if no value "
+        "is given]"
+    ),
 )
-@click.option("--seed", type=click.IntRange(min=0), help="Of what happens to whom, and when.  [default: any]")
+@click.option("--seed", type=click.IntRange(min=0), help="Seed of the fault schedule.  [default: random]")
 @click.option(
-    "--no-proactive", is_flag=True, help="Without failure notices: each survivor finds out by itself."
+    "--no-proactive",
+    is_flag=True,
+    help="Disable failure notifications; rely on collective errors and timeouts.",
 )
-@click.option("--compare", is_flag=True, help="Both ways, one after the other, with the same seed.")
-@click.option("--json", "json_wanted", is_flag=True, help="Print nothing but one JSON object.")
+@click.option(
+    "--compare", is_flag=True, help="Run with and without failure notifications, using the same seed."
+)
+@click.option("--json", "json_wanted", is_flag=True, help="Print one JSON object.")
 def demo(
     *,
     replicas: int | None,
@@ -74,24 +81,25 @@ def demo(
     compare: bool,
     json_wanted: bool,
 ) -> None:
-    """Kill and stop replicas of a small training job, and watch it go on.
+    """Inject faults into a small training job and watch it recover.
 
-    Starts a lighthouse and some replicas of examples/train_digits.py on this machine. One is killed with
-    SIGKILL and its replacement heals; another is stopped with SIGSTOP, given up, continued, and heals too.
-    With --ranks 2 a rank that is not 0 is killed, then a rank 0; each time its group is started anew.
-    With --lighthouse-outage the lighthouse is killed, too, and training goes on without it.
-    Exit code 0 means that all survivors were told, none was restarted, and all ended with the same weights.
+    Starts a lighthouse and several replicas of examples/train_digits.py on this machine. One replica is
+    killed with SIGKILL, and its replacement heals from a peer. Another is suspended with SIGSTOP, evicted,
+    resumed, and healed. With --ranks 2, a nonzero rank and then a rank 0 are killed, and each time the
+    replica group restarts. With --lighthouse-outage, training also continues while the lighthouse is down.
+
+    Exits with code 0 if all survivors were notified, none was restarted, and the final weights are identical.
     """
     _check_extra()
     from procguard.demo.report import broken_promises, closing_sentence, comparison
     from procguard.demo.run import Setting
 
     if compare and no_proactive:
-        raise UsageError("--compare runs with and without failure notices; leave out --no-proactive")
+        raise UsageError("--compare runs with and without failure notifications; remove --no-proactive")
     if outage_s and (compare or no_proactive):
         raise UsageError(
-            "--lighthouse-outage needs failure notices: without them replicas ask the lighthouse before each "
-            "step; leave out --compare and --no-proactive"
+            "--lighthouse-outage requires failure notifications, because replicas otherwise "
+            "contact the lighthouse before every step; remove --compare and --no-proactive"
         )
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: nothing is left behind
     setting = Setting(
@@ -134,7 +142,7 @@ def _played(setting: Setting, *, silent: bool) -> Result:
     if not broken:
         shutil.rmtree(folder)
         return result
-    lines = [f"Broken: {promise}" for promise in broken]
+    lines = [f"Check failed: {promise}" for promise in broken]
     click.echo("\n".join([*lines, f"Logs and journals are in {folder} (seed {setting.seed})"]), err=True)
     return result
 
@@ -153,7 +161,9 @@ def _new_folder() -> Path:
     try:
         return Path(tempfile.mkdtemp(prefix="procguard-demo-"))
     except OSError as error:
-        raise UsageError(f"no folder for logs: {error}; name a writable one in TMPDIR") from None
+        raise UsageError(
+            f"cannot create a log directory: {error}; set TMPDIR to a writable directory"
+        ) from None
 
 
 def _check_extra() -> None:

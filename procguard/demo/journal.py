@@ -53,5 +53,5 @@ def parse(name: str, line: str) -> Entry:
         return Stepped(name, at, facts["step"], facts["committed"], facts["quorum"])
     if event == "told":
         return Told(name, at, facts["replica_id"], facts["left"])
-    assert event == "end", f"an entry that nobody writes: {line}"
+    assert event == "end", f"unknown journal entry: {line}"
     return Ended(name, at, facts["step"], facts["accuracy"], facts["digest"])

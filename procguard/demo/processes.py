@@ -251,6 +251,6 @@ def _environment(folder: Path) -> dict[str, str]:
 
 
 def _obituary(name: str, code: int, log: Path) -> str:
-    how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
+    how = f"was terminated by {signal.Signals(-code).name}" if code < 0 else f"exited with code {code}"
     last_words = "\n".join(log.read_text(errors="replace").splitlines()[-LOG_LINES_SHOWN:])
     return f"{name} {how}; its log ends with:\n{last_words}"

@@ -54,18 +54,18 @@ def broken_promises(result: Result) -> list[str]:
     for incident in chronicle.incidents:
         victim = _victim(incident)
         untold = [survivor for survivor in incident.survivors if survivor not in incident.told]
-        broken += [f"replica {survivor} was not told of replica {victim}" for survivor in untold]
+        broken += [f"replica {survivor} was not notified about replica {victim}" for survivor in untold]
         if incident.healed_at is None:
             broken.append(f"replica {victim} did not heal")
     outage = chronicle.outage
     if outage is not None and outage.lost:
-        broken.append(f"{max(outage.lost.values())} steps were lost while the lighthouse was away")
+        broken.append(f"{max(outage.lost.values())} steps were lost while the lighthouse was down")
     if outage is not None and outage.longest_s > STEP_WITHOUT_LIGHTHOUSE_S_MAX:
-        broken.append(f"a step waited {outage.longest_s:.1f} s while the lighthouse was away")
+        broken.append(f"a step waited {outage.longest_s:.1f} s while the lighthouse was down")
     if result.survivors_restarted:
-        broken.append(f"{result.survivors_restarted} survivors did not live to the end")
+        broken.append(f"{result.survivors_restarted} survivors exited early")
     if chronicle.false_notices:
-        broken.append(f"{chronicle.false_notices} notices were of replicas to which nothing was done")
+        broken.append(f"{chronicle.false_notices} notifications reported healthy replicas as failed")
     if not result.trouble and not result.weights_equal:
         broken.append(f"the final weights differ: {', '.join(sorted(result.weights))}")
     if not result.trouble and result.accuracy < ACCURACY_MIN:
@@ -130,14 +130,14 @@ def _rounded(milliseconds: float | None) -> float | None:
 
 _DEEDS = {Kind.KILL: "kill -9", Kind.STOP: "SIGSTOP"}
 _PARTICIPLES = {Kind.KILL: "killed", Kind.STOP: "stopped"}
-_RETURNS = {Kind.KILL: "is started anew", Kind.STOP: "is continued (SIGCONT)"}
+_RETURNS = {Kind.KILL: "is restarted", Kind.STOP: "is resumed (SIGCONT)"}
 _HEALED_SINCE = {Kind.KILL: "the kill, in a new process", Kind.STOP: "SIGCONT"}
 
 
 def headings(result: Result) -> tuple[str, ...]:
     """Of the table's columns."""
-    told = "Survivors were told after" if result.proactive else "Survivors found out after"
-    return ("Replica", "What happened", told, "Next step after", "Healed", "Steps lost")
+    told = "Survivors notified after" if result.proactive else "Failure detected after"
+    return ("Replica", "Fault", told, "Next step after", "Healed", "Steps lost")
 
 
 def rows(result: Result) -> list[tuple[str, ...]]:
@@ -179,9 +179,10 @@ def outcome(result: Result) -> str:
     weights = "equal" if result.weights_equal else "NOT equal"
     lost = "1 step" if chronicle.steps_lost == 1 else f"{chronicle.steps_lost} steps"
     return (
-        f"Step {chronicle.step} after {result.duration_s:.1f} s: test accuracy {result.accuracy:.1%}, "
-        f"weights {weights} on all {len(chronicle.replica_ids)} replicas, {lost} lost, "
-        f"{result.survivors_restarted} survivors restarted, {chronicle.false_notices} false notices."
+        f"Step {chronicle.step} after {result.duration_s:.1f} s: test accuracy "
+        f"{result.accuracy:.1%}, weights {weights} on all {len(chronicle.replica_ids)} replicas, "
+        f"{lost} lost, {result.survivors_restarted} survivors restarted, {chronicle.false_notices} "
+        "false alarms."
     )
 
 
@@ -190,7 +191,7 @@ def _without_lighthouse(outage: Outage | None) -> str:
     if outage is None:
         return ""
     return (
-        f" The lighthouse was killed and away for {outage.away_s:.1f} s: the replicas took "
+        f" The lighthouse was killed and down for {outage.away_s:.1f} s: the replicas took "
         f"{max(outage.committed.values(), default=0)} steps, lost none, and the longest took "
         f"{_span(outage.longest_s * 1000)}."
     )
@@ -200,14 +201,14 @@ def closing_sentence(result: Result) -> str:
     """What was shown, in words; for a run that broke no promise."""
     chronicle = result.chronicle
     told = [
-        f"replica {_victim(i)} was {_PARTICIPLES[i.fault.kind]} and the others knew after "
+        f"replica {_victim(i)} was {_PARTICIPLES[i.fault.kind]} and its peers detected it after "
         f"{_span(max(i.told_ms))}"
         for i in chronicle.incidents
     ]
     return (
-        f"{'; '.join(told).replace('r', 'R', 1)}. The job went on each time: no survivor was restarted, and "
-        f"all {len(chronicle.replica_ids)} ended with the same weights and {result.accuracy:.1%} accuracy."
-        f"{_without_lighthouse(chronicle.outage)}"
+        f"{'; '.join(told).replace('r', 'R', 1)}. Training continued each time: no survivor was "
+        f"restarted, and all {len(chronicle.replica_ids)} finished with the same weights and "
+        f"{result.accuracy:.1%} accuracy.{_without_lighthouse(chronicle.outage)}"
     )
 
 
@@ -228,10 +229,10 @@ def timeline(milestones: Sequence[Milestone], from_s: float) -> list[str]:
 
 
 _WITHOUT_INCIDENT = {
-    Stage.TRAINING: "all replicas train",
+    Stage.TRAINING: "all replicas are training",
     Stage.LIGHTHOUSE_KILLED: "the lighthouse: kill -9",
-    Stage.LIGHTHOUSE_BACK: "the lighthouse is started again; the replicas have gone on without it",
-    Stage.ENDED: "all replicas have ended",
+    Stage.LIGHTHOUSE_BACK: "the lighthouse is restarted; training continued without it",
+    Stage.ENDED: "all replicas have finished",
 }
 
 
@@ -243,9 +244,9 @@ def _in_words(milestone: Milestone) -> str:
     if milestone.stage is Stage.STRUCK:
         return f"replica {victim}: {_DEEDS[kind]} in step {incident.step}"
     if milestone.stage is Stage.TOLD:
-        return f"  the others know: {', '.join(_told(incident))}"
+        return f"  detected by {', '.join(_told(incident))}"
     if milestone.stage is Stage.RESUMED:
-        return f"  the next step, without it, is done after {_span(incident.next_step_ms)}"
+        return f"  next step committed after {_span(incident.next_step_ms)}"
     if milestone.stage is Stage.RETURNED:
         return f"replica {incident.fault.replica_id} {_RETURNS[kind]}"
-    return f"  it has healed {_span(incident.healed_ms)} after {_HEALED_SINCE[kind]}"
+    return f"  healed {_span(incident.healed_ms)} after {_HEALED_SINCE[kind]}"

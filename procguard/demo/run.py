@@ -95,7 +95,9 @@ class _Run:
 
     def start(self, replica_ids: list[str]) -> None:
         """Start the lighthouse's replicas once it listens."""
-        self.wait(Until("the lighthouse listens", lambda: self._processes.lighthouse_address() is not None))
+        self.wait(
+            Until("the lighthouse is listening", lambda: self._processes.lighthouse_address() is not None)
+        )
         self._address = self._processes.lighthouse_address() or ""
         self._view.watch(self._address)
         for replica_id in replica_ids:
@@ -125,7 +127,7 @@ class _Run:
             if obituary := self._processes.unexpected_end():
                 raise _Trouble(obituary)
             if time.monotonic() > deadline:
-                raise _Trouble(f"gave up after {PATIENCE_S:g} s: waited until {until.what}")
+                raise _Trouble(f"timed out after {PATIENCE_S:g} s waiting until {until.what}")
             time.sleep(TICK_S)
 
     def last_look(self) -> LastLook:
@@ -151,19 +153,23 @@ class _Run:
         self._read()
         back_at = time.monotonic() + length_s
         self._chronicle.lighthouse_killed(self._processes.kill_lighthouse())
-        self.wait(Until("the lighthouse is started again", lambda: time.monotonic() >= back_at))
+        self.wait(Until("the lighthouse is restarted", lambda: time.monotonic() >= back_at))
         self._processes.start_lighthouse()
-        self.wait(Until("the lighthouse listens again", lambda: bool(self._processes.lighthouse_address())))
+        self.wait(
+            Until("the lighthouse is listening again", lambda: bool(self._processes.lighthouse_address()))
+        )
         self._chronicle.lighthouse_back(time.monotonic())
         outage = self._chronicle.outage
         assert outage is not None
-        self.wait(Until("all replicas have found the lighthouse again", lambda: outage.is_over))
+        self.wait(Until("all replicas have reconnected to the lighthouse", lambda: outage.is_over))
 
     def _bring_back(self, fault: Fault) -> None:
         """As an agent does: a replica is started anew as a whole, once nothing of it is left."""
         victim = fault.replica_id
         if fault.kind is Kind.KILL:
-            self.wait(Until(f"all of replica {victim} has ended", lambda: self._processes.has_ended(victim)))
+            self.wait(
+                Until(f"all ranks of replica {victim} have exited", lambda: self._processes.has_ended(victim))
+            )
             at = time.monotonic()
             self._processes.start_replica(victim, self._address)
         else:

@@ -73,7 +73,7 @@ def story(faults: Sequence[Fault], chronicle: Chronicle, outage_s: float = 0.0) 
     yield Until("the last steps begin", lambda: _safe_to_ask(chronicle))
     yield Finish()
     everybody = set(chronicle.names)
-    yield Until("all replicas have ended", lambda: set(chronicle.ends) == everybody)
+    yield Until("all replicas have finished", lambda: set(chronicle.ends) == everybody)
 
 
 def _safe_to_ask(chronicle: Chronicle) -> bool:
@@ -94,7 +94,7 @@ def _survival(fault: Fault, incident: Incident) -> Until:
         gone_on = all(incident.gone_on[survivor] >= alone for survivor in incident.survivors)
         return gone_on and len(incident.told) == len(incident.survivors)
 
-    return Until(f"the others are told of {fault.replica_id} and go on without it", holds)
+    return Until(f"the survivors detect the failure of {fault.replica_id} and continue", holds)
 
 
 def _healing(fault: Fault, incident: Incident) -> Until:

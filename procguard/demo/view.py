@@ -29,9 +29,17 @@ LINES_AROUND_TIMELINE = 9
 """What the picture needs besides its members and its timeline."""
 LINES_MIN = 5
 ANSWERS_MAX = 10
-MEMBER_COLUMNS = {"Replica": 7, "State": 7, "Step": 7, "Phase": 10, "Incarnation": 11, "Pid": 10, "Why": None}
+MEMBER_COLUMNS = {
+    "Replica": 7,
+    "State": 7,
+    "Step": 7,
+    "Phase": 10,
+    "Incarnation": 11,
+    "Pid": 10,
+    "Cause": None,
+}
 """Of fixed widths, so that the picture stands still."""
-DISPENSABLE = ("Incarnation", "Pid", "Phase", "Why")
+DISPENSABLE = ("Incarnation", "Pid", "Phase", "Cause")
 """Left out one by one where the terminal is too narrow for all."""
 WHY_WIDTH_MIN = 17
 BORDER_WIDTH = 3
@@ -172,8 +180,8 @@ def _print_incidents(console: Console, look: LastLook, *, since_restart: bool) -
     told = incidents.worth_telling(look.job.incidents)
     at = time.time() - (time.monotonic() - look.answered_at)
     console.print()
-    what = "the time since the lighthouse was started again" if since_restart else "it"
-    say(console, f"What `procguard failures` says of {what}: {incidents.summary(look.job)}")
+    what = "the time since the lighthouse restarted" if since_restart else "it"
+    say(console, f"`procguard failures` for {what}: {incidents.summary(look.job)}")
     rows = [incidents.row(incident, at) for incident in told]
     if rows and incidents.table_width(incidents.HEADINGS, rows) <= console.width:
         console.print(incidents.rich_table(incidents.HEADINGS, rows, incidents.NUMBERS))
@@ -208,7 +216,7 @@ def say(console: Console, line: str) -> None:
 
 def _members_table(members: tuple[MemberView, ...], width: int) -> Table:
     shown = _columns_within(width)
-    table = Table(expand="Why" in shown)
+    table = Table(expand="Cause" in shown)
     for heading in shown:
         fixed = MEMBER_COLUMNS[heading]
         table.add_column(heading, width=fixed, ratio=None if fixed else 1, no_wrap=True)
@@ -221,7 +229,7 @@ def _members_table(members: tuple[MemberView, ...], width: int) -> Table:
             "Phase": "/".join([rank.phase.name.lower() for rank in member.ranks]),
             "Incarnation": str(member.incarnation.number),
             "Pid": "/".join([str(rank.process.pid) for rank in member.ranks]),
-            "Why": Text(str(member.cause) if member.cause else "", style),
+            "Cause": Text(str(member.cause) if member.cause else "", style),
         }
         table.add_row(*[cells[heading] for heading in shown])
     return table

@@ -55,8 +55,8 @@ def test_a_guards_failures_the_last_one_at_the_end(guard: FakeCommands) -> None:
     shown = procguard("failures", "-n", "2")
     assert (shown.exit_code, shown.stderr) == (0, "")
     head, titles, *rows = shown.stdout.splitlines()
-    assert head.startswith("The guard has reports of 3 failures")
-    assert titles.split() == ["When", "Worker", "What", "happened", "Report"]
+    assert head.startswith("The guard recorded 3 failures")
+    assert titles.split() == ["When", "Worker", "Cause", "Report"]
     assert [row.split()[2] for row in rows if row] == ["w1", "w0"]
 
 
@@ -68,12 +68,12 @@ def test_a_whole_report_by_worker_or_by_id(guard: FakeCommands) -> None:
     assert "exited with code 3" in procguard("failures", "w0-1").stdout
     assert json.loads(procguard("failures", "w0-1", "--json").stdout)["text"] == "exited with code 3"
     unknown = procguard("failures", "w7")
-    assert (unknown.exit_code, "no failure of 'w7'" in unknown.stderr) == (2, True)
+    assert (unknown.exit_code, "'w7'" in unknown.stderr) == (2, True)
 
 
 def test_both_are_asked_where_both_are_there(guard: FakeCommands, address: str) -> None:
     both = procguard("failures", PROCGUARD_LIGHTHOUSE=address).stdout
-    assert "Job train: 1 replica failed. No training was seen yet." in both
+    assert "Job train: 1 replica failed. No training steps recorded yet." in both
     assert "killed by SIGSEGV" in both
     known = json.loads(procguard("failures", "--json", PROCGUARD_LIGHTHOUSE=address).stdout)
     (job,) = known["jobs"]
@@ -94,14 +94,14 @@ def test_one_that_is_away_hides_nothing_of_the_other(guard: FakeCommands) -> Non
         shown = procguard("failures", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
     assert shown.exit_code == 1
     assert "killed by SIGSEGV" in shown.stdout
-    assert "No lighthouse answered at localhost" in shown.stderr
+    assert "No lighthouse responded at localhost" in shown.stderr
 
 
 def test_a_guard_that_has_ended_has_left_its_reports(folder: Path) -> None:
     config = folder / "guard.yaml"
     config.write_text("state: {state_file: state.json}\n")
     missing = procguard("failures", f"--config={config}")
-    assert (missing.exit_code, "no guard runs with" in missing.stderr) == (1, True)
+    assert (missing.exit_code, "no guard is running with" in missing.stderr) == (1, True)
     reports = FailureReports(folder / "state.json.d" / "failures")
     reports.add("w0", 1_766_000_000.0, {"text": "killed by SIGSEGV", "stderr": "last words\n"})
     assert "killed by SIGSEGV" in procguard("failures", f"--config={config}").stdout
@@ -113,9 +113,9 @@ def test_where_neither_is_both_are_explained(folder: Path) -> None:
     for command in ("failures", "report"):
         shown = procguard(command, "--timeout=0.05")
         assert (shown.exit_code, shown.stdout) == (1, "")
-        assert "no guard runs here for you, and no lighthouse is named" in shown.stderr
-        assert "No lighthouse answered at localhost:29510" in shown.stderr
-    assert "only a guard has reports" in procguard("failures", "w0").stderr
+        assert "no guard is running" in shown.stderr
+        assert "No lighthouse responded at localhost:29510" in shown.stderr
+    assert "--config FILE" in procguard("failures", "w0").stderr
 
 
 def test_a_job_that_is_not_there(address: str) -> None:

@@ -34,7 +34,7 @@ def test_the_only_one_that_runs(folder: Path) -> None:
     assert only_guard() is None
     with fake_guard(folder, folders=guard_folders()) as (server, _):
         assert find_guard().socket == server.path
-    with pytest.raises(GuardUnreachable, match=r"no guard runs here for you .*`procguard --config FILE`"):
+    with pytest.raises(GuardUnreachable, match=r"no guard is running .*`procguard --config FILE`"):
         find_guard()
 
 
@@ -44,7 +44,7 @@ def test_of_several_none_is_chosen(folder: Path) -> None:
         fake_guard(one, config=one / "g.yaml", folders=guard_folders()) as (server, _),
         fake_guard(other, folders=guard_folders()) as (server_without_config, _),
     ):
-        with pytest.raises(UsageError, match="2 guards run here") as error:
+        with pytest.raises(UsageError, match="2 guards") as error:
             find_guard()
         assert f"\n  --config {one / 'g.yaml'}   (pid {os.getpid()}, since 20" in str(error.value)
         assert f"\n  --socket {server_without_config.path}   (pid" in str(error.value)
@@ -56,7 +56,7 @@ def test_flags_go_over_the_variable(folder: Path, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setenv("PROCGUARD_GUARD_SOCKET", "/from/variable")
     assert find_guard() == (Path("/from/variable"), "PROCGUARD_GUARD_SOCKET")
     assert find_guard(socket="/from/flag").socket == Path("/from/flag")
-    with pytest.raises(UsageError, match="--config and --socket both name a guard"):
+    with pytest.raises(UsageError, match="--config and --socket"):
         find_guard(config="g.yaml", socket="/from/flag")
 
 
@@ -112,7 +112,7 @@ def test_a_guard_that_is_not_registered_is_found_by_its_state_file(folder: Path)
 def test_none_runs_with_this_file(folder: Path) -> None:
     config = in_folder(folder, "one") / "g.yaml"
     with pytest.raises(
-        GuardUnreachable, match=rf"looked at .*/s.json.sock\). Start it with `procguard --config {config}`"
+        GuardUnreachable, match=rf".*/s.json.sock\). Start it with `procguard --config {config}`"
     ):
         find_guard(config=str(config))
     with pytest.raises(
@@ -125,7 +125,7 @@ def test_none_runs_with_this_file(folder: Path) -> None:
 def test_a_file_without_a_state_file_has_the_default_one(folder: Path, content: str) -> None:
     config = folder / "g.yaml"
     config.write_text(content)
-    with pytest.raises(GuardUnreachable, match=rf"looked at {folder}/procguard_state.json.sock"):
+    with pytest.raises(GuardUnreachable, match=rf"{folder}/procguard_state.json.sock"):
         find_guard(config=str(config))
 
 

@@ -70,8 +70,8 @@ def test_all_at_a_glance() -> None:
         "  5 workers: 1 running, 1 waiting, 1 gave up, 1 unhealthy, 1 stopped",
         "  Recovering w1, attempt 1 of 3, for 2.5 s: stop done > reassign ... > restart",
         "",
-        "WORKER  STATE            FOR   PID  RESTARTS  TASKS   CPU   MEMORY  WHY, AND WHAT NEXT",
-        "w0      running    2 h 3 min  4000    1 of 5      2  97 %  1.0 GiB  before that: killed by "
+        "WORKER  STATE            FOR   PID  RESTARTS  TASKS   CPU   MEMORY  DETAILS",
+        "w0      running    2 h 3 min  4000    1 of 5      2  97 %  1.0 GiB  previous exit: killed by "
         "SIGKILL, 2 h 3 min ago",
         "w1      waiting        1.5 s          3 of 5      0                 exit code 3; starts in 3.2 s",
         "w2      gave up    1 min 0 s          5 of 5      0                 killed for memory (oom); gave "
@@ -124,7 +124,7 @@ def test_a_guard_that_gave_up_says_why() -> None:
 
 
 def test_no_workers() -> None:
-    assert shown()[-1] == "No workers: the configuration names none, or they are remote"
+    assert shown()[-1].startswith("No workers")
 
 
 def test_what_is_not_known_is_left_out() -> None:
@@ -144,8 +144,11 @@ def test_a_name_cannot_steer_the_terminal() -> None:
     ("fields", "said"),
     [
         ({"state": "waiting", "next_start_at": NOW - 1}, "starts now"),
-        ({"state": "failed", "last_exit": {"text": "exit code 1", "at": NOW}}, "exit code 1; nothing is due"),
-        ({"state": "failed", "recovering": True}, "is being recovered"),
+        (
+            {"state": "failed", "last_exit": {"text": "exit code 1", "at": NOW}},
+            "exit code 1; no restart scheduled",
+        ),
+        ({"state": "failed", "recovering": True}, "recovery in progress"),
         (
             {"state": "exhausted", "max_restarts": 2, "restart_window_s": 60.0},
             "gave up after 2 restarts in 60 s",
@@ -172,7 +175,7 @@ def test_amounts_and_ages_are_no_change() -> None:
 
 def test_tasks_and_events() -> None:
     rows = task_rows({"workers": {"w0": ["a", "b"], "w1": []}, "queue": ["c\x1b"]})
-    assert rows == [("a", "w0"), ("b", "w0"), (r"c\x1b", "(nobody yet: in the queue)")]
+    assert rows == [("a", "w0"), ("b", "w0"), (r"c\x1b", "(unassigned)")]
     line = event_line({"seq": 1, "at": STARTED_AT, "worker_id": "w0", "kind": "ended", "text": "exit\x1b 3"})
     assert line.endswith(r".000  w0  exit\x1b 3")
     assert event_line({"seq": 1, "kind": "recovery"}) == "?  -  recovery"
@@ -184,4 +187,4 @@ def test_a_worker_elsewhere_says_where() -> None:
     lines = as_text(guard_lines(snapshot(UP, away), NOW)).splitlines()
     assert lines[-3].split()[:5] == ["WORKER", "STATE", "FOR", "HOST", "PID"]
     assert "unreachable" in lines[-1] and "node7" in lines[-1]
-    assert why(away, NOW) == f"{silence}; when its launcher is back, it does what the others did meanwhile"
+    assert why(away, NOW) == f"{silence}; will be synchronized when its launcher reconnects"

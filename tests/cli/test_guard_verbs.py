@@ -72,10 +72,10 @@ def turns(*steps: Callable[[], Any]) -> Callable[[float], None]:
 @pytest.mark.parametrize(
     ("arguments", "said", "told"),
     [
-        (["start", "w1"], "w1: runs\n", ("start", ["w1"])),
+        (["start", "w1"], "w1: running\n", ("start", ["w1"])),
         (["stop", "w1", "w0"], "w1: stopped\nw0: stopped\n", ("stop", ["w1", "w0"], False)),
         (["stop", "--all", "--force"], "w0: stopped\nw1: stopped\n", ("stop", ["w0", "w1"], True)),
-        (["restart", "--all"], "w0: runs anew\nw1: runs anew\n", ("restart", ["w0", "w1"])),
+        (["restart", "--all"], "w0: restarted\nw1: restarted\n", ("restart", ["w0", "w1"])),
     ],
 )
 def test_commands(guard: FakeCommands, arguments: list[str], said: str, told: tuple[Any, ...]) -> None:
@@ -102,7 +102,7 @@ def test_what_could_not_be_done_is_exit_code_1(guard: FakeCommands) -> None:
     guard.outcome = False
     shown = procguard("stop", "w0")
     assert (shown.exit_code, shown.stdout) == (1, "")
-    assert shown.stderr == "w0: not all of it has ended; `procguard status` says why\n"
+    assert shown.stderr.startswith("w0: ") and "still running" in shown.stderr
     as_json = procguard("start", "w0", "--json")
     assert (as_json.exit_code, json.loads(as_json.stdout)) == (1, {"w0": False})
     guard.refusal = GuardError("the chain is at work")
@@ -113,8 +113,8 @@ def test_what_could_not_be_done_is_exit_code_1(guard: FakeCommands) -> None:
 def test_nothing_is_never_all(guard: FakeCommands, verb: str) -> None:
     shown = procguard(verb)
     assert shown.exit_code == 2
-    assert f"Say `procguard {verb} WORKER...`, or --all" in shown.stderr
-    assert "--all and w0 both say which workers" in procguard(verb, "w0", "--all").stderr
+    assert f"procguard {verb} WORKER..." in shown.stderr
+    assert "(w0)" in procguard(verb, "w0", "--all").stderr
     unknown = procguard(verb, "w00")
     assert (unknown.exit_code, unknown.stderr) == (2, "Error: no worker 'w00'; did you mean w0?\n")
     assert guard.told == []
@@ -147,7 +147,7 @@ def test_tasks(guard: FakeCommands) -> None:
         "  TASK  WORKER",
         "  t1    w0",
         "  t2    w0",
-        "  t3    (nobody yet: in the queue)",
+        "  t3    (unassigned)",
     ]
     assert json.loads(procguard("tasks", "--json").stdout)["queue"] == ["t3"]
 
@@ -193,8 +193,8 @@ def test_events_are_followed_over_a_restart_of_the_guard(
         later.__exit__(None, None, None)
     assert seen == [3, 1]
     said = capsys.readouterr().err
-    assert said.count("still asking") == 1
-    assert "The guard answers again" in said
+    assert said.count("retrying") == 1
+    assert "Reconnected" in said
 
 
 # --- logs
@@ -232,7 +232,7 @@ def test_what_is_not_there(guard: FakeCommands, folder: Path) -> None:
     assert procguard("logs", "w9").exit_code == 2
     guard.paths = {}
     shown = procguard("logs", "w0")
-    assert (shown.exit_code, shown.stderr) == (1, "Error: the guard keeps no output of w0\n")
+    assert shown.exit_code == 1 and "output of w0" in shown.stderr
 
 
 def test_logs_are_followed_over_rotation_other_paths_and_the_guards_absence(

@@ -79,7 +79,7 @@ def test_a_guard_that_is_away_is_asked_again(folder: Path, capsys: pytest.Captur
     second.__exit__(None, None, None)
     said = capsys.readouterr()
     assert [json.loads(line)["workers"][-1]["worker_id"] for line in said.out.splitlines()] == ["w1", "new"]
-    assert said.err.count("still asking") == 1
+    assert said.err.count("retrying") == 1
 
 
 def test_one_that_never_answered_is_an_error(folder: Path) -> None:
@@ -99,7 +99,7 @@ def test_the_live_picture(width: int) -> None:
     assert "\x1b[?1049l" in drawn
     assert "gave up" in drawn
     assert "more: " in drawn
-    assert "NO ANSWER since" in drawn
+    assert "NO RESPONSE since" in drawn
 
 
 def run_on_terminal(folder: Path, end: signal.Signals) -> tuple[int, bytes]:

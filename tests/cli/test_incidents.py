@@ -29,8 +29,8 @@ def test_a_row_says_what_became_of_it() -> None:
 def test_a_narrow_terminal_gets_lines_that_break_between_the_facts() -> None:
     assert as_lines(HEADINGS, row(incident(9, "b"), NOW), 60) == [
         f"{clock(NOW - 60)}  b  killed by SIGKILL",
-        "    others told 3; next step after 31 ms;",
-        "    lost 1 step, 24 ms; back after 2.1 s, 98 steps",
+        "    notified 3; next step after 31 ms; lost 1 step, 24 ms;",
+        "    rejoined 2.1 s, 98 steps",
     ]
 
 
@@ -54,13 +54,13 @@ def test_a_departure_is_told_if_it_cost_something() -> None:
 def test_the_cost_in_words() -> None:
     assert summary(job(incident(1, "b"), incident(2, "c"))) == (
         "2 replicas failed. In 12 min 4 s the job lost 2 steps and 1.3 s: "
-        "99.82 % of the time went into training."
+        "99.82 % of the time was spent training."
     )
     assert summary(job(cost=CostView(0, 1, 0, 0.0, 60.0, 1.0))) == (
-        "No replica failed, and 1 ended in good order. Nothing was lost in 1 min 0 s of training."
+        "No replica failed, and 1 left gracefully. Nothing was lost in 1 min 0 s of training."
     )
-    assert summary(job(cost=CostView(1, 0, 0, 0.0, 0.0, None))).endswith("No training was seen yet.")
-    assert "does not keep what failures cost" in summary(job(cost=None))
+    assert summary(job(cost=CostView(1, 0, 0, 0.0, 0.0, None))).endswith("No training steps recorded yet.")
+    assert "does not record" in summary(job(cost=None))
 
 
 @pytest.mark.parametrize(

@@ -46,9 +46,7 @@ def test_after_a_restart_a_replica_is_given_a_moment_to_come_back(monkeypatch: p
 
 def test_where_several_jobs_have_it_one_must_be_named() -> None:
     both = snapshot("a", "other:a")
-    with pytest.raises(
-        UsageError, match=r"replica a is in several jobs \(other, train\): name one with --job"
-    ):
+    with pytest.raises(UsageError, match=r"replica a .*other, train.*--job"):
         choose(both, "a", "")
     assert choose(both, "a", "other")[0] == "other"
 
@@ -60,9 +58,9 @@ def test_the_living_one_is_meant() -> None:
 @pytest.mark.parametrize(
     ("name", "job_id", "said"),
     [
-        ("zz", "", r"no replica zz in any job; there is b \(job other\)"),
-        ("b", "train", "no replica b in job train; there is nobody"),
-        ("a", "", "replica a of job train has failed already: killed by SIGKILL"),
+        ("zz", "", r"no replica zz in any job; known replicas: b \(job other\)"),
+        ("b", "train", "no replica b in job train; known replicas: none"),
+        ("a", "", "replica a of job train .*failed.* killed by SIGKILL"),
     ],
 )
 def test_one_that_cannot_be_meant(name: str, job_id: str, said: str) -> None:
@@ -72,11 +70,11 @@ def test_one_that_cannot_be_meant(name: str, job_id: str, said: str) -> None:
 
 def test_without_an_answer_the_outcome_is_not_known(tmp_path: Path) -> None:
     kill = Kill("train", "a", Incarnation(1, 1))
-    with pytest.raises(LighthouseUnreachable, match="Whether that was done is not known"):
+    with pytest.raises(LighthouseUnreachable, match="outcome is unknown"):
         command(Target(Address("127.0.0.1", 1), "said here", Keys(tmp_path / "keys").operator), kill, 0.05)
 
 
 def test_a_key_is_asked_for_before_anything_else() -> None:
     shown = CliRunner().invoke(main, ["kill", "a"])
     assert shown.exit_code == 2
-    assert "needs an operator's key: make one with `procguard keys add DIR NAME --operator`" in shown.stderr
+    assert "procguard keys add DIR NAME --operator" in shown.stderr

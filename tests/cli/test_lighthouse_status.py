@@ -85,29 +85,27 @@ def says_hello(lighthouse: Lighthouse, name: str) -> None:
 
 def test_a_job_that_is_over_points_to_what_happened() -> None:
     over = SNAPSHOT._replace(jobs=(JOB._replace(members=()),))
-    assert "Job train: nobody is left of it; `procguard failures` says what happened" in as_text(
-        over, ADDRESS
-    )
+    assert "Job train: no replicas remain" in as_text(over, ADDRESS)
 
 
 def test_people_see_members_quorum_and_notices() -> None:
     assert as_text(SNAPSHOT, ADDRESS).splitlines() == [
-        "Lighthouse localhost:29510: up for 2 d 7 h, epoch 7, heartbeat every 100 ms, lost after 1.0 s",
+        "Lighthouse localhost:29510: up for 2 d 7 h, epoch 7, heartbeat every 100 ms, timeout 1.0 s",
         "",
         "Job train: 1 of 3 replicas alive, a quorum needs 2",
         "  Quorum 7.3, 1 h 1 min old: a, b",
         "  Waiting: too few replicas have requested a quorum, 1 of 2; missing: replica long-name",
         "  Diverged 1 min 1 s ago: the state of b differs from that of a and long-name after step 1200",
         "",
-        "  REPLICA    STATE           FOR  LAST BEAT  STEP  PHASE       INCARNATION  PROCESS",
+        "  REPLICA    STATE           FOR  HEARTBEAT  STEP  PHASE       INCARNATION  PROCESS",
         "  a          alive    1 min 35 s      53 ms  1234  compute     7.1          node1:4242",
         "  b          failed       12.3 s     12.4 s  1230  collective  7.2          node2:5",
-        "  long-name  suspect      200 ms     200 ms     0              6.3          not back yet",
+        "  long-name  suspect      200 ms     200 ms     0              6.3          not reconnected",
         "",
-        "  Last notices",
+        "  Recent notifications",
         "  12.3 s ago  b  7.2  step 1230  killed by SIGKILL",
         "",
-        "Since it started",
+        "Since startup",
         "        3 invalid frames",
     ]
 
@@ -130,7 +128,7 @@ def test_a_group_shows_each_of_its_ranks() -> None:
 def test_a_quorum_that_stands_is_said_to() -> None:
     assert JOB.quorum is not None
     job = JOB._replace(quorum=JOB.quorum._replace(stands=True))
-    assert "  Quorum 7.3, 1 h 1 min old, stands: a, b" in as_text(SNAPSHOT._replace(jobs=(job,)), ADDRESS)
+    assert "  Quorum 7.3, 1 h 1 min old, cached: a, b" in as_text(SNAPSHOT._replace(jobs=(job,)), ADDRESS)
 
 
 @pytest.mark.parametrize("reason", Reason)
@@ -151,9 +149,7 @@ def test_an_empty_lighthouse_says_how_to_fill_it() -> None:
 
 def test_a_job_that_is_not_there_is_named() -> None:
     text = as_text(SNAPSHOT._replace(jobs=(), counters=()), ADDRESS, "other")
-    assert text.splitlines()[2:] == [
-        "No job 'other' here; `procguard status` without --job shows those there are"
-    ]
+    assert text.splitlines()[2:] == ["No job 'other' here; run `procguard status` without --job to list jobs"]
 
 
 def test_a_picture_of_many_replicas_fits_the_terminal_and_begins_with_the_troubled_ones() -> None:
@@ -281,7 +277,7 @@ def test_nobody_there() -> None:
         shown = procguard("status", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
     assert shown.exit_code == 1
     assert shown.stderr.startswith(
-        f"Error: No lighthouse answered at localhost:{port} (from PROCGUARD_LIGHTHOUSE)"
+        f"Error: No lighthouse responded at localhost:{port} (from PROCGUARD_LIGHTHOUSE)"
     )
     assert "within 0.05 s" in shown.stderr
     assert "--lighthouse" in shown.stderr
@@ -324,7 +320,7 @@ def test_watching_outlives_the_lighthouse(tmp_path: Path, monkeypatch: pytest.Mo
                 while json.loads(watch.output.get(timeout=DEADLINE_S) or "")["epoch"] != lighthouse.epoch:
                     pass
                 lighthouse.kill(signal.SIGKILL)
-            assert watch.error_line("No lighthouse answered").endswith("; still asking")
+            assert watch.error_line("No lighthouse responded").endswith("; retrying")
         assert watch.kill(signal.SIGINT) == 0
         assert "Traceback" not in watch.rest_of_errors()
 
@@ -368,7 +364,7 @@ def test_an_elastic_job_shows_its_round() -> None:
     job = JOB._replace(job_id="rdzv/job", quorum=None, run=RunView(status, ("b", "a")))
     text = as_text(SNAPSHOT._replace(jobs=(job,)), ADDRESS)
     assert (
-        "Job rdzv/job: 1 of 3 nodes alive\n  Round 3: b, a\n  It is over: b is gone: left\n  Restarts: 2\n"
+        "Job rdzv/job: 1 of 3 nodes alive\n  Round 3: b, a\n  Canceled: b is gone: left\n  Restarts: 2\n"
         in text
     )
     assert "  Waiting for a round: 1 (goes on)\n" in text

@@ -27,7 +27,7 @@ def test_causes_by_class_and_who_failed_most() -> None:
         incident(4, "d", cause=error._replace(text="KeyError: 'x'"), hosts=("node2",)),
         incident(5, "b"),
     )
-    causes = text[text.index("### Causes") : text.index("### Who")]
+    causes = text[text.index("### Causes") : text.index("### Most")]
     assert causes.splitlines()[2:] == [
         "| Cause | Failures | Replicas |",
         "| --- | --- | --- |",
@@ -35,7 +35,7 @@ def test_causes_by_class_and_who_failed_most() -> None:
         "| exited with code 1 | 2 | c, d |",
         "",
     ]
-    most = text[text.index("### Who") : text.index("## How")].splitlines()
+    most = text[text.index("### Most") : text.index("## Definitions")].splitlines()
     assert most[4:-1] == [
         "| b | 3 |",
         "| c | 1 |",
@@ -44,20 +44,20 @@ def test_causes_by_class_and_who_failed_most() -> None:
         "| machine node2 | 2 |",
     ]
     assert text.count("| killed by SIGKILL | 3 | 31 ms | 1 step, 24 ms | 2.1 s, 98 steps |") == 3
-    assert "1 of 2 replicas alive now, the last quorum is of a, at step 1234." in text
+    assert "1 of 2 replicas alive now, last quorum: a, at step 1234." in text
 
 
 def test_a_job_without_failures_needs_no_tables() -> None:
     text = page(incidents=())
     assert "|" not in text
-    assert "## How" not in text
+    assert "## Definitions" not in text
 
 
 def test_earlier_failures_than_are_remembered_are_counted() -> None:
     view = job(incident(1, "b"))
     assert view.cost is not None
     text = page(incident(1, "b"), cost=view.cost._replace(failures=12))
-    assert "These are the last ones; 11 earlier failures are only counted." in text
+    assert "11 earlier failures" in text
 
 
 def test_what_strangers_chose_is_neither_markdown_nor_html() -> None:
@@ -78,14 +78,14 @@ def test_the_last_words_of_a_guards_workers() -> None:
     text = page(guard=guard)
     assert "| Killed by a signal | 1 | w0 |" in text
     assert "| No heartbeat | 1 | w1 |" in text
-    assert "- Process 4000 had run for 10.0 s" in text
+    assert "- Process 4000 ran for 10.0 s" in text
     assert "pid 3999: exited with code 3" in text
     assert "```text\nTraceback (most recent call last):\nRuntimeError: out of luck\n```" in text
-    assert "Where it hung:\n\n```text\nFile x\n```" in text
+    assert "Stack traces:\n\n```text\nFile x\n```" in text
     assert "`````text\n````\n`````" in text, "the fence is longer than what it holds"
 
 
 def test_a_guard_alone() -> None:
     text = report_page(None, [], [], NOW)
-    assert "None has failed." in text
+    assert "No worker has failed." in text
     assert "Job" not in text

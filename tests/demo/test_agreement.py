@@ -52,13 +52,13 @@ def test_a_lighthouse_knows_nothing_of_what_was_before_its_start() -> None:
 @pytest.mark.parametrize(
     ("changes", "said"),
     [
-        ({"replica_id": "1"}, "the lighthouse has incidents of the replicas 1, and 2 were struck"),
-        ({"steps_lost": 0}, "that 0 steps were lost, and the survivors lost 1"),
-        ({"steps_lost": 3}, "that 3 steps were lost, and the survivors lost 1"),
-        ({"age_s": 501.0}, "that the others were told before it happened"),
-        ({"age_s": 499.0}, "that the others were told later than they heard of it"),
-        ({"next_step_s": None}, "that the next step was done never, and the survivors say otherwise"),
-        ({"healed_s": -1.0}, "that it had healed before it was"),
+        ({"replica_id": "1"}, "replicas 1, but faults were injected into 2"),
+        ({"steps_lost": 0}, "that 0 steps were lost, but the survivors lost 1"),
+        ({"steps_lost": 3}, "that 3 steps were lost, but the survivors lost 1"),
+        ({"age_s": 501.0}, "before the fault"),
+        ({"age_s": 499.0}, "after the survivors received it"),
+        ({"next_step_s": None}, "the next step as incomplete, but the survivors disagree"),
+        ({"healed_s": -1.0}, "healing earlier than it occurred"),
     ],
 )
 def test_a_lie_is_found(changes: dict[str, Any], said: str) -> None:

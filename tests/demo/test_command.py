@@ -101,7 +101,7 @@ def test_a_broken_promise_is_said_and_its_logs_are_kept(tmp_path: Path) -> None:
         lighthouse.kill()
         code, _, errors = demo.end()
         assert code == 1
-        assert "Broken: the lighthouse was ended by SIGKILL; its log ends with:" in errors
+        assert "the lighthouse was terminated by SIGKILL" in errors
         (folder,) = tmp_path.iterdir()
         assert f"Logs and journals are in {folder} (seed 7)" in errors
         assert (folder / "lighthouse.log").stat().st_size > 0
@@ -135,8 +135,8 @@ def test_without_the_extra_it_says_what_to_install(monkeypatch: pytest.MonkeyPat
         (["--replicas=1"], "1 is not in the range"),
         (["--kills=-1"], "-1 is not in the range"),
         (["--seed=x"], "'x' is not a valid integer range"),
-        (["--compare", "--no-proactive"], "leave out --no-proactive"),
-        (["--lighthouse-outage", "--no-proactive"], "--lighthouse-outage needs failure notices"),
+        (["--compare", "--no-proactive"], "remove --no-proactive"),
+        (["--lighthouse-outage", "--no-proactive"], "--lighthouse-outage requires"),
         (["--lighthouse-outage=36"], "36.0 is not in the range"),
     ],
 )

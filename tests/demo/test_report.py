@@ -107,8 +107,8 @@ def test_its_words() -> None:
     good = result()
     assert "test accuracy 95.0%, weights equal on all 3 replicas, 2 steps lost" in outcome(good)
     assert closing_sentence(good) == (
-        "Replica 2 was killed and the others knew after 1.0 ms; replica 0 was stopped and the others knew "
-        "after 1.00 s. The job went on each time: no survivor was restarted, and all 3 ended with the same "
+        "Replica 2 was killed and its peers detected it after 1.0 ms; replica 0 was stopped and its peers detected it "
+        "after 1.00 s. Training continued each time: no survivor was restarted, and all 3 finished with the same "
         "weights and 95.0% accuracy."
     )
     assert comparison(good, result(proactive=False)) == (
@@ -131,37 +131,37 @@ def test_a_time_without_the_lighthouse() -> None:
         "longest_step_ms": 20.0,
     }
     assert closing_sentence(good).endswith(
-        " The lighthouse was killed and away for 10.0 s: the replicas took 560 steps, lost none, and the "
+        " The lighthouse was killed and down for 10.0 s: the replicas took 560 steps, lost none, and the "
         "longest took 20.0 ms."
     )
     assert [line.partition(" s  ")[2] for line in timeline(chronicle.milestones, 100.0)][-3:-1] == [
         "the lighthouse: kill -9",
-        "the lighthouse is started again; the replicas have gone on without it",
+        "the lighthouse is restarted; training continued without it",
     ]
     assert chronicle.outage is not None
     chronicle.outage.lost["1"] += 1
     chronicle.outage.longest_s = 5.0
     assert broken_promises(good) == [
-        "1 steps were lost while the lighthouse was away",
-        "a step waited 5.0 s while the lighthouse was away",
+        "1 steps were lost while the lighthouse was down",
+        "a step waited 5.0 s while the lighthouse was down",
     ]
 
 
 def test_its_timeline() -> None:
     lines = timeline(result().chronicle.milestones, 100.0)
     assert [line.partition(" s  ")[2] for line in lines] == [
-        "all replicas train",
+        "all replicas are training",
         "replica 2: kill -9 in step 62",
-        "  the others know: replica 0: 1.0 ms, replica 1: 1.0 ms",
-        "  the next step, without it, is done after 21.0 ms",
-        "replica 2 is started anew",
-        "  it has healed 81.0 ms after the kill, in a new process",
+        "  detected by replica 0: 1.0 ms, replica 1: 1.0 ms",
+        "  next step committed after 21.0 ms",
+        "replica 2 is restarted",
+        "  healed 81.0 ms after the kill, in a new process",
         "replica 0: SIGSTOP in step 126",
-        "  the others know: replica 1: 1.00 s, replica 2: 1.00 s",
-        "  the next step, without it, is done after 1.02 s",
-        "replica 0 is continued (SIGCONT)",
-        "  it has healed 20.0 ms after SIGCONT",
-        "all replicas have ended",
+        "  detected by replica 1: 1.00 s, replica 2: 1.00 s",
+        "  next step committed after 1.02 s",
+        "replica 0 is resumed (SIGCONT)",
+        "  healed 20.0 ms after SIGCONT",
+        "all replicas have finished",
     ]
     assert lines[0].startswith("  0.020 s")
 
@@ -170,7 +170,7 @@ def test_its_timeline() -> None:
     ("changes", "broken"),
     [
         ({"trouble": "gave up"}, "gave up"),
-        ({"survivors_restarted": 1}, "1 survivors did not live to the end"),
+        ({"survivors_restarted": 1}, "1 survivors exited early"),
     ],
 )
 def test_a_run_that_broke_a_promise(changes: dict[str, Any], broken: str) -> None:
@@ -193,7 +193,7 @@ def test_a_poor_model() -> None:
 def test_a_false_notice() -> None:
     bad = result()
     bad.chronicle.hear(Told("1", 200.0, "2", False))
-    assert broken_promises(bad) == ["1 notices were of replicas to which nothing was done"]
+    assert broken_promises(bad) == ["1 notifications reported healthy replicas as failed"]
 
 
 def test_a_run_that_came_to_a_halt_still_says_what_it_knows() -> None:
@@ -206,7 +206,7 @@ def test_a_run_that_came_to_a_halt_still_says_what_it_knows() -> None:
     halted = Result(7, True, chronicle, 0, 60.0, "gave up")
     assert broken_promises(halted) == [
         "gave up",
-        "replica 1 was not told of replica 2",
+        "replica 1 was not notified about replica 2",
         "replica 2 did not heal",
     ]
     (event,) = as_json(halted)["events"]

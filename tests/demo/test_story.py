@@ -66,7 +66,7 @@ def test_the_victim_comes_back_when_the_others_have_gone_on() -> None:
 def test_the_story_waits_until_the_last_survivor_is_told() -> None:
     chronicle = Chronicle(REPLICAS, proactive=True)
     job = FakeJob(chronicle, notices=False)
-    with pytest.raises(AssertionError, match="the others are told of 3"):
+    with pytest.raises(AssertionError, match="the survivors detect the failure of 3"):
         for act in story([Fault(Kind.KILL, "3", 0, 60, 0.0)], chronicle):
             job.perform(act)
     assert job.acts == ["Strike"]
@@ -82,9 +82,9 @@ def test_each_wait_says_what_for() -> None:
     assert said == [
         "all replicas train together",
         "all replicas reach step 61",
-        "the others are told of 3 and go on without it",
+        "the survivors detect the failure of 3 and continue",
         "the new replica 3 has healed",
         f"all replicas reach step {STEPS_MIN}",
         "the last steps begin",
-        "all replicas have ended",
+        "all replicas have finished",
     ]

@@ -42,7 +42,7 @@ def test_the_live_picture_leaves_the_timeline() -> None:
     shown_by(LiveView(Console(file=output, width=120, height=40, force_terminal=True)))
     assert "something happens" in output.getvalue()
     assert "No quorum yet" in output.getvalue()
-    assert output.getvalue().splitlines()[-1].endswith("all replicas have ended")
+    assert output.getvalue().splitlines()[-1].endswith("all replicas have finished")
 
 
 @pytest.mark.parametrize("width", [40, 50, 60, 69, 70, 80, 120])
@@ -54,12 +54,12 @@ def test_the_report_is_whole_at_every_width(
     table = capsys.readouterr().out.rpartition("Step 300 after")[0]
     assert max(map(len, table.splitlines())) <= width
     assert "…" not in table
-    for word in ("SIGSTOP", "SIGCONT", "Survivors", "happened", "1.02 s"):
+    for word in ("SIGSTOP", "SIGCONT", "Survivors", "Fault", "1.02 s"):
         assert word in table
 
 
 @pytest.mark.parametrize(
-    ("width", "last_column"), [(40, "Step"), (51, "Why"), (64, "Why"), (80, "Why"), (120, "Why")]
+    ("width", "last_column"), [(40, "Step"), (51, "Cause"), (64, "Cause"), (80, "Cause"), (120, "Cause")]
 )
 def test_the_live_picture_shows_the_members_for_which_there_is_room(width: int, last_column: str) -> None:
     process = Process("host", "boot", 1234567, 1)
@@ -72,5 +72,5 @@ def test_the_live_picture_shows_the_members_for_which_there_is_room(width: int, 
     heading, row = (output.getvalue().splitlines()[line] for line in (1, 3))
     assert heading.strip("┃ ").endswith(last_column)
     assert "failed" in row
-    assert ("killed by SIGKILL" in row) == (last_column == "Why")
+    assert ("killed by SIGKILL" in row) == (last_column == "Cause")
     assert "…" not in output.getvalue()

@@ -129,8 +129,8 @@ def test_settings_of_the_guard_itself_are_named_and_the_workers_follow(tmp_path:
             told = guard.cli("reload")
             assert (told.returncode, told.stdout) == (0, expected)
             assert told.stderr.splitlines() == [
-                "monitoring.interval: needs a restart of the guard",
-                "logging.level: needs a restart of the guard",
+                "monitoring.interval: requires a guard restart",
+                "logging.level: requires a guard restart",
             ]
 
 

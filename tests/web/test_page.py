@@ -68,7 +68,7 @@ def page(browser: Any, site: tuple[Guard, str]) -> Iterator[Any]:
     """The guard's page, once it shows its workers."""
     with browsers.page(browser) as opened:
         opened.goto(site[1])
-        opened.get_by_role("heading", level=1).filter(has_text="3 of 3 workers run").wait_for()
+        opened.get_by_role("heading", level=1).filter(has_text="3 of 3 workers running").wait_for()
         yield opened
         assert opened.complaints == []
 
@@ -85,7 +85,7 @@ def test_a_worker_killed_outside_shows_failed_and_then_running(page: Any, site: 
     again = row(page, "a").filter(has_text="running").filter(has_not_text=str(pid))
     again.filter(has_text=re.compile(r"failed \d+\ss ago: killed by SIGKILL")).wait_for()
     failed = page.locator(".timeline .failure").filter(has_text="a failed").first
-    failed.filter(has_text=re.compile(r"killed by SIGKILL.*back after", re.DOTALL)).wait_for()
+    failed.filter(has_text=re.compile(r"killed by SIGKILL.*restarted after", re.DOTALL)).wait_for()
 
 
 def test_restart_and_kill_by_click(page: Any, site: tuple[Guard, str]) -> None:
@@ -148,7 +148,7 @@ def test_a_failure_opens_its_report(page: Any, site: tuple[Guard, str]) -> None:
     os.kill(guard.until_running("c")["c"], signal.SIGABRT)
     page.locator(".timeline .failure").filter(has_text="killed by SIGABRT").get_by_role("button").click()
     page.get_by_role("heading", name="c failed").wait_for()
-    page.get_by_role("region", name="The end of stderr").get_by_text("about to fail").wait_for()
+    page.get_by_role("region", name="Last lines of stderr").get_by_text("about to fail").wait_for()
     page.get_by_role("button", name="Log of c").click()
     page.get_by_role("heading", name="c", exact=True).wait_for()
 
@@ -156,7 +156,7 @@ def test_a_failure_opens_its_report(page: Any, site: tuple[Guard, str]) -> None:
 def test_keys_open_filter_and_close(page: Any) -> None:
     page.keyboard.press("/")
     page.keyboard.type("nobody")
-    page.get_by_text("No worker fits this filter").wait_for()
+    page.get_by_text("No workers match this filter").wait_for()
     page.get_by_role("searchbox").fill("")
     page.keyboard.press("Escape")
     page.keyboard.press("j")
@@ -170,7 +170,7 @@ def test_keys_open_filter_and_close(page: Any) -> None:
     page.get_by_role("region", name="Selected workers").get_by_text("2 workers").wait_for()
     page.keyboard.press("Escape")
     page.keyboard.press("?")
-    page.get_by_role("dialog", name="Keys").wait_for()
+    page.get_by_role("dialog", name="Keyboard shortcuts").wait_for()
     page.keyboard.press("Escape")
     assert page.get_by_role("dialog").count() == 0
 
@@ -185,7 +185,7 @@ def test_nothing_keeps_anybody_out(browser: Any, site: tuple[Guard, str], width:
         for place in ("", "#w%2Fb"):
             page.goto(f"{site[1]}{place}")
             page.reload()
-            page.get_by_role("heading", level=1).filter(has_text="workers run").wait_for(state="attached")
+            page.get_by_role("heading", level=1).filter(has_text="workers running").wait_for(state="attached")
             if place:
                 page.get_by_role("log").get_by_text("ready").first.wait_for()
             found = Axe().run(page).response["violations"]
@@ -219,7 +219,7 @@ def test_the_state_has_room_on_a_laptop(browser: Any) -> None:
     ):
         page.route("**/api/lighthouse", lambda route: route.fulfill(json=answer))
         page.goto(url)
-        page.get_by_role("columnheader", name="Last beat").wait_for()
+        page.get_by_role("columnheader", name="Heartbeat").wait_for()
         age, host = (row(page, "w0").locator(cell).bounding_box() for cell in (".state-line .age", ".host"))
         assert age["x"] + age["width"] < host["x"] + 8, "where the host's name begins"
 
@@ -234,7 +234,7 @@ def test_it_says_when_the_connection_is_lost_and_goes_on_when_it_is_back(
         with browsers.page(browser) as page:
             page.goto(f"http://127.0.0.1:{port}/")
             headline = page.get_by_role("heading", level=1)
-            headline.filter(has_text="1 of 1 worker runs").wait_for()
+            headline.filter(has_text="1 of 1 worker running").wait_for()
             guard.kill()
             page.get_by_role("alert").filter(has_text="Connection lost at").wait_for()
             assert "not live" in page.title()
@@ -259,7 +259,7 @@ def test_a_lighthouse_alone_shows_its_replicas_and_kills_one(browser: Any, tmp_p
             page.goto(f"http://127.0.0.1:{port}/")
             page.get_by_role("heading", level=1).filter(has_text="No replicas yet").wait_for()
             lighthouse.answer(Trainer("train:a", 1).hello())
-            page.get_by_role("heading", level=1).filter(has_text="1 of 1 replica runs").wait_for()
+            page.get_by_role("heading", level=1).filter(has_text="1 of 1 replica running").wait_for()
             row(page, "a").click()
             page.get_by_role("button", name="Kill", exact=True).click()
             page.get_by_role("dialog").get_by_role("button", name="Kill a").click()
@@ -274,7 +274,7 @@ def test_500_workers_that_change_all_the_time_leave_the_browser_idle(browser: An
     guard = LivelyGuard(500)
     with fake_site(guard) as (url, _), browsers.page(browser) as page:
         page.goto(url)
-        page.get_by_role("heading", level=1).filter(has_text="500 of 500 workers run").wait_for()
+        page.get_by_role("heading", level=1).filter(has_text="500 of 500 workers running").wait_for()
         session = page.context.new_cdp_session(page)
         session.send("Performance.enable", {"timeDomain": "threadTicks"})
 

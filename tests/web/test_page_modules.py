@@ -97,7 +97,7 @@ def test_a_failure_tells_what_its_events_say(call: Call) -> None:
     ]
     entries = call("timeline.js", "it.timelineOf(all[0], all[1], [], new Map())", events, [failure(1, 0.0)])
     assert [(entry["kind"], entry["text"]) for entry in entries] == [
-        ("event", "told to restart by an operator"),
+        ("event", "restart requested by an operator"),
         ("failure", "killed by SIGKILL"),
     ]
     assert entries[1]["back_s"] == 2.0

@@ -1,16 +1,14 @@
-"""torchft on ProcGuard: the classes of ``torchft.coordination``, and torchft's own Manager on top of them.
+"""Run torchft on ProcGuard, with drop-in replacements for the classes of ``torchft.coordination``.
 
-Three ways to use it::
+There are three ways to use it::
 
-    torchrun ... -m procguard.adapters.torchft train.py ...    # an unchanged train script
-    from procguard.adapters import torchft; torchft.install()  # the same, said in the script's first lines
-    from procguard.adapters.torchft import LighthouseClient    # the classes themselves; no torch needed
+    torchrun ... -m procguard.adapters.torchft train.py ...    # run an unmodified training script
+    from procguard.adapters import torchft; torchft.install()  # or add this at the top of the script
+    from procguard.adapters.torchft import LighthouseClient    # or use the classes directly
 
-Names, arguments, attributes and exceptions are those of ``torchft._torchft``; what is spoken is ProcGuard's
-own wire, to a ``procguard-lighthouse``. What differs, and why, is in docs/guides/migrating-from-torchft.md.
-
-Lazy: whoever wants a ``LighthouseServer`` need not load what only a trainer needs, and nobody but ``install``
-needs torch.
+Names, arguments, attributes, and exceptions match ``torchft._torchft``. The classes use ProcGuard's wire
+protocol and require a ``procguard-lighthouse``. See docs/guides/migrating-from-torchft.md for the
+differences. Only ``install`` requires PyTorch.
 """
 
 from __future__ import annotations

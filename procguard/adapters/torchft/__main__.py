@@ -1,6 +1,7 @@
-"""``torchrun ... -m procguard.adapters.torchft train.py [args]``: an unchanged torchft script, on ProcGuard.
+"""Run an unmodified torchft script: ``torchrun ... -m procguard.adapters.torchft train.py [args]``.
 
-Also ``-m package.module [args]``. torchft's Manager needs torchrun's variables and its store.
+``-m package.module [args]`` also works. torchft's Manager requires torchrun's environment variables and
+store.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import sys
 from procguard.adapters.torchft.installation import install
 from procguard.errors import ProcGuardError
 
-USAGE = "usage: torchrun ... -m procguard.adapters.torchft TRAIN.py [args], or -m MODULE [args] in its place"
+USAGE = "usage: torchrun ... -m procguard.adapters.torchft (TRAIN.py | -m MODULE) [args]"
 
 
 def main(argv: list[str]) -> None:
@@ -30,7 +31,7 @@ def main(argv: list[str]) -> None:
     if not target:
         sys.exit(USAGE)
     if not as_module and not os.path.exists(target[0]):
-        sys.exit(f"Error: there is no {target[0]}; {USAGE}")
+        sys.exit(f"Error: {target[0]} does not exist; {USAGE}")
     try:
         install()
     except ProcGuardError as error:

@@ -202,7 +202,13 @@ def make_abortable(pg: Any, gloo: Any) -> AbortableGroup | NativeGroup:
     """What failure notices are to end of a Manager's process group."""
     if hasattr(pg, "__dict__"):
         return AbortableGroup(pg, gloo)
-    _log.info("%s is not torchft's: a failure aborts it as a whole, and each step asks the lighthouse", pg)
+    _log.info(
+        (
+            "%s is not a torchft process group; a failure aborts the entire group, and every step requests "
+            "a new quorum"
+        ),
+        pg,
+    )
     return NativeGroup(pg)
 
 
@@ -380,5 +386,5 @@ def _keep_until_done(backend: Any, works: list[AbortableWork]) -> None:
             work.inner_done.wait()
         kept.clear()
 
-    _log.info("%d collectives were abandoned; they end by their own timeout, unseen", len(works))
+    _log.info("%d collectives were abandoned and will time out in the background", len(works))
     threading.Thread(target=keep, args=([backend],), name="procguard-torchft-abandoned", daemon=True).start()

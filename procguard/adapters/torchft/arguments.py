@@ -33,21 +33,23 @@ def as_torchft_raises() -> Iterator[None]:
 def seconds(name: str, span: object) -> float:
     """A ``timedelta`` in seconds; ``TypeError`` for anything else, as in torchft."""
     if not isinstance(span, timedelta):
-        raise TypeError(f"{name} is {span!r}; give a datetime.timedelta, such as timedelta(seconds=5)")
+        raise TypeError(f"{name} is {span!r}; expected a datetime.timedelta, such as timedelta(seconds=5)")
     return span.total_seconds()
 
 
 def count(name: str, value: object) -> int:
     """A whole number that the wire can carry. Raises ``UsageError``."""
     if type(value) is not int or not 0 <= value < 1 << 63:
-        raise UsageError(f"{name} is {value!r}; give a whole number, 0 or more")
+        raise UsageError(f"{name} is {value!r}; expected a non-negative integer")
     return value
 
 
 def text(name: str, value: object) -> str:
     """Text that the wire can carry. Raises ``UsageError``."""
     if not isinstance(value, str) or len(value) > TEXT_CHARS_MAX:
-        raise UsageError(f"{name} is {str(value)[:80]!r}; give text of at most {TEXT_CHARS_MAX} characters")
+        raise UsageError(
+            f"{name} is {str(value)[:80]!r}; expected a string of at most {TEXT_CHARS_MAX} characters"
+        )
     return value
 
 
@@ -58,4 +60,6 @@ def parse_bind(bind: str) -> tuple[str, int]:
         address = ipaddress.ip_address(host[1:-1] if host[:1] + host[-1:] == "[]" else host)
         if colon and port.isdecimal() and int(port) <= PORT_MAX:
             return str(address), int(port)
-    raise UsageError(f"bind is {bind!r}; give an address and a port, such as '[::]:29510' or '127.0.0.1:0'")
+    raise UsageError(
+        f"bind is {bind!r}; expected an address and a port, such as '[::]:29510' or '127.0.0.1:0'"
+    )

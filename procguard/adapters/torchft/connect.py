@@ -43,7 +43,9 @@ def endpoint_of(address: str, replica_id: str = "") -> Endpoint:
         UsageError: no address, or a variable that cannot work.
     """
     if not isinstance(address, str):
-        raise UsageError(f"the lighthouse's address is {address!r}; give text, such as 'http://host:29510'")
+        raise UsageError(
+            f"the lighthouse address is {address!r}; expected a string, such as 'http://host:29510'"
+        )
     found = TrainerSettings.read()
     parsed = parse_address(address)
     return Endpoint(parsed, str(parsed), found.job_id or DEFAULT_JOB, _keys(found, replica_id))

@@ -25,13 +25,13 @@ _MARK = "_procguard_original"
 
 
 def install() -> None:
-    """Put ProcGuard's classes in the place of torchft's; again: no difference.
+    """Replace torchft's coordination classes with ProcGuard's. Repeated calls have no effect.
 
-    PROCGUARD_LIGHTHOUSE, PROCGUARD_TIMEOUT_SEC and the like are made known to torchft under its own names,
-    where those are unset.
+    Environment variables such as ``PROCGUARD_LIGHTHOUSE`` and ``PROCGUARD_TIMEOUT_SEC`` are copied to their
+    torchft equivalents if those are unset.
 
     Raises:
-        UsageError: torchft is not installed, is one that this was not made for, or a variable cannot work.
+        UsageError: If torchft is missing or unsupported, or an environment variable is invalid.
     """
     compiled, manager, groups = _torchft()
     if hasattr(manager.Manager, _MARK):
@@ -58,8 +58,8 @@ def _torchft() -> tuple[Any, Any, Any]:
         for name in names:
             if not hasattr(module, name):
                 raise UsageError(
-                    f"this torchft has no {where}.{name}; ProcGuard's adapter was made for torchft-nightly "
-                    "2026.10.26"
+                    f"unsupported torchft version: {where}.{name} is missing; install "
+                    "torchft-nightly 2026.10.26"
                 )
     return compiled, manager, groups
 

@@ -41,11 +41,11 @@ class LighthouseClient:
     """A connection to a lighthouse.
 
     Args:
-        addr (str): The lighthouse's address, such as "http://host:29510".
-        connect_timeout (timedelta): How long it may take to answer at first.
+        addr (str): Lighthouse address, such as ``http://host:29510``.
+        connect_timeout (timedelta): Timeout for the initial connection.
 
     Raises:
-        RuntimeError: nobody answers there.
+        RuntimeError: If the lighthouse does not respond.
     """
 
     def __init__(self, addr: str, connect_timeout: timedelta) -> None:
@@ -70,23 +70,24 @@ class LighthouseClient:
         shrink_only: bool | None = None,
         data: dict[Hashable, object] | None = None,
     ) -> Quorum:
-        """Take part in the next quorum and wait for it; counts as a heartbeat all the while.
+        """Join the next quorum and wait for it to form. The replica counts as alive while it waits.
 
         Args:
-            replica_id (str): Who asks.
-            timeout (timedelta): How long to wait.
-            address, store_address (str): For the others to read.
-            step (int): The step this replica is at.
-            world_size (int): How many ranks it has; for the others to read.
-            shrink_only (bool): Let no newcomer in.
-            data (dict): For the others to read: what JSON can hold, 64 KiB at most.
+            replica_id (str): ID of the requesting replica.
+            timeout (timedelta): Maximum time to wait.
+            address (str): Manager address to share with the other members.
+            store_address (str): Store address to share with the other members.
+            step (int): Current step of the replica.
+            world_size (int): Number of ranks in the replica.
+            shrink_only (bool): If True, do not admit new replicas.
+            data (dict): JSON-serializable data to share with the other members, at most 64 KiB.
 
         Returns:
-            Quorum: Who trains together.
+            Quorum: The new quorum.
 
         Raises:
-            TimeoutError: there was none in time; the message says what it waited for.
-            RuntimeError: the lighthouse refused, or an argument cannot be sent.
+            TimeoutError: If no quorum forms in time. The message gives the reason.
+            RuntimeError: If the lighthouse rejects the request or an argument is invalid.
         """
         with as_torchft_raises():
             wait_s = seconds("timeout", timeout)
@@ -106,16 +107,17 @@ class LighthouseClient:
             return quorum_of(self._member(replica_id).quorum(asks, wait_s))
 
     def heartbeat(self, replica_id: str, timeout: timedelta = HEARTBEAT_TIMEOUT) -> None:
-        """Say that this replica lives; one that had failed joins anew. Returns at once while a ``quorum`` of
-        that name waits, which says so, too.
+        """Send a heartbeat. A replica that was marked as failed rejoins.
+
+        Returns immediately if a ``quorum`` call for the same replica is in progress.
 
         Args:
-            replica_id (str): Who lives.
-            timeout (timedelta): How long the lighthouse may take to answer.
+            replica_id (str): ID of the replica.
+            timeout (timedelta): Maximum time to wait for a response.
 
         Raises:
-            TimeoutError: it did not answer.
-            RuntimeError: it refused.
+            TimeoutError: If the lighthouse does not respond.
+            RuntimeError: If the lighthouse rejects the heartbeat.
         """
         with as_torchft_raises():
             self._member(replica_id).beat(seconds("timeout", timeout))

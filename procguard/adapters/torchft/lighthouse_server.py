@@ -42,19 +42,20 @@ END_TIMEOUT_S = 5.0
 
 
 class LighthouseServer:
-    """A lighthouse for this program's life, or until ``shutdown``.
+    """A lighthouse that runs until ``shutdown`` is called or the program exits.
 
     Args:
-        bind (str): Where to listen, such as "[::]:29510", "0.0.0.0:29510" or "127.0.0.1:0". Port 0: the
-            kernel chooses. Notices use a port of their own, the next one if a port is named.
-        min_replicas (int): How many replica groups a quorum needs at least.
-        join_timeout_ms (int): How long a quorum waits for live replicas that have not asked. Default: 100.
-        quorum_tick_ms (int): Accepted and without a meaning: decisions follow events, nothing ticks.
-        heartbeat_timeout_ms (int): Silence after which a replica has failed. Default: 1000 for trainers,
-            whose listener process beats, and 5000 for those who call ``LighthouseClient.heartbeat``.
+        bind (str): Address to listen on, such as ``[::]:29510``. Port 0 selects a free port. Failure
+            notifications use a second port, which is the next one if the port is nonzero.
+        min_replicas (int): Minimum number of replica groups in a quorum.
+        join_timeout_ms (int): Time that a quorum waits for live replicas to request it. Default: 100.
+        quorum_tick_ms (int): Ignored, because the lighthouse is event-driven.
+        heartbeat_timeout_ms (int): Time without a heartbeat after which a replica is marked as failed.
+            Default: 1000 for trainers with a monitor process, 5000 for callers of
+            ``LighthouseClient.heartbeat``.
 
     Raises:
-        RuntimeError: it cannot listen there, or an argument cannot work.
+        RuntimeError: If the address cannot be bound or an argument is invalid.
     """
 
     def __init__(
@@ -72,8 +73,9 @@ class LighthouseServer:
         self._address = f"http://{Address(_reached_at(host), transport.port)}"
         if not ipaddress.ip_address(host).is_loopback:
             _log.warning(
-                "LighthouseServer(bind=%r) listens beyond this machine and asks nobody for a key: whoever "
-                "reaches port %d can make replicas fail; `procguard-lighthouse --keys` asks",
+                "LighthouseServer(bind=%r) listens on a non-loopback address without "
+                "authentication. Any client that can reach port %d can evict replicas. Use "
+                "`procguard-lighthouse --keys` to require authentication.",
                 bind,
                 transport.port,
             )
@@ -81,15 +83,15 @@ class LighthouseServer:
         self._end = weakref.finalize(self, running.end)
 
     def address(self) -> str:
-        """Where trainers reach it: "http://host:port".
+        """Return the address of the lighthouse.
 
         Returns:
-            str: For TORCHFT_LIGHTHOUSE, PROCGUARD_LIGHTHOUSE, or a client's ``addr``.
+            str: ``http://host:port``, for ``TORCHFT_LIGHTHOUSE``, ``PROCGUARD_LIGHTHOUSE``, or a client.
         """
         return self._address
 
     def shutdown(self) -> None:
-        """Stop and close its ports. Again: no difference."""
+        """Stop the lighthouse and close its ports. Repeated calls have no effect."""
         self._end()
 
 
@@ -139,7 +141,7 @@ def _options(
 
 def _check(name: str, value: object) -> int:
     if type(value) is not int or value < 1:
-        raise UsageError(f"{name} is {value!r}; give a whole number, 1 or more")
+        raise UsageError(f"{name} is {value!r}; expected a positive integer")
     return value
 
 

@@ -46,15 +46,14 @@ A = TypeVar("A", GroupDescription, CheckpointAddress)
 
 
 class ManagerClient:
-    """A connection to a manager.
+    """A connection to a ``ManagerServer``.
 
     Args:
-        addr (str): What ``ManagerServer.address()`` says.
-        connect_timeout (timedelta): How long the manager, and later the lighthouse, may take to answer at
-        first.
+        addr (str): The value of ``ManagerServer.address()``.
+        connect_timeout (timedelta): Timeout for the initial connections to the manager and the lighthouse.
 
     Raises:
-        RuntimeError: no manager answers there.
+        RuntimeError: If the manager does not respond.
     """
 
     def __init__(self, addr: str, connect_timeout: timedelta) -> None:
@@ -68,14 +67,14 @@ class ManagerClient:
                 self._get_group()
 
     def take_seat(self, group_rank: int, ends: Abortable | None = None) -> None:
-        """Become a member for this rank now, and not with its first call; torchft has no such method.
+        """Register a rank with the lighthouse now instead of on first use. Not part of torchft's API.
 
         Args:
-            group_rank (int): Which rank this process is.
-            ends (Abortable): What a failure notice ends.
+            group_rank (int): Rank of this process in its replica group.
+            ends (Abortable): Object to abort when a peer fails.
 
         Raises:
-            RuntimeError: it could not join.
+            RuntimeError: If the rank cannot join.
         """
         with as_torchft_raises():
             member = self._member(group_rank)
@@ -141,7 +140,9 @@ class ManagerClient:
             else:
                 metadata = self._ask(GetCheckpoint(rank), CheckpointAddress, wait_s).metadata
             if metadata is None:
-                raise UsageError(f"rank {rank} of the group of {self._addr} has not been in a quorum so far")
+                raise UsageError(
+                    f"rank {rank} of the replica group at {self._addr} has not joined a quorum yet"
+                )
             return metadata
 
     def should_commit(
@@ -151,24 +152,24 @@ class ManagerClient:
         should_commit: bool,
         timeout: timedelta,
     ) -> bool:
-        """Whether the step counts, for all ranks of the group alike: if it does for each of them.
+        """Vote on a step, and return True if every rank of the replica group voted to commit it.
 
         Args:
-            group_rank (int): Who votes.
-            step (int): The step in question.
-            should_commit (bool): Whether it does for this rank.
-            timeout (timedelta): How long to wait for the others' votes.
+            group_rank (int): The voting rank.
+            step (int): The step to vote on.
+            should_commit (bool): This rank's vote.
+            timeout (timedelta): Maximum time to wait for the other votes.
 
         Raises:
-            TimeoutError: not all ranks have voted in time.
-            RuntimeError: another rank of the group has ended.
+            TimeoutError: If not all ranks vote in time.
+            RuntimeError: If another rank of the group has exited.
         """
         wait_s = seconds("timeout", timeout)
         with as_torchft_raises():
             return self._member(group_rank).vote(count("step", step), bool(should_commit), wait_s)
 
     def shutdown(self) -> None:
-        """Leave, for the ranks that joined through this client; torchft has no such method."""
+        """Deregister the ranks that joined through this client. Not part of torchft's API."""
         group, taken = self._group, tuple(self._taken)
         if group is not None:
             leave_ranks(group.run, *taken)
@@ -177,8 +178,8 @@ class ManagerClient:
         group = self._get_group()
         if count("group_rank", group_rank) >= group.world_size:
             raise UsageError(
-                f"group_rank {group_rank} of a group of {group.world_size}: ranks count from 0 and are less "
-                "than the world_size of the ManagerServer"
+                f"group_rank {group_rank} is out of range; it must be less than the ManagerServer's "
+                f"world_size ({group.world_size})"
             )
         self._taken.add(group_rank)
         return join_rank(group, group_rank, self._connect_timeout_s, become_member)
@@ -192,8 +193,9 @@ class ManagerClient:
                     )
                 except TimeoutError as error:
                     raise RuntimeError(
-                        f"no manager answered at {self._addr} within {self._connect_timeout_s:g} s; is rank "
-                        "0 of that replica group alive, and is this what its ManagerServer.address() says?"
+                        f"no manager responded at {self._addr} within {self._connect_timeout_s:g} "
+                        "s; check that rank 0 of that replica group is running and that the "
+                        "address matches ManagerServer.address()"
                     ) from error
             return self._group
 
@@ -207,7 +209,7 @@ class ManagerClient:
                 left_s = give_up_at - time.monotonic()
                 if left_s <= 0:
                     transport.reconnect()  # drops what nobody took: closing need not wait for it
-                    raise TimeoutError(f"the manager at {self._addr} did not answer within {timeout_s:g} s")
+                    raise TimeoutError(f"the manager at {self._addr} did not respond within {timeout_s:g} s")
                 transport.send(MANAGER.encode(message))
                 transport.wait(min(RETRY_S, left_s))
                 for frame in transport.receive(RECEIVE_MAX):

@@ -44,21 +44,21 @@ END_TIMEOUT_S = 5.0
 
 
 class ManagerServer:
-    """One replica group's manager; made by its rank 0, which becomes a member of the lighthouse by it.
+    """The manager of a replica group. Rank 0 creates it and thereby registers with the lighthouse.
 
     Args:
-        replica_id (str): The group's name, unlike that of its last life: torchft's Manager adds a UUID.
-        lighthouse_addr (str): The lighthouse, such as "http://host:29510".
-        hostname (str): What the others know this machine as.
-        bind (str): Where to listen, such as "[::]:0".
-        store_addr (str): The group's store, for the others to read.
-        world_size (int): How many ranks the group has.
-        heartbeat_interval (timedelta): Accepted; the lighthouse gives the interval to all.
-        connect_timeout (timedelta): How long the lighthouse may take to answer at first.
-        quorum_retries (int): Accepted; a quorum is asked for until the caller's timeout is over anyway.
+        replica_id (str): ID of the group, unique across restarts. torchft's Manager appends a UUID.
+        lighthouse_addr (str): Lighthouse address, such as ``http://host:29510``.
+        hostname (str): Hostname at which peers can reach this machine.
+        bind (str): Address to listen on, such as ``[::]:0``.
+        store_addr (str): Address of the group's store.
+        world_size (int): Number of ranks in the group.
+        heartbeat_interval (timedelta): Ignored, because the lighthouse sets the interval.
+        connect_timeout (timedelta): Timeout for the initial connection to the lighthouse.
+        quorum_retries (int): Ignored, because requests are retried until the caller's timeout expires.
 
     Raises:
-        RuntimeError: no lighthouse answers, it refuses, or an argument cannot work.
+        RuntimeError: If the lighthouse is unreachable or rejects the group, or an argument is invalid.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class ManagerServer:
         seconds("heartbeat_interval", heartbeat_interval)
         with as_torchft_raises():
             if type(world_size) is not int or not 1 <= world_size <= WORLD_SIZE_MAX:
-                raise UsageError(f"world_size is {world_size!r}; give a whole number, 1 or more")
+                raise UsageError(f"world_size is {world_size!r}; expected a positive integer")
             endpoint = endpoint_of(lighthouse_addr, parse_name(replica_id))
             host, port = parse_bind(bind)
             place = ZmqRankServer(hostname, endpoint.keys, bind=host, port=port)
@@ -102,15 +102,15 @@ class ManagerServer:
         self._end.atexit = False  # a process that ends without shutdown() is its listener's to tell of
 
     def address(self) -> str:
-        """Where it is reached: "http://host:port", and the group's name behind that where there are keys.
+        """Return the address to pass to ``ManagerClient``.
 
         Returns:
-            str: For a ManagerClient's ``addr``.
+            str: ``http://host:port``, followed by the group's name if authentication is enabled.
         """
         return self._address
 
     def shutdown(self) -> None:
-        """Leave the job and close the port. Again: no difference."""
+        """Leave the job and close the port. Repeated calls have no effect."""
         self._end()
 
 
@@ -134,9 +134,7 @@ class _ServerThread:
                 try:
                     answer = self._answer(MANAGER.decode(frame))
                 except ProtocolError as error:
-                    _log.warning(
-                        "A frame for the manager of %s was dropped: %s", self._group.replica_id, error
-                    )
+                    _log.warning("Dropped a message for the manager of %s: %s", self._group.replica_id, error)
                     continue
                 if answer is not None:
                     self._place.send(peer, MANAGER.encode(answer))

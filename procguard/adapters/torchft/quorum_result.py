@@ -1,6 +1,6 @@
 """One rank's part in a quorum, by torchft's rules. Pure.
 
-They are not quite those of ``client.recovery_plan``: before the first commit torchft counts every replica as
+They differ from ``client.step.heal_plan``: before the first commit torchft counts every replica as
 up to date although all but one take over a state, and a train script's learning rate is tuned to that. Up to
 date is the greatest ``(step, committed_in)`` here too, because two replicas at one step need not have the
 same weights.
@@ -57,7 +57,7 @@ def state_of(member: Participant) -> tuple[int, int]:
 def _handle(member: Participant, group_rank: int) -> str:
     if group_rank >= len(member.ranks):
         raise ProtocolError(
-            f"replica {member.replica_id} has {len(member.ranks)} ranks, and this is rank {group_rank} of "
-            "its own: give all replica groups of a job the same world size"
+            f"replica {member.replica_id} has {len(member.ranks)} ranks, so it has no peer for rank "
+            f"{group_rank}; use the same world size for all replica groups of a job"
         )
     return member.ranks[group_rank].handle

@@ -185,7 +185,7 @@ class RankMember:
         membership, group = self._member(), self._group
         left_s = give_up_at - self._clock()
         if left_s <= 0:
-            raise QuorumTimeout("each quorum in that time had lost a member before it could be used")
+            raise QuorumTimeout("every quorum lost a member before it could be used")
         participant = Participant(
             replica_id=group.replica_id,
             incarnation=membership.incarnation,

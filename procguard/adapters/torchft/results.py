@@ -19,11 +19,11 @@ from procguard.wire.messages import Quorum as FormedQuorum
 
 @dataclass
 class Timestamp:
-    """A point of time.
+    """A point in time.
 
     Args:
-        seconds (int): Seconds since 1970, UTC.
-        nanos (int): Nanoseconds beyond those.
+        seconds (int): Seconds since the Unix epoch.
+        nanos (int): Additional nanoseconds.
     """
 
     seconds: int
@@ -32,16 +32,16 @@ class Timestamp:
 
 @dataclass
 class QuorumMember:
-    """One replica group of a quorum.
+    """A replica group in a quorum.
 
     Args:
-        replica_id (str): Its name.
-        address (str): Where its manager is, as it said itself.
-        store_address (str): Where its store is, as it said itself.
-        step (int): The step it was at when it asked.
-        world_size (int): How many ranks it has.
-        shrink_only (bool): Whether it asked that no newcomer be let in.
-        data (dict or None): What it gave for the others to read.
+        replica_id (str): ID of the group.
+        address (str): Address of its manager.
+        store_address (str): Address of its store.
+        step (int): Its step when it requested the quorum.
+        world_size (int): Number of ranks in the group.
+        shrink_only (bool): Whether it requested that no new replicas be admitted.
+        data (dict or None): Data that it shared with the other members.
     """
 
     replica_id: str
@@ -55,12 +55,12 @@ class QuorumMember:
 
 @dataclass
 class Quorum:
-    """Who trains together.
+    """The replica groups that train together.
 
     Args:
-        quorum_id (int): Names this membership for ever; grows with each new one.
-        participants (list[QuorumMember]): Sorted by replica_id.
-        created (Timestamp): When the last of them asked, by its own clock; alike for all.
+        quorum_id (int): Unique, increasing ID of this membership.
+        participants (list[QuorumMember]): Members, sorted by ``replica_id``.
+        created (Timestamp): Time of the last member's request, by its clock. Identical for all members.
     """
 
     quorum_id: int
@@ -70,23 +70,24 @@ class Quorum:
 
 @dataclass
 class QuorumResult:
-    """One rank's part in a quorum.
+    """A quorum as seen by one rank.
 
     Args:
-        quorum_id (int): Names this membership for ever; grows with each new one.
-        replica_rank (int): This group's rank among all of the quorum.
-        replica_world_size (int): How many groups there are.
-        recover_src_manager_address (str): The manager to heal from; empty where there is nothing to heal.
-        recover_src_replica_rank (int or None): The rank of that group.
+        quorum_id (int): Unique, increasing ID of this membership.
+        replica_rank (int): Rank of this replica group in the quorum.
+        replica_world_size (int): Number of groups in the quorum.
+        recover_src_manager_address (str): Manager to heal from, or empty if no healing is needed.
+        recover_src_replica_rank (int or None): Rank of the group to heal from.
         recover_dst_replica_ranks (list[int]): Groups that heal from this rank.
-        store_address (str): The store of an up-to-date group.
-        max_step (int): The step that all are at once those who heal have healed.
-        max_replica_rank (int or None): This group's rank among those that are up to date; None if it is not.
-        max_world_size (int): How many are up to date.
-        heal (bool): This rank must fetch the state.
-        commit_failures (int): The most that any member has had in a row.
-        replica_ids (list[str]): All groups of the quorum.
-        reconfigure_handles (list[str]): This rank's handle in each of them.
+        store_address (str): Store address of an up-to-date group.
+        max_step (int): Step of the up-to-date groups.
+        max_replica_rank (int or None): Rank of this group among the up-to-date groups, or None if it is
+            behind.
+        max_world_size (int): Number of up-to-date groups.
+        heal (bool): Whether this rank must load state from a peer.
+        commit_failures (int): Largest number of consecutive commit failures of any member.
+        replica_ids (list[str]): IDs of all groups in the quorum.
+        reconfigure_handles (list[str]): Handle of the corresponding rank in each group.
     """
 
     quorum_id: int = 0
@@ -110,9 +111,9 @@ def packed(store_address: str, data: Mapping[Hashable, object] | None = None) ->
     try:
         text = json.dumps({"store_address": store_address, "data": data}).encode()
     except (TypeError, ValueError, RecursionError) as error:
-        raise UsageError(f"data cannot be sent: {error}; give what JSON can hold") from None
+        raise UsageError(f"data cannot be sent: {error}; use JSON-serializable values") from None
     if len(text) > DATA_BYTES_MAX:
-        raise UsageError(f"data is {len(text)} bytes long as JSON; {DATA_BYTES_MAX} can be sent")
+        raise UsageError(f"data is {len(text)} bytes as JSON; the limit is {DATA_BYTES_MAX}")
     return text
 
 

@@ -15,13 +15,13 @@ import { timelineOf } from "./timeline.js";
 import { Timeline } from "./timeline_view.js";
 
 const FIRST_LOOK_S = 1;
-const TONES = [["bad", "in trouble"], ["busy", "changing"], ["good", "running"], ["idle", "at rest"]];
+const TONES = [["bad", "unhealthy"], ["busy", "pending"], ["good", "running"], ["idle", "inactive"]];
 
 /** In the top bar, so that nothing moves when it says more. */
 function Connection({ connection: { state, since, reason } }) {
   if (state === "lost") {
     return html`<p class="connection lost" role="alert" title=${clean(reason)}>
-      <span>Connection lost at ${timeOfDay(since)}<span class="more">. What you see is from then</span></span></p>`;
+      <span>Connection lost at ${timeOfDay(since)}<span class="more">. Showing the last known state</span></span></p>`;
   }
   return html`<p class=${`connection ${state}`}>${{ live: "Live", refused: "No access", connecting: "Connecting" }[state]}</p>`;
 }
@@ -43,8 +43,8 @@ function Empty() {
   const line = `python -m procguard.worker_launcher --worker-id worker1 --manager-url ${location.origin} --command "python train.py"`;
   return html`<div class="nothing">
     ${store.hasGuard
-      ? html`<p>Name them under <code>workers</code> in the guard's file and run <code>procguard reload</code>, or start one on any machine:</p><pre tabindex="0">${line}</pre>`
-      : html`<p>No replica has said hello to this lighthouse. In each trainer's environment, set <code>PROCGUARD_LIGHTHOUSE</code>.</p>`}
+      ? html`<p>Add workers under <code>workers</code> in the configuration file and run <code>procguard reload</code>, or start one on any machine:</p><pre tabindex="0">${line}</pre>`
+      : html`<p>No replica has connected to this lighthouse. In each trainer's environment, set <code>PROCGUARD_LIGHTHOUSE</code>.</p>`}
   </div>`;
 }
 
@@ -136,10 +136,10 @@ class App extends Component {
         <span class="brand"><img src="static/icons/good.svg" alt="" width="18" height="18" />ProcGuard</span>
         <span class="place" title=${clean(guard?.config)}>${clean(guard?.config?.split("/").at(-1))}</span>
         <${Connection} connection=${connection} />
-        <button class="quiet help" onClick=${showKeys} title="Keys" aria-label="Keys">?</button>
+        <button class="quiet help" onClick=${showKeys} title="Keyboard shortcuts" aria-label="Keyboard shortcuts">?</button>
       </header>
       <main>
-        ${connection.state === "refused" && html`<p class="banner" role="alert"><b>This page may not see the guard.</b> ${clean(connection.reason)}</p>`}
+        ${connection.state === "refused" && html`<p class="banner" role="alert"><b>Access denied.</b> ${clean(connection.reason)}</p>`}
         ${guard?.warnings?.map((warning) => html`<p class="banner" role="alert"><b>Warning:</b> ${clean(warning)}</p>`)}
         <${Summary} rows=${all} sentence=${sentence} last=${last} open=${this.open} />
         ${isKnown && all.length > 0 ? html`<section class="table" aria-label="Workers and replicas">
@@ -175,7 +175,7 @@ const opened = () => decodeURIComponent(location.hash.slice(1)) || null;
 
 /** The tab's title and icon, for those who look at another page. */
 function showOutside(tone, bad, connection) {
-  const state = connection === "lost" ? "not live" : bad ? `${count(bad)} in trouble` : "";
+  const state = connection === "lost" ? "not live" : bad ? `${count(bad)} unhealthy` : "";
   const title = state ? `${state} · ProcGuard` : "ProcGuard";
   if (document.title !== title) document.title = title;
   const icon = document.querySelector("link[rel=icon]");

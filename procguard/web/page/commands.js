@@ -6,9 +6,9 @@ import { changed } from "./store.js";
 
 const SHOWN_MS = 6000;
 export const VERBS = {
-  start: { label: "Start", doing: "starting", done: "started", not: "does not run; its log may say why" },
-  restart: { label: "Restart", doing: "restarting", done: "restarted", not: "was not restarted; its log may say why" },
-  stop: { label: "Stop", doing: "stopping", done: "stopped", not: "still lives" },
+  start: { label: "Start", doing: "starting", done: "started", not: "not running; check its log" },
+  restart: { label: "Restart", doing: "restarting", done: "restarted", not: "was not restarted; check its log" },
+  stop: { label: "Stop", doing: "stopping", done: "stopped", not: "is still running" },
   kill: { label: "Kill", doing: "killing", done: "killed", not: "has no process to kill" },
 };
 
@@ -31,16 +31,16 @@ export async function command(verb, row) {
   const words = VERBS[verb];
   note(row.key, "doing", `${words.doing}…`);
   const [answer, refusal] = await post(`api/workers/${encodeURIComponent(row.id)}/command`, { command: verb });
-  if (refusal) note(row.key, "refused", `${words.label.toLowerCase()} refused: ${refusal}`);
+  if (refusal) note(row.key, "refused", `${words.label.toLowerCase()} failed: ${refusal}`);
   else if (!answer.ok) note(row.key, "refused", words.not);
-  else note(row.key, "done", answer.changed ? words.done : `${words.done} already`);
+  else note(row.key, "done", answer.changed ? words.done : `already ${words.done}`);
 }
 
 /** A replica of the lighthouse, whose process is not touched. */
 export async function killReplica({ key, rank }) {
   note(key, "doing", "killing…");
   const [, refusal] = await post("api/lighthouse/kill", { replica_id: rank.member.replica_id, job_id: rank.job });
-  note(key, refusal ? "refused" : "done", refusal ? `kill refused: ${refusal}` : "killed");
+  note(key, refusal ? "refused" : "done", refusal ? `kill failed: ${refusal}` : "killed");
 }
 
 /** Several at once: what comes of it stands where it was asked, above the table. */
@@ -48,7 +48,7 @@ export async function commandMany(verb, rows) {
   const words = VERBS[verb];
   note("many", "doing", `${words.doing} ${counted(rows.length, "worker")}…`);
   const [answer, refusal] = await post("api/command", { command: verb, workers: rows.map((row) => row.id) });
-  if (refusal) return note("many", "refused", `${words.label.toLowerCase()} refused: ${refusal}`);
+  if (refusal) return note("many", "refused", `${words.label.toLowerCase()} failed: ${refusal}`);
   const results = Array.isArray(answer) ? answer : Object.values(answer.workers ?? answer);
   const failed = results.filter((one) => !one.ok).map((one) => clean(one.worker_id));
   const done = results.length - failed.length;
@@ -65,6 +65,6 @@ async function post(url, body) {
     });
     return response.ok ? [await response.json(), ""] : [null, clean(await reasonOf(response))];
   } catch {
-    return [null, "the server cannot be reached; nobody knows whether it was done"];
+    return [null, "the server cannot be reached; the outcome is unknown"];
   }
 }

@@ -3,9 +3,9 @@
 import { html, render } from "./vendor/htm-preact.js";
 
 const KEYS = [
-  ["/", "filter"], ["j k ↓ ↑", "go through the rows"], ["Enter", "open a row: its log, its failures"],
-  ["Esc", "close what is open"], ["x", "select the row; Shift+x up to here"], ["r", "restart"], ["s", "stop, or start"],
-  ["Shift+k", "kill"], ["?", "these keys"],
+  ["/", "filter"], ["j k ↓ ↑", "move between rows"], ["Enter", "show logs and failures"],
+  ["Esc", "close the panel"], ["x", "select the row; Shift+x selects a range"], ["r", "restart"], ["s", "stop or start"],
+  ["Shift+k", "kill"], ["?", "show shortcuts"],
 ];
 
 function show(content, name) {
@@ -44,10 +44,10 @@ export async function ask(question, means, label, isDangerous) {
 export function showKeys() {
   return show(
     () => html`<form method="dialog">
-      <h2 id="dialog-title">Keys</h2>
+      <h2 id="dialog-title">Keyboard shortcuts</h2>
       <dl class="keys">${KEYS.map(([keys, what]) => html`<div>
         <dt>${keys.split(" ").map((key) => html`<kbd>${key}</kbd> `)}</dt><dd>${what}</dd></div>`)}</dl>
-      <p>Those that change a worker work on the row that has the focus.</p>
+      <p>Worker commands apply to the focused row.</p>
       <menu><button autofocus>Close</button></menu>
     </form>`,
     "help",

@@ -63,9 +63,9 @@ export class EventStream {
         for (const block of blocks) this.take(block);
         this.retry_s = RETRY_S_MIN;
       }
-      this.on.lost("the server has ended the connection", 0);
+      this.on.lost("the server closed the connection", 0);
     } catch (error) {
-      this.on.lost(stop.signal.aborted ? "the server is silent" : "the server cannot be reached", 0);
+      this.on.lost(stop.signal.aborted ? "the server is not responding" : "the server cannot be reached", 0);
       if (!(error instanceof TypeError || error.name === "AbortError")) console.warn(error);
     } finally {
       clearTimeout(silence);
@@ -90,6 +90,6 @@ export async function reasonOf(response) {
     const { error } = await response.json();
     return [error.what, error.why, error.remedy].filter(Boolean).join("; ");
   } catch {
-    return `the server answered ${response.status} ${response.statusText}`.trim();
+    return `the server returned ${response.status} ${response.statusText}`.trim();
   }
 }

@@ -4,12 +4,12 @@ import { clean } from "./format.js";
 
 const WAIT_TOLD_AFTER_S = 3;
 const WAITS = {
-  too_few_replicas: "too few replicas are there",
-  no_majority: "those that are there are no majority",
-  previous_members_missing: "members of the last quorum have not come yet",
-  members_missing: "live replicas have not come yet",
-  settling: "the lighthouse has just started, and lets its members come back first",
-  quorum_stands: "the others train, and let newcomers in between two steps",
+  too_few_replicas: "too few replicas",
+  no_majority: "no majority",
+  previous_members_missing: "members of the last quorum have not joined yet",
+  members_missing: "live replicas have not joined yet",
+  settling: "the lighthouse just started and is waiting for members to reconnect",
+  quorum_stands: "new replicas join at the next step boundary",
 };
 
 export const stepOf = (job) => Math.max(0, ...job.members.map((member) => member.step));

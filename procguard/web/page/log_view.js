@@ -106,9 +106,9 @@ export class LogView extends Component {
         continue;
       }
       const isBehind = part.end - part.next_offset > BEHIND_BYTES_MAX;
-      if (offset !== null && part.offset > offset) this.say(`… ${amount(part.offset - offset)} are not kept any more …`);
+      if (offset !== null && part.offset > offset) this.say(`… ${amount(part.offset - offset)} no longer retained …`);
       this.add(part.text);
-      if (isBehind) this.say(`… ${amount(part.end - part.next_offset - FIRST_BYTES)} left out: it writes faster than this page shows …`);
+      if (isBehind) this.say(`… ${amount(part.end - part.next_offset - FIRST_BYTES)} skipped: output is too fast to display …`);
       offset = isBehind ? part.end - FIRST_BYTES : part.next_offset;
       this.setState({ trouble: "", isEmpty: part.end === 0 });
       if (part.end === 0) this.props.whenEmpty();

@@ -32,7 +32,7 @@ function Failures({ entries, open }) {
 }
 
 async function tellReplica(row) {
-  const means = "The lighthouse gives it up, and the others go on without it. Its process is not touched, and may join again.";
+  const means = "The lighthouse evicts this replica, and the others continue. Its process is not signaled and can rejoin.";
   if (await ask(`Kill ${row.name}?`, means, `Kill ${row.name}`, true)) await killReplica(row);
 }
 
@@ -78,12 +78,12 @@ export class RowPanel extends Component {
 /** What an incident did, moment by moment. */
 function Course({ incident }) {
   const moments = [
-    [0, `${counted(incident.told_count, "other")} told${incident.silent_s ? `, at most ${span(incident.silent_s)} after its end` : ""}`],
-    [incident.next_quorum_s, "a quorum without it"],
+    [0, `${counted(incident.told_count, "peer")} notified${incident.silent_s ? `, at most ${span(incident.silent_s)} after the failure` : ""}`],
+    [incident.next_quorum_s, "new quorum formed"],
     [incident.next_step_s, incident.next_step !== null && `step ${count(incident.next_step)} committed without it`],
-    [incident.healed_s, `it is back, and up to date${incident.healed_steps === null ? "" : `, ${counted(incident.healed_steps, "step")} later`}`],
+    [incident.healed_s, `rejoined and healed${incident.healed_steps === null ? "" : `, ${counted(incident.healed_steps, "step")} later`}`],
   ].filter(([after_s]) => after_s !== null && after_s !== undefined);
-  return html`<ol class="course">${moments.map(([after_s, what]) => html`<li><b>${after_s ? `+ ${span(after_s)}` : "at once"}</b>${what}</li>`)}</ol>
+  return html`<ol class="course">${moments.map(([after_s, what]) => html`<li><b>${after_s ? `+ ${span(after_s)}` : "0 ms"}</b>${what}</li>`)}</ol>
     <p class="cost">${[
       incident.steps_lost > 0 ? `${counted(incident.steps_lost, "step")} lost` : "No step lost",
       incident.seconds_lost > 0 && `${span(incident.seconds_lost)} of training lost`,
@@ -93,9 +93,9 @@ function Course({ incident }) {
 /** Where a process was that did not get on: its stacks, or at least what each thread waits for in the kernel. */
 function Hang({ report: { stacks, stacks_by, threads } }) {
   if (!stacks && !threads?.length) return null;
-  const waits = threads?.map(({ thread, name, sleeps_in }) => `${name} (${thread}): ${sleeps_in || "runs"}`);
-  return html`<h3>Where it hung</h3>
-    <${TerminalBlock} label="Where it hung" text=${stacks || waits.join("\n")} />
+  const waits = threads?.map(({ thread, name, sleeps_in }) => `${name} (${thread}): ${sleeps_in || "running"}`);
+  return html`<h3>Stack traces</h3>
+    <${TerminalBlock} label="Stack traces" text=${stacks || waits.join("\n")} />
     ${!stacks && stacks_by && html`<p class="calm">No stacks: ${clean(stacks_by)}</p>`}`;
 }
 
@@ -111,7 +111,7 @@ export class FailurePanel extends Component {
       if (response.ok) this.setState({ report: await response.json() });
       else this.setState({ trouble: clean(await reasonOf(response)) });
     } catch {
-      this.setState({ trouble: "the server cannot be reached; open it again later" });
+      this.setState({ trouble: "the server cannot be reached; try again later" });
     }
   }
 
@@ -125,21 +125,21 @@ export class FailurePanel extends Component {
       <p class="lead"><time>${timeOfDay(entry.at)}</time>, <${Age} since=${entry.at} /> ago
         <span class="reason">${entry.text}</span>${did.join(" · ")}</p>
       ${row && html`<div class="buttons"><button onClick=${() => open(row.key)}>${row.id ? "Log of " : ""}${row.name}</button></div>`}
-      ${incident && html`<h3>The job</h3><${Course} incident=${incident} />`}
+      ${incident && html`<h3>Job impact</h3><${Course} incident=${incident} />`}
       ${!failure && incident?.hosts?.length > 0 && html`<${Facts} facts=${[["Host", incident.hosts.map(clean).join(", ")]]} />`}
       ${trouble && html`<p class="trouble">${trouble}</p>`}
       ${report && html`
-        <h3>The process</h3>
+        <h3>Process</h3>
         <${Facts} facts=${[
           ["Exit", !entry.text.includes(clean(report.exit?.text)) && clean(report.exit?.text)], ["Class", clean(report.exit?.kind)], ["PID", report.pid],
           ["Ran for", report.started_at && span(report.at - report.started_at)],
           ["Earlier runs", runs.length > 0 && count(runs.length)],
-          ["Memory left", machine && `${amount(machine.memory_available_bytes)} of ${amount(machine.memory_bytes)}`],
+          ["Available memory", machine && `${amount(machine.memory_available_bytes)} of ${amount(machine.memory_bytes)}`],
           ["Load", machine && `${machine.load[0].toFixed(1)} on ${counted(machine.cpus, "CPU")}`],
         ]} />
         <${Hang} report=${report} />
-        <h3>The end of stderr</h3>
-        ${report.stderr ? html`<${TerminalBlock} label="The end of stderr" text=${report.stderr} />` : html`<p class="empty">It wrote nothing to stderr</p>`}`}
-      ${failures.length > 0 && html`<h3>Earlier</h3><${Failures} entries=${failures} open=${open} />`}`;
+        <h3>Last lines of stderr</h3>
+        ${report.stderr ? html`<${TerminalBlock} label="Last lines of stderr" text=${report.stderr} />` : html`<p class="empty">No output on stderr</p>`}`}
+      ${failures.length > 0 && html`<h3>Earlier failures</h3><${Failures} entries=${failures} open=${open} />`}`;
   }
 }

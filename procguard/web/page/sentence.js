@@ -12,12 +12,12 @@ export function sentenceOf({ guard, recovery, jobs, hasGuard }, rows) {
   const own = hasGuard && rows.some((row) => row.id !== null) ? rows.filter((row) => row.id !== null) : rows;
   const noun = own.some((row) => row.id !== null) ? "worker" : own.some((row) => row.rank.member.group_world_size > 1) ? "rank" : "replica";
   const up = own.filter((row) => row.tone === "good" || row.state === "suspect");
-  const share = `${count(up.length)} of ${counted(own.length, noun)} ${up.length === 1 && own.length === 1 ? "runs" : "run"}`;
+  const share = `${count(up.length)} of ${counted(own.length, noun)} running`;
   if (guard?.state === "gave_up") {
-    return { tone: "bad", parts: [{ bad: "The guard gave up" }], reason: clean(guard.reason) || "no reason is known" };
+    return { tone: "bad", parts: [{ bad: "The guard gave up" }], reason: clean(guard.reason) || "unknown reason" };
   }
   if (guard?.state === "stopping") {
-    return { tone: "busy", parts: ["The guard is ending"], reason: clean(guard.reason) || "all workers are stopped" };
+    return { tone: "busy", parts: ["The guard is shutting down"], reason: clean(guard.reason) || "all workers are stopped" };
   }
   if (recovery) return recovering(recovery, own, share);
   if (!own.length) return { tone: "idle", parts: [hasGuard ? "No workers yet" : "No replicas yet"] };
@@ -33,14 +33,14 @@ export function sentenceOf({ guard, recovery, jobs, hasGuard }, rows) {
     return { tone: "idle", parts: [`${all} ${noun}${own.length === 1 ? "" : "s"} ${verb} ${word}`] };
   }
   const stuck = jobs.find((job) => waitInWords(job.waiting));
-  if (stuck) return { tone: "busy", parts: [`${share} · ${clean(stuck.job_id)} waits for a quorum`], reason: waitInWords(stuck.waiting) };
+  if (stuck) return { tone: "busy", parts: [`${share} · ${clean(stuck.job_id)} is waiting for a quorum`], reason: waitInWords(stuck.waiting) };
   return { tone: busy.length ? "busy" : "good", parts: [share] };
 }
 
 function recovering(recovery, rows, share) {
   const failed = recovery.failed.map((id) => rows.find((row) => row.id === id)).filter(Boolean);
   const at = recovery.steps.findIndex((step) => step.state === "doing");
-  const steps = at < 0 ? "recovery under way" : `recovery ${at + 1} of ${recovery.steps.length}: ${clean(recovery.steps[at].step)}`;
+  const steps = at < 0 ? "recovery in progress" : `recovery ${at + 1} of ${recovery.steps.length}: ${clean(recovery.steps[at].step)}`;
   const again = recovery.attempt > 1 ? `, attempt ${recovery.attempt} of ${recovery.max_attempts}` : "";
   const why = failed[0]?.why || failed[0]?.fellBy;
   const parts = [...troubled(failed, recovery.started_at), ` · ${share}`];
@@ -49,11 +49,11 @@ function recovering(recovery, rows, share) {
 
 /** The first of them, since when, and how many there are besides. */
 function troubled(rows, since = null) {
-  if (!rows.length) return ["The workers are recovered"];
+  if (!rows.length) return ["Recovering workers"];
   const [first] = rows;
   const state = first.tone === "bad" ? first.state : "failed";
   const verb = state === "failed" || state === "gave up" ? ` ${state}` : ` is ${state}`;
   const at = since ?? (first.up ? null : first.since);
-  const others = rows.length > 1 ? [{ bad: `, ${counted(rows.length - 1, "other")} in trouble` }] : [];
+  const others = rows.length > 1 ? [{ bad: `, ${counted(rows.length - 1, "other")} unhealthy` }] : [];
   return [{ row: first }, { bad: verb }, ...(at ? [" ", { since: at }, " ago"] : []), ...others];
 }

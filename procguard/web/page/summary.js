@@ -41,11 +41,11 @@ export function Summary({ rows, sentence, last, open }) {
   const isSilent = lighthouse?.address && !lighthouse.reachable;
   return html`<div class="summary">
     <h1><span class=${`dot ${sentence.tone}`}></span><span class="words"><${Parts} parts=${sentence.parts} open=${open} /></span></h1>
-    <p class="unseen" role="status">${bad ? `${count(bad)} in trouble` : "Nothing is in trouble"}</p>
+    <p class="unseen" role="status">${bad ? `${count(bad)} unhealthy` : "All healthy"}</p>
     <${Reason} sentence=${sentence} last=${last} open=${open} />
     ${jobs.length > 0 && html`<ul class="jobs" aria-label="Jobs">
       ${jobs.map((job) => html`<${Job} key=${job.job_id} job=${job} />`)}</ul>`}
-    ${isSilent && html`<p class="calm">The lighthouse ${clean(lighthouse.address)} does not answer: ${clean(lighthouse.error)}</p>`}
+    ${isSilent && html`<p class="calm">The lighthouse ${clean(lighthouse.address)} is not responding: ${clean(lighthouse.error)}</p>`}
   </div>`;
 }
 

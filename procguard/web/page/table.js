@@ -15,7 +15,7 @@ const TAIL_CHARACTERS = 6;
 const FALL_SHOWN_S = 600; // a worker that runs again still says for a while why it had to
 
 const COLUMNS = [
-  ["name", "Name"], ["state", "State"], ["host", "Host"], ["pid", "PID"], ["history", ""], ["beat", "Last beat"],
+  ["name", "Name"], ["state", "State"], ["host", "Host"], ["pid", "PID"], ["history", ""], ["beat", "Heartbeat"],
   ["step", "Step"], ["restarts", "Restarts"], ["cpu", "CPU"], ["memory", "Memory"],
 ];
 
@@ -25,9 +25,9 @@ export async function tell(verb, rows) {
   const many = rows.length > 1;
   const label = `${VERBS[verb].label} ${many ? counted(rows.length, "worker") : names}`;
   const means = {
-    kill: "SIGKILL ends it at once, and nothing is saved. It counts as a failure, so the recovery follows.",
-    stop: "They stay down until they are started again.",
-    restart: "Each is stopped, and started again.",
+    kill: "SIGKILL terminates the process immediately, without saving. This counts as a failure and triggers recovery.",
+    stop: "The workers remain stopped until you start them.",
+    restart: "Each worker will be restarted.",
   }[verb];
   if ((verb === "kill" || (many && verb !== "start")) && !(await ask(`${label}?`, many ? `${names}. ${means}` : means, label, verb === "kill"))) {
     return;
@@ -93,7 +93,7 @@ export function State({ row, outcome }) {
 }
 
 function Why({ row }) {
-  if (row.next) return html`<div class="why" title=${row.why}>starts again in <${Age} until=${row.next} />: ${row.why}</div>`;
+  if (row.next) return html`<div class="why" title=${row.why}>restarts in <${Age} until=${row.next} />: ${row.why}</div>`;
   if (row.why) return html`<div class="why" title=${row.why}>${row.why}</div>`;
   if (!row.fell || now() - row.fell > FALL_SHOWN_S) return null;
   return html`<div class="why" title=${row.fellBy}>failed <${Age} since=${row.fell} /> ago: ${row.fellBy}</div>`;
@@ -205,7 +205,7 @@ export class Table extends Component {
       onPointerEnter=${() => (this.isPointed = true)} onPointerLeave=${() => (this.isPointed = false)}>
       <thead role="rowgroup"><tr role="row">
         ${hasActions && html`<td role="cell" class="check"><input type="checkbox" checked=${isAll} onClick=${selectAll}
-          aria-label="Select all that are shown" /></td>`}
+          aria-label="Select all visible workers" /></td>`}
         ${columns.map(([name, title]) => html`<th key=${name} role="columnheader" class=${name} aria-sort=${
           view.sort === name ? (view.direction === 1 ? "ascending" : "descending") : undefined
         }>${SORTS[name] ? html`<button onClick=${() => sortBy(name)}>${title}</button>` : title || `Last ${historyMinutes()} min`}</th>`)}
@@ -215,7 +215,7 @@ export class Table extends Component {
         ${shown.map((row) => html`<${Row} key=${row.key} row=${row} columns=${columns} hasActions=${hasActions}
           outcome=${outcomes.get(row.key)} isOpen=${opened === row.key} isSelected=${view.selected.has(row.key)}
           isCurrent=${current === row.key} />`)}
-        ${!shown.length && html`<tr role="row" class="none"><td role="cell">No worker fits this filter</td></tr>`}
+        ${!shown.length && html`<tr role="row" class="none"><td role="cell">No workers match this filter</td></tr>`}
       </tbody>
     </table></div>`;
   }

@@ -99,8 +99,8 @@ export function folded(entries) {
 function wordsOf({ kind, text, worker_id }) {
   if (kind === "started") return clean(text.replace(/, pid \d+$/, ""));
   const [, signal, verb] = (kind === "operator" && worker_id && text.match(/^an operator says: (?:send (\w+) to|(\w+)) /)) || [];
-  if (signal) return `got ${signal} from an operator`;
-  return verb ? `told to ${verb} by an operator` : clean(text);
+  if (signal) return `received ${signal} from an operator`;
+  return verb ? `${verb} requested by an operator` : clean(text);
 }
 
 /** Events that say the same of several workers within a moment are one. */

@@ -8,8 +8,8 @@ import { folded } from "./timeline.js";
 export function effects({ incident, back_s, after }) {
   return [
     after,
-    back_s !== null && `back after ${span(back_s)}`,
-    incident?.told_count > 0 && `${counted(incident.told_count, "other")} told`,
+    back_s !== null && `restarted after ${span(back_s)}`,
+    incident?.told_count > 0 && `${counted(incident.told_count, "peer")} notified`,
     incident && incident.next_step_s !== null && `next step after ${span(incident.next_step_s)}`,
     incident?.steps_lost > 0 && `${counted(incident.steps_lost, "step")} lost`,
     incident && incident.healed_s !== null && `healed in ${span(incident.healed_s)}`,
@@ -44,12 +44,12 @@ export class Timeline extends Component {
     const shown = isFailuresOnly ? all.filter((entry) => entry.kind !== "event") : all;
     const isOpen = (entry) => entry.key === opened || entry.earlier?.some((one) => one.key === opened);
     return html`<section class="timeline" aria-labelledby="timeline-title">
-      <header><h2 id="timeline-title">What happened</h2>
+      <header><h2 id="timeline-title">Events</h2>
         ${hasGuard && html`<label class="switch"><input type="checkbox" checked=${isFailuresOnly}
           onChange=${() => this.setState({ isFailuresOnly: !isFailuresOnly })} />Failures only</label>`}</header>
       ${shown.length
         ? html`<ol>${shown.map((entry) => html`<${Entry} key=${entry.key} entry=${entry} open=${open} isOpen=${isOpen(entry)} />`)}</ol>`
-        : html`<p class="empty">${isFailuresOnly || !hasGuard ? "No failures" : "Nothing yet"}</p>`}
+        : html`<p class="empty">${isFailuresOnly || !hasGuard ? "No failures" : "No events yet"}</p>`}
     </section>`;
   }
 }

@@ -142,7 +142,7 @@ def test_without_torchft_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch
 
 def test_another_torchft_is_named(theirs: dict[str, Any]) -> None:
     del theirs["torchft.process_group"].create_store_client
-    with pytest.raises(UsageError, match=r"this torchft has no torchft\.process_group\.create_store_client"):
+    with pytest.raises(UsageError, match=r"torchft\.process_group\.create_store_client"):
         installation.install()
 
 
@@ -165,7 +165,7 @@ def test_the_command_says_what_is_wrong(
 ) -> None:
     with pytest.raises(SystemExit, match=r"usage: torchrun .* -m procguard"):
         command.main([])
-    with pytest.raises(SystemExit, match=r"there is no nowhere\.py"):
+    with pytest.raises(SystemExit, match=r"nowhere\.py"):
         command.main(["nowhere.py"])
     monkeypatch.setitem(sys.modules, "torchft._torchft", None)
     with pytest.raises(SystemExit, match="Error: torchft cannot be imported"):

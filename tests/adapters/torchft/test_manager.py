@@ -181,7 +181,7 @@ def test_ranks_ask_as_one_and_each_hears_its_own_part(groups: Groups) -> None:
     assert second.reconfigure_handles == ["handle-a-1"]
     client = groups.clients["a", 0]
     assert [client._checkpoint_metadata(rank, LONG) for rank in (0, 1)] == ["metadata-a-0", "metadata-a-1"]
-    with pytest.raises(RuntimeError, match=r"rank 2 of the group of .* has not been in a quorum so far"):
+    with pytest.raises(RuntimeError, match=r"rank 2 .* quorum"):
         client._checkpoint_metadata(2, LONG)
 
 
@@ -225,7 +225,7 @@ def test_a_manager_that_was_shut_down_never_joins_again(groups: Groups) -> None:
         groups.ask("a").result(60)
     with pytest.raises(RuntimeError, match="has been shut down"):
         groups.vote("a", 0, 0, True).result(60)
-    with pytest.raises(RuntimeError, match=r"no manager answered at .* within 0\.05 s"):
+    with pytest.raises(RuntimeError, match=r"no manager .* within 0\.05 s"):
         ManagerClient(groups.servers["a"].address(), connect_timeout=SHORT)
 
 
@@ -272,11 +272,11 @@ def test_a_manager_that_cannot_be(groups: Groups, wrong: dict[str, Any], said: s
 @pytest.mark.parametrize(
     ("call", "said"),
     [
-        (lambda client: client._quorum(1, 0, "", False, timeout=LONG), "group_rank 1 of a group of 1"),
+        (lambda client: client._quorum(1, 0, "", False, timeout=LONG), "group_rank 1 .*world_size"),
         (lambda client: client._quorum(0, -1, "", False, timeout=LONG), "step is -1"),
         (lambda client: client._quorum(0, 0, "x" * 5000, False, timeout=LONG), "checkpoint_metadata is"),
         (lambda client: client.should_commit(0, True, True, LONG), "step is True"),
-        (lambda client: client._checkpoint_metadata(0, LONG), "has not been in a quorum so far"),
+        (lambda client: client._checkpoint_metadata(0, LONG), "not joined a quorum"),
     ],
 )
 def test_calls_that_cannot_be(groups: Groups, call: Callable[[ManagerClient], object], said: str) -> None:

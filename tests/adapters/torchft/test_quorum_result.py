@@ -85,7 +85,7 @@ def test_of_two_at_one_step_the_one_that_committed_it_last_is_followed() -> None
 
 
 def test_groups_of_different_sizes_are_told_so() -> None:
-    with pytest.raises(ProtocolError, match=r"replica b has 1 ranks, and this is rank 1 of its own"):
+    with pytest.raises(ProtocolError, match=r"replica b has 1 ranks.*rank 1"):
         part(quorum(member("a", 1), member("b", 1, ranks=1)), "a", rank=1)
 
 
@@ -98,7 +98,7 @@ def test_what_another_kind_of_member_put_into_its_data_is_left_alone() -> None:
 def test_data_that_cannot_be_sent() -> None:
     with pytest.raises(UsageError, match="data cannot be sent"):
         packed("", {"key": object()})
-    with pytest.raises(UsageError, match=f"{DATA_BYTES_MAX} can be sent"):
+    with pytest.raises(UsageError, match=f"limit is {DATA_BYTES_MAX}"):
         packed("", {"key": "x" * DATA_BYTES_MAX})
 
 
