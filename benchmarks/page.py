@@ -1,17 +1,14 @@
-"""Measures everything and writes docs/benchmarks.md, or writes it again of what was measured before.
+"""Generates docs/benchmarks.md and the results table of the READMEs, optionally measuring first.
 
-What comes of each benchmark is kept in ``benchmarks/document/reports`` as JSON, what there is to say about it
-in ``benchmarks/document/notes``. So the page is never edited by hand, and a new run changes its figures only.
-The first of them go into the README.
+Edit the templates in ``benchmarks/document/notes``, not the generated text.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Sequence
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
 import click
 
@@ -22,28 +19,20 @@ from benchmarks.document.suite import SUITE
 HERE = Path(__file__).parent
 NOTES = HERE / "document" / "notes"
 DOCS = HERE.parent / "docs"
-PICTURES = {
-    "benchmarks-ettr.svg": "Share of the time in which a job trains, beside torchft",
-    "benchmarks-resumed.svg": "Time until a job trains on after a failure, beside torchft",
-    "benchmarks-memory.svg": "Time until others know of a killed process, by its memory",
-    "benchmarks-cpu.svg": "CPU of a lighthouse by the number of members, beside torchft",
-}
-README = HERE.parent / "README.md"
-SUMMARY = re.compile(r"(?<=<!-- written by make bench -->\n).*?(?=\n<!-- -->)", re.DOTALL)
-"""What stands between these lines of the README."""
+SUMMARY = re.compile(r"(?<=<!-- written by make bench -->\n).*?(?=<!-- -->)", re.DOTALL)
 
 
-def text(measured: Iterable[Mapping[str, Any]]) -> str:
-    """The page."""
-    notes = {path.stem: path.read_text(encoding="utf-8") for path in NOTES.glob("*.md")}
-    pictures = [f"![{alt}](img/{name})" for name, alt in PICTURES.items() if (DOCS / "img" / name).exists()]
-    return markdown.page(notes.pop("introduction"), notes, list(measured), "\n\n".join(pictures))
-
-
-def readme(measured: Sequence[Mapping[str, Any]]) -> str:
-    """The README with these figures."""
-    table = markdown.summary(measured)
-    return SUMMARY.sub(lambda found: table, README.read_text(encoding="utf-8"))
+def generated() -> dict[Path, str]:
+    """Return the text of each generated file, based on the saved reports."""
+    reports = dict.fromkeys(benchmark.name for benchmark in SUITE) | {
+        one["benchmark"]: one for one in saved()
+    }
+    files = {DOCS / "benchmarks.md": markdown.render((NOTES / "page.md").read_text("utf-8"), reports)}
+    for readme in HERE.parent.glob("README*.md"):
+        template = NOTES / readme.name.replace("README", "headline")
+        table = markdown.render(template.read_text("utf-8"), reports).strip()
+        files[readme] = f"{table}\n".join(SUMMARY.split(readme.read_text("utf-8")))
+    return files
 
 
 @click.command()
@@ -52,25 +41,24 @@ def readme(measured: Sequence[Mapping[str, Any]]) -> str:
     "--only",
     type=click.Choice([benchmark.name for benchmark in SUITE]),
     multiple=True,
-    help="Measure this one; may be repeated. The others' figures stay.",
+    help="Run only this benchmark and keep the other reports. Repeatable.",
 )
 def main(*, measures: bool, only: Sequence[str]) -> None:
-    """Write docs/benchmarks.md, and the README's figures, of the reports in benchmarks/document/reports."""
+    """Generate docs/benchmarks.md and the README tables from the saved reports."""
     chosen = [benchmark for benchmark in SUITE if benchmark.name in only or not only]
     failed = measure_all(chosen) if measures or only else []
-    measured = saved()
     if find_spec("matplotlib"):
         from benchmarks.document.plots import draw
 
-        draw({one["benchmark"]: one for one in measured}, DOCS / "img")
-    else:
-        click.echo(
-            "matplotlib is not installed, so the pictures stay as they are; see `make bench`", err=True
+        draw(
+            {one["benchmark"]: one for one in saved()}["vs_torchft"], DOCS / "img" / "benchmarks-resumed.svg"
         )
-    (DOCS / "benchmarks.md").write_text(text(measured), encoding="utf-8")
-    README.write_text(readme(measured), encoding="utf-8")
+    else:
+        click.echo("matplotlib is not installed, so the chart was not updated; see `make bench`", err=True)
+    for path, text in generated().items():
+        path.write_text(text, encoding="utf-8")
     if failed:
-        raise click.ClickException(f"no new figures of {', '.join(failed)}")
+        raise click.ClickException(f"these benchmarks failed: {', '.join(failed)}")
 
 
 if __name__ == "__main__":

@@ -200,7 +200,8 @@ def main(
     told_ms = {size: measure(report, size, (windows, window_s), deaths) for size in members or SIZES}
     if FEW in told_ms and MANY in told_ms:
         for way in WAYS:
-            name = f"{way} to notice, p50 at {MANY} members over {FEW}"
+            event = "exit" if way == "obituary" else way
+            name = f"{event} notification time at {MANY} replicas relative to {FEW}"
             report.targets.append(Target.at_most(name, 2, told_ms[MANY][way] / told_ms[FEW][way]))
     report.show(as_json)
 

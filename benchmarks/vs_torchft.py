@@ -176,6 +176,8 @@ def add(report: Report, scenario: Scenario, outcomes: Sequence[Outcome], limit_s
     note = f"survivors restarted in {restarted} of {len(outcomes)} trials" if restarted else ""
     for index, metric in enumerate(METRICS):
         times = [outcome[index] for outcome in outcomes]
+        if metric == "first error":  # no collective fails if the fault falls between two steps
+            times = [ms for ms in times if ms is not None]
         report.cases.append(
             Case.of_trials(f"{', '.join(scenario)}: {metric}", REPLICAS, times, limit_s, note)
         )

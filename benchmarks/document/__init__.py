@@ -1,8 +1,7 @@
-"""The parts of ``python -m benchmarks.page``, which writes docs/benchmarks.md.
+"""The parts of ``python -m benchmarks.page``, which generates docs/benchmarks.md.
 
-``suite`` says what is measured, and how, and ``measure`` does it; ``reports/`` has what came of it, as JSON,
-and ``notes/`` what there is to say about it. ``beside`` and ``markdown`` make the page of both, and ``plots``
-its pictures.
+``measure`` runs the benchmarks in ``suite`` and saves JSON in ``reports/``. ``markdown`` fills the templates
+in ``notes/`` with the results, and ``plots`` draws the chart.
 """
 
 from __future__ import annotations

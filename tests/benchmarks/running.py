@@ -36,7 +36,7 @@ def report_of(benchmark: str, *flags: str) -> dict[str, Any]:
     report: dict[str, Any] = json.loads(stdout)
     assert report["benchmark"] == benchmark
     for case in report["cases"]:
-        assert case["n"] > 0
+        assert case["n"] > 0 or case["name"].endswith("first error")
         values = [0, *(case[key] for key in ("min", "p50", "p99", "max") if case[key] is not None)]
         assert values == sorted(values), case
     return report

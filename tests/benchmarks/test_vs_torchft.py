@@ -38,4 +38,4 @@ def test_one_kill() -> None:
     assert cases(report) == {
         (f"kill, {name}, tuned: {metric}", 4, "ms") for name in names for metric in METRICS
     }
-    assert {case["n"] for case in report["cases"]} == {1}
+    assert {case["n"] for case in report["cases"] if "first error" not in case["name"]} == {1}

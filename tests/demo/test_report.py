@@ -107,8 +107,10 @@ def test_its_words() -> None:
     good = result()
     assert "test accuracy 95.0%, weights equal on all 3 replicas, 2 steps lost" in outcome(good)
     assert closing_sentence(good) == (
-        "Replica 2 was killed and its peers detected it after 1.0 ms; replica 0 was stopped and its peers detected it "
-        "after 1.00 s. Training continued each time: no survivor was restarted, and all 3 finished with the same "
+        "Replica 2 was killed and its peers detected it after 1.0 ms; "
+        "replica 0 was stopped and its peers detected it "
+        "after 1.00 s. Training continued each time: "
+        "no survivor was restarted, and all 3 finished with the same "
         "weights and 95.0% accuracy."
     )
     assert comparison(good, result(proactive=False)) == (
