@@ -198,7 +198,7 @@ class Rounds:
     def stops(self, node: SimNode, why: str) -> None:
         """A node stops its workers: not for one that is well, whatever befalls the lighthouse."""
         self.line(f"{node.name} stops its workers: {why}")
-        lost, is_gone, _ = why.partition(" is gone")
+        lost, is_gone, _ = why.partition(" was lost")
         if is_gone and lost not in self._unwell:
             self.findings.report("never-lost", f"{node.name} stops its workers, for {why}; it is well")
 

@@ -1,4 +1,4 @@
-"""The elastic agent: starts the workers of one node, restarts them as a group, and says who failed first.
+"""The elastic agent, which starts a node's workers, restarts them together, and reports the root cause.
 
 ``procguard-run`` is its command; open ``command_line`` first for that. ``core`` decides, without I/O, and
 ``agent`` carries that out: processes by ``workers``, rounds with other nodes by a ``Rendezvous``. Names and

@@ -62,24 +62,31 @@ class HealthCheckServer(Protocol):
 
 
 class LocalElasticAgent:
-    """The workers of this node.
+    """Start, monitor, and restart the workers of one node.
 
     Args:
-        start_method: has no meaning: a function runs in a fresh interpreter, as with ``spawn``.
-        exit_barrier_timeout: how long to wait for other nodes' workers when ours have ended well.
-        log_line_prefix_template: see ``Console``.
-        shutdown_timeout: seconds from the signal that ends workers to SIGKILL, at the end of the run.
-        uninterruptible_state_timeout: how long a worker may be in state D; 0: for ever.
-        restart_timeout: as ``shutdown_timeout``, before workers are started again.
-        on_agent_death: should this process be killed, its workers end too (``kill``), or go on (``keep``),
-            for the next agent of the same run and log folder to find. Functions always end.
-        signals_to_handle: those that tell the agent to end; its workers get the same.
-        forward_signals: those that workers get and that end nothing.
-        progress_timeout: seconds that a step of the workers may take, once they have told of one; ``auto``:
-            learned from their steps.
-        stalled_restarts: the run fails when so many restarts in a row have brought no new step; 0: never.
-        node_check: a program and its arguments, run before each round: this node leaves the job where it
-            fails. One that cannot be run, or takes longer than ``node_check_timeout`` seconds, is ignored.
+        spec: The workers to run.
+        logs_specs: Where worker output is written.
+        start_method: Accepted for compatibility. Functions always run in a new interpreter, as with
+            ``spawn``.
+        exit_barrier_timeout: Seconds to wait for the other nodes after this node's workers succeed. If it
+            expires, the result covers only this node. By default there is no limit.
+        log_line_prefix_template: Prefix for teed lines. May contain ``${role_name}``, ``${rank}``,
+            ``${local_rank}``, and ``${hostname}``.
+        shutdown_timeout: Seconds between the stop signal and SIGKILL when the job exits.
+        health_check_server: An object whose ``start()`` and ``stop()`` are called around the run.
+        uninterruptible_state_timeout: Seconds a worker may stay in uninterruptible sleep. 0 means no limit.
+        restart_timeout: Seconds between SIGTERM and SIGKILL on a restart. Defaults to ``shutdown_timeout``.
+        run_id: The job ID, if ``spec`` has no rendezvous handler.
+        on_agent_death: Whether to ``kill`` the workers if this process is killed, or ``keep`` them for the
+            next agent with the same run ID and log directory. Function workers are always killed.
+        signals_to_handle: Signals that stop the agent. They are also sent to the workers.
+        forward_signals: Signals that are sent to the workers without stopping the agent.
+        progress_timeout: Seconds allowed between reported steps, or ``"auto"`` to derive the timeout from
+            observed step times.
+        stalled_restarts: Fail after this many consecutive restarts without a new step. 0 means no limit.
+        node_check: A command to run before each attempt. If it fails, this node leaves the job.
+        node_check_timeout: Seconds after which the node check is skipped with a warning.
     """
 
     def __init__(
@@ -114,8 +121,7 @@ class LocalElasticAgent:
         self._on_agent_death: OnAgentDeath = "kill" if callable(spec.entrypoint) else on_agent_death
         if self._on_agent_death == "keep" and not (run_id and self._logs.log_dir not in (None, os.devnull)):
             raise UsageError(
-                "--on-agent-death: workers that are kept are found again by the name of the run and the log "
-                "folder; give --rdzv-id and --log-dir, too"
+                "--on-agent-death keep requires --rdzv-id and --log-dir to find the workers again"
             )
         self._signal_names = ",".join(signals_to_handle)
         self._ending_signals = {signal_number(name, "signals_to_handle") for name in signals_to_handle}
@@ -138,36 +144,36 @@ class LocalElasticAgent:
 
     @property
     def outcome_text(self) -> str:
-        """Why the run has ended."""
+        """The reason the run finished."""
         return self._outcome.text if self._outcome else ""
 
     @property
     def told_to_all(self) -> str:
-        """Why it has failed, as all of several nodes know it: perhaps another one was the first."""
+        """The job-wide failure reason, which may refer to another node."""
         return self._calls.over_because or self._in_vain
 
     @property
     def restart_count(self) -> int:
-        """How many failures of the whole job have been followed by a restart."""
+        """The number of restarts caused by worker failures on any node."""
         return self._ends.round.restart_count
 
     @property
     def finished(self) -> set[int]:
-        """The global ranks that ended well in the last round."""
+        """The global ranks that succeeded in the last round."""
         return {self._group.workers[local_rank].global_rank for local_rank in self._ends.finished}
 
     def get_worker_group(self, role: str = DEFAULT_ROLE) -> WorkerGroup:
-        """The workers, their places and their state."""
+        """Return this node's workers, with their ranks and state."""
         return self._group
 
     def run(self, role: str = DEFAULT_ROLE) -> RunResult:
-        """Run the workers, and start them again as long as restarts are left.
+        """Run the workers until they succeed or the restart limit is reached.
 
         Raises:
-            SignalException: the agent was told to end, and its workers have.
-            UsageError: they cannot be started.
-            NodeUnfit: they cannot be started on this node.
-            ProcGuardError: the nodes did not come together.
+            SignalException: The agent received a stop signal and stopped its workers.
+            UsageError: The workers cannot be started.
+            NodeUnfit: This node cannot run the workers.
+            ProcGuardError: The rendezvous failed.
         """
         with contextlib.ExitStack() as stack:
             left = self._open(stack)
@@ -235,7 +241,7 @@ class LocalElasticAgent:
         adopted = self._workers.adopt(running)
         if not adopted or size != self._spec.local_world_size or self._spec.rdzv_handler is not None:
             if adopted:
-                _log.warning("Ended %d workers that an agent before this one has started", len(adopted))
+                _log.warning("Terminated %d workers left by a previous agent", len(adopted))
             self._workers.forget_all()
             while not self._inbox.empty():  # what is told of those that have ended
                 self._inbox.get()
@@ -244,7 +250,7 @@ class LocalElasticAgent:
         files = self._preparation.files(left.round)
         self._ends.begin(left.round, files)
         self._console.show(self._group.workers, files, from_end=True)
-        _log.warning("Went on with %d workers that an agent before this one has started", len(adopted))
+        _log.warning("Adopted %d workers from a previous agent", len(adopted))
         return running
 
     def _finish(self, outcome: Outcome) -> None:
@@ -255,11 +261,11 @@ class LocalElasticAgent:
     def _result(self, outcome: Outcome) -> RunResult:
         self._group.state = self._core.state
         if outcome.signal is not None:
-            raise SignalException(f"got {signal_name(outcome.signal)}", outcome.signal)
+            raise SignalException(f"received {signal_name(outcome.signal)}", outcome.signal)
         if outcome.ending is Ending.NOT_STARTED:
             raise UsageError(outcome.text)
         if outcome.ending is Ending.NO_ROOM:
-            raise NodeUnfit(f"this node leaves the job: {outcome.text}")
+            raise NodeUnfit(f"this node is leaving the job: {outcome.text}")
         if self._calls.error is not None:
             raise self._calls.error
         result = self._ends.result(self._core.state, self._group.workers, self._hostname)
@@ -285,11 +291,11 @@ class LocalElasticAgent:
         if now >= self._kill_at:
             return ""
         ranks = ", ".join(map(str, self._pids()))
-        who = f"local rank {ranks}" if ranks else "processes that the workers have started"
+        who = f"local rank {ranks}" if ranks else "child processes of the workers"
         often = "again" if self._stopping.signal else "twice"
         return (
-            f"{who} to end ({self._stopping.because}); SIGKILL follows in {self._kill_at - now:.0f} s, "
-            f"or at once if you press Ctrl-C {often}"
+            f"{who} to exit ({self._stopping.because}); sending SIGKILL in {self._kill_at - now:.0f} s, "
+            f"or immediately if you press Ctrl-C {often}"
         )
 
     # --- what happens ---
@@ -362,7 +368,7 @@ class LocalElasticAgent:
             case core.StopWorkers():
                 self._stop(effect)
             case core.KillWorkers():
-                self._workers.kill(Stop(StopReason.SHUTDOWN, "the agent was told to end, twice"))
+                self._workers.kill(Stop(StopReason.SHUTDOWN, "the agent received a second stop signal"))
             case core.CountFailure():
                 self._calls.count_failure(effect.text)
             case core.Leave():
@@ -405,12 +411,12 @@ class LocalElasticAgent:
         self._ends.begin(round_, files)
         self._write_record()
         ranks = ", ".join(str(worker.global_rank) for worker in self._group.workers)
-        where = f"; files in {self._folder.path}" if self._folder else ""
-        _log.info("Round %d: ranks %s start here%s", round_.number, ranks, where)
+        where = f"; logs in {self._folder.path}" if self._folder else ""
+        _log.info("Round %d: starting ranks %s%s", round_.number, ranks, where)
         if round_.restart_count > before.restart_count:
-            _log.warning("This is restart %d of %d", round_.restart_count, self._spec.max_restarts)
+            _log.warning("Starting restart %d of %d", round_.restart_count, self._spec.max_restarts)
         elif before.number:
-            _log.warning("All workers start again, which counts as no restart")
+            _log.warning("Restarting all workers (not counted toward --max-restarts)")
         given = self._calls.worker_environment
         if any(name in os.environ for name in given):  # the job's own replicas meet elsewhere
             given = {}

@@ -312,9 +312,9 @@ class AgentCore:
             return
         if event.exit.code == UNFIT_NODE:
             self.phase, self.state = Phase.STOPPING, WorkerState.FAILED
-            text = f"local rank {event.local_rank} says that it cannot run on this node"
+            text = f"local rank {event.local_rank} reported that it cannot run on this node"
             self._outcome = Outcome(Ending.UNFIT, text)
-            yield Say(f"This node leaves the job: {text}")
+            yield Say(f"This node is leaving the job: {text}")
             yield Leave()
             yield StopWorkers(text, for_good=True)
             return
@@ -330,11 +330,11 @@ class AgentCore:
 
     def _called_off(self, why: str) -> Iterator[Effect]:
         if self.phase is Phase.FINISHED:
-            yield Say(f"This round is over, though our workers had finished: {why}")
+            yield Say(f"The workers on this node succeeded, but the round failed: {why}")
             self.phase, self.state = Phase.JOINING, WorkerState.STOPPED
             yield Join()
         elif self.phase is Phase.RUNNING:
-            yield Say(f"All workers stop: {why}")  # whether a restart is left is not known yet
+            yield Say(f"Stopping all workers: {why}")  # whether a restart is left is not known yet
             self.phase = Phase.STOPPING
             yield StopWorkers(why)
 
@@ -358,7 +358,7 @@ class AgentCore:
         self._is_stopped = True
         if event.unkillable:
             ranks = ", ".join(map(str, event.unkillable))
-            why = f"local rank {ranks} outlives SIGKILL: it is in a system call that does not return"
+            why = f"local rank {ranks} is still running after SIGKILL (blocked in a system call)"
             self._outcome = self._outcome or Outcome(Ending.FAILED, why)
         yield from self._go_on()
 
@@ -370,7 +370,7 @@ class AgentCore:
             yield self._end(self._outcome)
         elif self._may_restart:
             if self._failure:
-                yield Say(f"All workers start again, as one has failed: {self._failure}")
+                yield Say(f"Restarting all workers after a failure: {self._failure}")
             self.phase, self.state, self._failure = Phase.JOINING, WorkerState.STOPPED, ""
             yield Join()
         elif self._may_restart is not None:
@@ -388,7 +388,7 @@ class AgentCore:
         else:
             self.phase = Phase.STOPPING
             yield Leave()
-            yield StopWorkers("the agent was told to end", signal=number, for_good=True)
+            yield StopWorkers("the agent received a stop signal", signal=number, for_good=True)
 
     def _end(self, outcome: Outcome) -> Effect:
         self.phase = Phase.ENDED

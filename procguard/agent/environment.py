@@ -79,7 +79,7 @@ def _device(local_rank: int, inherited: Mapping[str, str]) -> str:
     devices = [name.strip() for name in visible.split(",") if name.strip()]
     if local_rank >= len(devices):
         raise UsageError(
-            f"--virtual-local-rank: there is no device for local rank {local_rank}, as {VISIBLE_DEVICES}="
-            f"{visible} names {len(devices)}; name more, or start fewer workers (--nproc-per-node)"
+            f"--virtual-local-rank: no device for local rank {local_rank}, because {VISIBLE_DEVICES}="
+            f"{visible} lists only {len(devices)}. Add devices or reduce --nproc-per-node."
         )
     return devices[local_rank]

@@ -59,9 +59,9 @@ def report(
     others = sorted((failure for failure in failures if failure is not first), key=lambda one: one.timestamp)
     lines = [*_lines(name, first, others, restarts)]
     if stopped:
-        lines += ["", f"Ended by the agent, and not to blame: rank {', '.join(map(str, sorted(stopped)))}"]
+        lines += ["", f"Terminated by the agent: rank {', '.join(map(str, sorted(stopped)))}"]
     if told_to_all:
-        lines += ["", f"For all nodes: {told_to_all}"]
+        lines += ["", f"Job status: {told_to_all}"]
     return "\n".join([RULE, *lines, RULE])
 
 
@@ -69,12 +69,12 @@ def _lines(
     name: str, first: ProcessFailure, others: Sequence[ProcessFailure], restarts: int
 ) -> Iterator[str]:
     after = f" after {restarts} restart{'s' if restarts > 1 else ''}" if restarts else ""
-    yield f"{name} FAILED{after}. The first to fail was rank {first.rank}:"
+    yield f"{name} FAILED{after}. First observed failure on rank {first.rank}:"
     yield ""
     yield from _full(first)
     if others:
         yield ""
-        yield "Then failed, perhaps because of it:"
+        yield "Later failures, possibly caused by the first:"
         for failure in others[:OTHERS_SHOWN_MAX]:
             message = f": {failure.message.splitlines()[0]}" if failure.message else ""
             yield f"  rank {failure.rank} on {failure.hostname}, {_time(failure)}: {failure.text}{message}"
@@ -83,7 +83,7 @@ def _lines(
 
 
 def _full(failure: ProcessFailure) -> Iterator[str]:
-    yield f"  ended with: {failure.text}"
+    yield f"  reason:     {failure.text}"
     yield f"  host:       {failure.hostname} (local rank {failure.local_rank}, pid {failure.pid})"
     yield f"  time:       {_time(failure)}"
     if failure.error_file:
@@ -94,11 +94,11 @@ def _full(failure: ProcessFailure) -> Iterator[str]:
         yield ""
         yield from (f"  {line}" for line in (failure.traceback or failure.message).rstrip().splitlines())
     elif failure.exitcode == -signal.SIGKILL and not failure.ended_by_agent:
-        yield "  cause:      SIGKILL leaves no traceback. Most often the kernel sends it when memory ran out:"
-        yield "              see `dmesg` on that host. Else somebody did, as with `kill -9`"
+        yield "  cause:      SIGKILL leaves no traceback. It usually comes from the out-of-memory killer"
+        yield "              (check `dmesg` on that host) or from `kill -9`"
     elif not failure.stderr_file:
-        yield "  traceback:  none was recorded; look for it above. It would stand here with --run-path, or"
-        yield "              with @record (of torch, or of procguard.agent) on your main()"
+        yield "  traceback:  not recorded; see the output above. To show it here, use --run-path or"
+        yield "              decorate main() with @record (from torch or procguard.agent)"
 
 
 def _time(failure: ProcessFailure) -> str:

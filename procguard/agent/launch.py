@@ -31,10 +31,10 @@ SHUTDOWN_TIMEOUT_S = 30.0
 
 @dataclass
 class LaunchConfig:
-    """How a job is run; ``procguard-run --help`` explains the same settings.
+    """Job settings for :class:`elastic_launch`. See ``procguard-run --help`` for their meaning.
 
-    Those after ``shutdown_timeout`` are ours. What has no meaning here (``monitor_interval``,
-    ``start_method``) is taken for the sake of programs that were written for torch.
+    The fields up to ``shutdown_timeout`` match ``torch.distributed.launcher.api.LaunchConfig``.
+    ``monitor_interval`` and ``start_method`` are accepted for compatibility and have no effect.
     """
 
     min_nodes: int
@@ -72,12 +72,15 @@ class LaunchConfig:
 
 
 class elastic_launch:
-    """Called with the arguments, it runs the job and returns ``{global rank: value}`` of this node's workers.
+    """Launch ``entrypoint`` on this node's workers.
+
+    Call the instance with the entrypoint's arguments. It returns ``{global rank: return value}`` for the
+    workers of this node.
 
     Raises:
-        ChildFailedError: workers failed, and no restart was left; its text is a report.
-        SignalException: the agent was told to end.
-        UsageError: the workers cannot be started.
+        ChildFailedError: Workers failed and the restart limit was reached.
+        SignalException: The agent received a stop signal.
+        UsageError: The workers cannot be started.
     """
 
     def __init__(self, config: LaunchConfig, entrypoint: Entrypoint) -> None:
@@ -170,4 +173,4 @@ def _shutdown_timeout(config: LaunchConfig, environment: Mapping[str, str]) -> f
     try:
         return float(text)
     except ValueError:
-        raise UsageError(f"{TIMEOUT_VARIABLE}: {text!r} is no time span; write seconds, such as 30") from None
+        raise UsageError(f"{TIMEOUT_VARIABLE}: {text!r} is not a valid number of seconds") from None

@@ -19,11 +19,11 @@ from procguard.guard.process.exits import FAILURES, Exit, ExitKind
 
 STACKS = "stacks.txt"
 _MEANINGS = {
-    DO_NOT_RETRY: " (it would fail again)",
-    UNFIT_NODE: " (it cannot run on this node)",
+    DO_NOT_RETRY: " (not retryable)",
+    UNFIT_NODE: " (cannot run on this node)",
 }
 """Of exit codes."""
-_ENDED_BY_AGENT = "raised an error, and was ended by the agent on its way out"
+_ENDED_BY_AGENT = "raised an exception and was terminated by the agent while exiting"
 
 
 @dataclass

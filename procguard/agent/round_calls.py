@@ -77,14 +77,14 @@ class RoundCalls:
         if outcome.ending is Ending.FAILED:
             self.over_because = self._rendezvous.called_off()
         if outcome.ending in _OF_ALL_NODES and not self._others_run:
-            self._rendezvous.close(outcome.text or "all workers have ended well")
+            self._rendezvous.close(outcome.text or "all workers succeeded")
         else:  # a node that is refused, say, must not end the job of the others
             self._rendezvous.leave()
         self._thread.close(LAST_CALLS_S)
 
     def _join(self) -> None:
         if why := self._readiness.await_ready():
-            self.error = NodeUnfit(f"this node leaves the job: {why}")
+            self.error = NodeUnfit(f"this node is leaving the job: {why}")
             self._told(core.NotJoined(why, Ending.UNFIT))
             return
         try:

@@ -26,36 +26,35 @@ class WorkerState(str, Enum):
     """The state of a worker group, which changes as a unit."""
 
     UNKNOWN = "UNKNOWN"
-    """The agent has lost track of it."""
+    """The agent cannot determine the state."""
     INIT = "INIT"
     HEALTHY = "HEALTHY"
     UNHEALTHY = "UNHEALTHY"
-    """A worker lives and does not work."""
+    """A worker is running but not making progress."""
     STOPPED = "STOPPED"
-    """Stopped by the agent, to be started again."""
+    """Stopped by the agent, usually for a restart."""
     SUCCEEDED = "SUCCEEDED"
     FAILED = "FAILED"
 
     @staticmethod
     def is_running(state: WorkerState) -> bool:
-        """Whether there are processes, well or not."""
+        """Return whether the workers are running, healthy or not."""
         return state in (WorkerState.HEALTHY, WorkerState.UNHEALTHY)
 
 
 @dataclass
 class WorkerSpec:
-    """What the workers of one node are.
+    """Describes the workers of one node.
 
-    ``entrypoint`` is a function, or a command that gets ``args``. ``rdzv_handler`` finds the other nodes;
-    left out, there are none, and ``max_restarts`` is the number of restarts (otherwise the rendezvous
-    counts). ``monitor_interval`` has no meaning: a death is known when the kernel knows it.
+    ``entrypoint`` is a function or a command, and receives ``args``. Without an ``rdzv_handler``, the job
+    has a single node. ``monitor_interval`` has no effect, because exits are detected immediately.
     """
 
     role: str
     local_world_size: int
     rdzv_handler: Rendezvous | None = None
     fn: Callable[..., Any] | None = None
-    """An older name of ``entrypoint``."""
+    """An alias of ``entrypoint``."""
     entrypoint: Entrypoint | None = None
     args: tuple[Any, ...] = ()
     max_restarts: int = 3
@@ -70,15 +69,15 @@ class WorkerSpec:
 
     def __post_init__(self) -> None:
         if self.local_world_size < 1:
-            raise UsageError(f"local_world_size: {self.local_world_size} workers are none; give 1 or more")
+            raise UsageError(f"local_world_size must be at least 1, got {self.local_world_size}")
         if self.max_restarts < 0:
-            raise UsageError(f"max_restarts: {self.max_restarts} is no number of restarts; give 0 or more")
+            raise UsageError(f"max_restarts must be at least 0, got {self.max_restarts}")
         self.entrypoint = self.entrypoint or self.fn
         if not self.entrypoint:
-            raise UsageError("entrypoint: is missing; give a function, or a command such as 'python'")
+            raise UsageError("entrypoint is required. Pass a function or a command such as 'python'.")
 
     def get_entrypoint_name(self) -> str:
-        """For people: the function's name, or the program's; of ``python -u train.py`` the script's."""
+        """Return the display name of the function, program, or Python script."""
         if isinstance(self.entrypoint, str):
             words = [str(word) for word in self.args if not str(word).startswith("-")]
             name = words[0] if words and "python" in self.entrypoint else self.entrypoint
@@ -88,7 +87,7 @@ class WorkerSpec:
 
 @dataclass
 class Worker:
-    """One worker and its places. ``id`` is its pid, None before it was started."""
+    """A worker and its ranks. ``id`` is its PID, or None before it starts."""
 
     local_rank: int
     global_rank: int = -1
@@ -99,7 +98,7 @@ class Worker:
 
 
 class WorkerGroup:
-    """The workers of one node, and what they have in common."""
+    """The workers of one node, with their shared state and rendezvous result."""
 
     def __init__(self, spec: WorkerSpec) -> None:
         self.spec = spec
@@ -113,13 +112,16 @@ class WorkerGroup:
 
 @dataclass(frozen=True)
 class ProcessFailure:
-    """A worker that failed.
+    """Describes a failed worker.
 
-    ``exitcode`` is negative for a signal, as in ``subprocess``. ``message`` and ``error_file_data`` are what
-    the worker has written itself; ``timestamp`` (Unix seconds) is when it did, or when it ended. ``text``
-    says in words how it ended. ``stderr_file``: what it wrote to stderr, where that is a file that holds
-    anything. ``ended_by_agent``: it had failed, and the agent ended it before it did so
-    itself.
+    Attributes:
+        exitcode: The exit code, or the negated signal number.
+        message: The error message that the worker recorded, if any.
+        timestamp: Unix time at which the worker recorded its error or exited.
+        text: A readable description of the exit.
+        stderr_file: Path of the worker's redirected stderr, if it is not empty.
+        ended_by_agent: Whether the agent terminated the worker after it had failed.
+        error_file_data: The parsed contents of ``error_file``.
     """
 
     local_rank: int
@@ -139,12 +141,12 @@ class ProcessFailure:
 
 @dataclass
 class RunResult:
-    """What came of a run, by global rank: of this node's workers."""
+    """The return values and failures of this node's workers, keyed by global rank."""
 
     state: WorkerState
     return_values: dict[int, Any] = field(default_factory=dict)
     failures: dict[int, ProcessFailure] = field(default_factory=dict)
 
     def is_failed(self) -> bool:
-        """Whether a worker has failed."""
+        """Return whether the run failed."""
         return self.state is WorkerState.FAILED

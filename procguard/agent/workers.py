@@ -79,7 +79,7 @@ class Workers:
                 raise NodeUnfit(str(error)) from None
             raise
         if not have_started:
-            raise UsageError("a process of the round before lives on, though it was sent SIGKILL")
+            raise UsageError("a process from the previous attempt is still running after SIGKILL")
 
     def adopt(self, local_ranks: Iterable[int]) -> set[int]:
         """Take over those that an agent which died has left in this folder; returns which of them live."""
@@ -89,7 +89,7 @@ class Workers:
 
     def forget_all(self) -> None:
         """End those that were adopted: they are not wanted."""
-        self._manager.stop_all_workers(reason=StopReason.RECOVERY, because="its agent has died")
+        self._manager.stop_all_workers(reason=StopReason.RECOVERY, because="its agent crashed")
         for name in self._configs:
             self._manager.unregister_worker(name)
         self._configs.clear()

@@ -23,31 +23,41 @@ HEADINGS = ("Replica", "Job", "State", "Exit code", "Nodes")
 
 @click.group()
 def slurm() -> None:
-    """Keep each replica group alive as a Slurm job of its own."""
+    """Run each replica group as a separate Slurm job."""
 
 
 @slurm.command(context_settings={"ignore_unknown_options": True, "allow_interspersed_args": False})
-@click.option("--name", help="Of the jobs: NAME-0, NAME-1, ...  [default: the script's]")
-@click.option("--replicas", type=click.IntRange(1, 10_000), required=True, help="How many to keep alive.")
-@click.option("--lighthouse", metavar="HOST:PORT", help="Where they meet.  [default: PROCGUARD_LIGHTHOUSE]")
-@click.option("--max-restarts", default=10, show_default=True, help="Of one replica within --restart-window.")
-@click.option("--restart-window", default=3600.0, show_default=True, help="Seconds.")
+@click.option("--name", help="Job name prefix (NAME-0, NAME-1, ...).  [default: the script name]")
+@click.option("--replicas", type=click.IntRange(1, 10_000), required=True, help="Number of replica groups.")
+@click.option(
+    "--lighthouse", metavar="HOST:PORT", help="Lighthouse address.  [default: PROCGUARD_LIGHTHOUSE]"
+)
+@click.option(
+    "--max-restarts", default=10, show_default=True, help="Restart limit per replica within --restart-window."
+)
+@click.option(
+    "--restart-window", default=3600.0, show_default=True, help="Seconds over which restarts are counted."
+)
 @click.option(
     "--restart-delay",
     default=10.0,
     show_default=True,
-    help="Seconds before the second restart; then doubled.",
+    help="Seconds before the second restart. Doubles with each further restart.",
 )
 @click.option(
     "--quarantine-after",
     default=3,
     show_default=True,
-    help="Failures within --restart-window after which a node gets no more replicas. 0: never.",
+    help="Exclude a node after this many failures within --restart-window (0 disables this).",
 )
 @click.option(
-    "--interval", type=click.FloatRange(0.1), default=10.0, show_default=True, help="Of looks, in seconds."
+    "--interval",
+    type=click.FloatRange(0.1),
+    default=10.0,
+    show_default=True,
+    help="Seconds between squeue polls.",
 )
-@click.option("--cancel-on-exit", is_flag=True, help="Ctrl-C and SIGTERM end the jobs, too.")
+@click.option("--cancel-on-exit", is_flag=True, help="Cancel the jobs on Ctrl-C or SIGTERM.")
 @click.argument("script", type=click.Path(path_type=Path, exists=True, dir_okay=False))
 @click.argument("arguments", nargs=-1, type=click.UNPROCESSED)
 @click.pass_context
@@ -66,10 +76,10 @@ def run(
     script: Path,
     arguments: tuple[str, ...],
 ) -> None:
-    """Submit SCRIPT once for each replica, and again when one dies.
+    """Submit SCRIPT once per replica, and resubmit it after a failure.
 
-    A script that exits with 0 says that the training is over, one that exits with 93 that it would fail
-    again. Started again, this finds its jobs by their names.
+    Exit code 0 marks training as complete. Exit code 93 prevents resubmission. If this command is
+    restarted, it finds its jobs by name.
     """
     name = name or script.stem
     policy = RestartPolicy(max_restarts, restart_window, restart_delay, DELAY_MAX_S)
@@ -77,9 +87,7 @@ def run(
     settings = TrainerSettings.read(os.environ)
     address = parse_address(lighthouse) if lighthouse else settings.lighthouse
     if address is None:
-        raise UsageError(
-            "no lighthouse: start procguard-lighthouse where all nodes reach it, and name it here"
-        )
+        raise UsageError("no lighthouse address. Start procguard-lighthouse and set --lighthouse HOST:PORT.")
     variables = {"PROCGUARD_LIGHTHOUSE": str(address), "PROCGUARD_JOB_ID": settings.job_id or name}
     with written_log("text", "info"), ctrl_c.Working():
         runner = Runner(
@@ -91,10 +99,10 @@ def run(
 @slurm.command()
 @click.argument("name")
 def status(name: str) -> None:
-    """Show the jobs of the replicas, also those that have ended lately."""
+    """List the current and recently finished jobs with the prefix NAME."""
     jobs = sorted(Slurm(name).jobs(), key=lambda job: (job.replica, job.id))
     if not jobs:
-        raise click.ClickException(f"Slurm knows no job of yours called {name}-0 or the like")
+        raise click.ClickException(f"you have no Slurm jobs named {name}-0, {name}-1, ...")
     rows = [
         (
             str(job.replica),

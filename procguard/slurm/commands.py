@@ -104,8 +104,7 @@ class Slurm:
             )
         except FileNotFoundError:
             raise UsageError(
-                f"{command[0]}: there is no such program; run this where Slurm's commands are, as on a "
-                "login node"
+                f"{command[0]}: command not found. Run this on a host with Slurm, such as a login node."
             ) from None
         except (OSError, subprocess.TimeoutExpired) as error:
             raise SlurmError(str(error)) from None

@@ -178,9 +178,9 @@ class RunnerCore:
             case Submitted():
                 self._has_submitted = True
                 self._replicas[event.replica].job = Job(event.job, event.replica, "PENDING")
-                yield Say(f"Replica {event.replica} is job {event.job}")
+                yield Say(f"Replica {event.replica} was submitted as job {event.job}")
             case Refused():
-                yield Say(f"Replica {event.replica} gets no job: {event.why}")
+                yield Say(f"Replica {event.replica} could not be submitted: {event.why}")
                 if self._has_submitted:
                     self._replicas[event.replica].due = now + SUBMIT_AGAIN_S
                 else:  # the first one: the script or an option is wrong
@@ -189,7 +189,7 @@ class RunnerCore:
                 if event.cancels and self.running_jobs:
                     yield Cancel(tuple(sorted(self.running_jobs)))
                 elif self.running_jobs:
-                    yield Say("The jobs go on; the same command finds them again")
+                    yield Say("The jobs are still running. Rerun this command to resume monitoring")
                 yield End(SIGNAL_BASE + event.number)
 
     def _seen(self, event: Seen, now: float) -> Iterator[Effect]:
@@ -210,7 +210,7 @@ class RunnerCore:
                 ended.append((replica, job))
             else:
                 if replica.due is not None:
-                    yield Say(f"Replica {replica.index} runs already: it is job {job.id}")
+                    yield Say(f"Replica {replica.index} is already running as job {job.id}")
                 replica.job, replica.due, self._has_submitted = job, None, True
         for replica, job in ended:  # once it is known who runs
             yield from self._ended(replica, job, now, event.chance)
@@ -234,18 +234,18 @@ class RunnerCore:
         what = f"Replica {replica.index} (job {job.id}, on {', '.join(job.nodes) or 'no node'})"
         if job.state == "COMPLETED":
             self._has_finished = True
-            yield Say(f"{what} has ended well: the training is over")
+            yield Say(f"{what} succeeded: training is complete")
         elif job.state == "CANCELLED":
-            yield Say(f"{what} was cancelled, and stays down")
+            yield Say(f"{what} was canceled and will not be restarted")
         elif job.exit_code == DO_NOT_RETRY:
-            yield Say(f"{what} says that it would fail again (exit code {DO_NOT_RETRY}), and stays down")
+            yield Say(f"{what} will not be restarted: exit code {job.exit_code} is not retryable")
         elif job.state in NO_FAILURE:
             replica.due = now
-            yield Say(f"{what} starts again: {job.state}")
+            yield Say(f"{what} will restart: {job.state}")
         elif job.exit_code == STOPPED:
             replica.stops, delay_s = decide_restart(replica.stops, STOPS, now, chance)
             replica.due = now + (delay_s or 0.0)
-            yield Say(f"{what} starts again in {delay_s or 0:.0f} s: it has stopped early")
+            yield Say(f"{what} will restart in {delay_s or 0:.0f} s: it stopped early")
         else:
             yield from self._failed(replica, job, what, now, chance)
 
@@ -255,10 +255,10 @@ class RunnerCore:
         replica.restarts, delay_s = decide_restart(replica.restarts, policy, now, chance)
         how = f"{job.state}, exit code {job.exit_code}"
         if delay_s is None:
-            yield Say(f"{what} stays down: {how}; it {policy.limit_text}")
+            yield Say(f"{what} will not be restarted: {how}; it {policy.limit_text}")
         else:
             replica.due = now + delay_s
-            yield Say(f"{what} starts again in {delay_s:.0f} s: {how}")
+            yield Say(f"{what} will restart in {delay_s:.0f} s: {how}")
 
     def _blame(self, job: Job, now: float) -> Iterator[Effect]:
         """Nodes are to blame only where others run: what fails everywhere has another cause."""
@@ -272,7 +272,7 @@ class RunnerCore:
             self._failures[node] = [*lately, now]
             if node not in self._quarantined and (is_unfit or len(lately) + 1 >= most):
                 self._quarantined.add(node)
-                yield Say(f"Node {node} gets no more replicas: {len(lately) + 1} have failed there")
+                yield Say(f"Node {node} is excluded after {len(lately) + 1} failures")
 
     # --- the end ---
 

@@ -56,7 +56,7 @@ class Runner:
         try:
             jobs = self._slurm.jobs(self._core.running_jobs)
         except SlurmError as error:
-            _log.warning("Nothing changes until Slurm answers: %s", error)
+            _log.warning("Could not query Slurm, will retry: %s", error)
             return
         self._step(core.Seen(jobs, self._random.random()))
 
@@ -80,7 +80,7 @@ class Runner:
                 try:
                     self._slurm.cancel(effect.jobs)
                 except SlurmError as error:
-                    _log.error("The jobs %s run on: %s", ", ".join(map(str, effect.jobs)), error)
+                    _log.error("Could not cancel jobs %s: %s", ", ".join(map(str, effect.jobs)), error)
             case core.Say():
                 _log.info("%s", effect.text)
             case core.End():

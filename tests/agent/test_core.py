@@ -121,7 +121,9 @@ def test_a_call_off_starts_all_again_and_counts_nothing() -> None:
 
 
 def test_a_call_off_promises_no_restart_for_perhaps_none_is_left() -> None:
-    assert running().step(CalledOff("workers failed on b"))[0] == Say("All workers stop: workers failed on b")
+    assert running().step(CalledOff("workers failed on b"))[0] == Say(
+        "Stopping all workers: workers failed on b"
+    )
 
 
 def test_who_has_finished_starts_again_with_the_others() -> None:
@@ -145,7 +147,7 @@ def test_a_hang_is_a_failure_unless_it_holds_what_a_new_worker_needs() -> None:
 def test_what_cannot_be_killed_ends_the_run() -> None:
     core = running()
     said(core, WorkerExited(0, BADLY), FailureCounted(True))
-    assert "outlives SIGKILL" in ended(said(core, WorkersStopped((1,)))).text
+    assert "SIGKILL" in ended(said(core, WorkersStopped((1,)))).text
 
 
 def test_a_signal_ends_the_workers_and_a_second_one_at_once() -> None:

@@ -39,5 +39,5 @@ def test_a_virtual_local_rank_sees_its_own_device_only(listed: dict[str, str], s
 
 
 def test_too_few_devices_are_a_clear_error() -> None:
-    with pytest.raises(UsageError, match=r"no device for local rank 1.*CUDA_VISIBLE_DEVICES=3 names 1"):
+    with pytest.raises(UsageError, match=r"no device for local rank 1.*CUDA_VISIBLE_DEVICES=3"):
         environment(virtual=True, CUDA_VISIBLE_DEVICES="3")

@@ -24,7 +24,7 @@ def test_the_report_begins_with_the_first_failure() -> None:
         < text.index("rank 1 on a")
     )
     assert "after 2 restarts" in text
-    assert "not to blame: rank 3" in text
+    assert "by the agent: rank 3" in text
 
 
 def test_the_report_names_the_file_that_holds_the_traceback() -> None:

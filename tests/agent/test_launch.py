@@ -50,7 +50,7 @@ def test_a_command_has_no_values(tmp_path: Path) -> None:
 
 
 def test_a_failure_is_raised_with_all_that_is_known_of_it(tmp_path: Path) -> None:
-    with pytest.raises(ChildFailedError, match=r"fail FAILED\. The first to fail was rank 1") as raised:
+    with pytest.raises(ChildFailedError, match=r"fail FAILED\. First observed failure on rank 1") as raised:
         elastic_launch(config(tmp_path), fail)("1")
     rank, failure = raised.value.get_first_failure()
     assert (rank, failure.exitcode) == (1, 1)
@@ -94,5 +94,5 @@ def test_a_node_without_room_is_nobodys_mistake(
 
 def test_a_log_folder_that_cannot_be_is_a_mistake(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    with pytest.raises(UsageError, match="cannot hold a folder"):
+    with pytest.raises(UsageError, match="--log-dir"):
         elastic_launch(config(tmp_path / "file"), sys.executable)("-c", "pass")

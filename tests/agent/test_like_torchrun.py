@@ -82,4 +82,4 @@ def test_torchs_own_timer_client_is_heard(tmp_path: Path) -> None:
     finished = run("procguard.agent", tmp_path, "hang.py", **variables)
     assert finished.returncode == 137
     assert "rank 0 works\n" in finished.stdout
-    assert "The first to fail was rank 0:\n\n  ended with: hung: its timer" in finished.stderr
+    assert "First observed failure on rank 0:\n\n  reason:     hung: its timer" in finished.stderr

@@ -70,7 +70,7 @@ def waiting(agent: subprocess.Popen[str]) -> subprocess.Popen[str]:
     assert agent.stderr is not None
     line = agent.stderr.readline()
     assert "Still waiting for a round" in line
-    assert "the present round is full, and goes on" in line
+    assert "the job is full, so this node is a spare" in line
     return agent
 
 
@@ -90,10 +90,10 @@ def test_a_failure_on_one_node_starts_the_workers_of_all_again(job: Job) -> None
     job.do("0.fail1")
     errors = [agent.communicate()[1] for agent in agents]
     assert agents[0].returncode == 5
-    assert "The first to fail was rank 0" in errors[0]
-    assert "For all nodes: " in errors[0]
+    assert "First observed failure on rank 0" in errors[0]
+    assert "Job status: " in errors[0]
     assert agents[1].returncode == 1
-    assert "no restart is left, of 1: workers failed on" in errors[1]
+    assert "reached: workers failed on" in errors[1]
 
 
 def test_the_others_go_on_when_a_node_is_killed_and_when_one_comes(job: Job) -> None:
@@ -107,7 +107,7 @@ def test_the_others_go_on_when_a_node_is_killed_and_when_one_comes(job: Job) -> 
     job.do("end")
     _, errors = first.communicate()
     assert first.returncode == 0, errors
-    assert errors.count("All workers start again, which counts as no restart") == 2
+    assert errors.count("Restarting all workers (not counted toward --max-restarts)") == 2
 
 
 def test_a_node_that_is_told_to_end_leaves_and_the_job_goes_on(job: Job) -> None:
@@ -143,7 +143,7 @@ def test_spares_take_the_places_of_nodes_that_are_killed_or_unfit(job: Job) -> N
     assert told_to_end.returncode == 128 + signal.SIGTERM, "though it never had a round"
     job.do("end")
     _, errors = spares.pop(unfit).communicate()
-    assert "exit code 94 (it cannot run on this node)" in errors
+    assert "exit code 94 (cannot run on this node)" in errors
     for spare in spares.values():
         _, errors = spare.communicate()
         assert (spare.returncode, errors) == (0, ""), "also the one that was never needed"
@@ -194,7 +194,7 @@ def test_without_lighthouse_or_peers_the_status_says_start_again(run: Run, addre
     alone = run(
         PROGRAM, f"--rdzv-endpoint={address}", "--rdzv-id=alone", "--nnodes=2", "--rdzv-conf=join_timeout=1"
     )
-    assert "no round of run 'alone'" in alone.communicate()[1]
+    assert "'alone' timed out" in alone.communicate()[1]
     assert alone.returncode == 200
     port = free_ports()
     lost = run(

@@ -31,7 +31,7 @@ def test_a_check_that_cannot_be_made_is_a_warning(caplog: pytest.LogCaptureFixtu
     assert check("import time; time.sleep(1000)", timeout_s=0.1) == ""
     assert [record.levelno for record in caplog.records] == [logging.WARNING] * 2
     assert "No such file" in caplog.text
-    assert "no end within 0.1 s" in caplog.text
+    assert "timed out after 0.1 s" in caplog.text
 
 
 class FakeGpus(Commands):
@@ -94,6 +94,6 @@ def test_a_node_that_is_not_fit_never_starts_a_worker(run: Run, tmp_path: Path) 
     assert running.returncode == 94
     assert (
         errors
-        == "procguard-run: this node leaves the job: the node check sh has failed (exit code 1): broken\n"
+        == "procguard-run: this node is leaving the job: the node check sh failed (exit code 1): broken\n"
     )
     assert not (tmp_path / "started").exists()

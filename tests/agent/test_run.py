@@ -80,9 +80,9 @@ def test_a_run_that_fails_says_who_and_why_and_exits_as_they_did(run: Run, tmp_p
     running = run(FAIL_ONCE, "--nproc-per-node=3", arguments=("0",), TORCHELASTIC_ERROR_FILE=str(error_file))
     _, errors = running.communicate()
     assert running.returncode == 1
-    assert "train.py FAILED. The first to fail was rank 1:" in errors
+    assert "train.py FAILED. First observed failure on rank 1:" in errors
     assert '    raise ValueError("boom")' in errors
-    assert "not to blame: rank 0, 2" in errors
+    assert "by the agent: rank 0, 2" in errors
     assert json.loads(error_file.read_text())["message"]["message"] == "ValueError: boom"
 
 
@@ -107,12 +107,12 @@ os._exit(3)
     running = run(program, "--nproc-per-node=2", "--shutdown-timeout=60")
     assert running.stderr is not None
     line = running.stderr.readline()
-    assert "Still waiting for local rank 0 to end (local rank 1: exit code 3); SIGKILL follows in 5" in line
-    assert "or at once if you press Ctrl-C twice" in line
+    assert "Still waiting for local rank 0 to exit (local rank 1: exit code 3); sending SIGKILL in 5" in line
+    assert "or immediately if you press Ctrl-C twice" in line
     running.send_signal(signal.SIGINT)
     line = running.stderr.readline()
     assert "(the agent was told to end); SIGKILL follows in 5" in line
-    assert "or at once if you press Ctrl-C again" in line
+    assert "or immediately if you press Ctrl-C again" in line
     running.send_signal(signal.SIGINT)
     assert running.wait() == 128 + signal.SIGINT
 
@@ -151,7 +151,7 @@ def test_the_next_agent_goes_on_with_the_workers_of_one_that_was_killed(run: Run
     first.wait()
     second = run(STAY, *options)
     assert second.stderr is not None
-    assert "Went on with 2 workers" in second.stderr.readline()
+    assert "Adopted 2 workers" in second.stderr.readline()
     (tmp_path / "go").touch()
     output, errors = second.communicate()
     assert (second.returncode, errors) == (0, "")
@@ -179,7 +179,7 @@ def test_workers_of_an_agent_that_was_killed_are_ended_where_others_are_wanted(
     second = run("print('new')", *options)
     output, errors = second.communicate()
     assert (second.returncode, output) == (0, "new\n")
-    assert "Ended 2 workers" in errors
+    assert "Terminated 2 workers" in errors
     assert not any(map(lives, pids))
 
 
@@ -214,4 +214,4 @@ def test_too_few_devices_are_a_mistake_and_no_failure(run: Run) -> None:
     running = run(TELL, *options, CUDA_VISIBLE_DEVICES="0")
     _, errors = running.communicate()
     assert running.returncode == 2
-    assert errors.startswith("procguard-run: --virtual-local-rank: there is no device for local rank 1")
+    assert errors.startswith("procguard-run: --virtual-local-rank: no device for local rank 1")

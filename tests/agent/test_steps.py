@@ -69,7 +69,7 @@ def test_where_workers_are_is_looked_at_before_any_is_ended() -> None:
     assert worker.watch.look() is None
     worker.now += 10.0
     assert worker.watch.look() == Lateness(
-        100, "hung: no step for 40 s after step 2, where 1.00 s is usual", is_sure=True
+        100, "hung: no step for 40 s after step 2 (typical step time: 1.00 s)", is_sure=True
     )
     assert worker.watch.look() is None
 
@@ -136,7 +136,7 @@ def test_a_hang_without_a_restart_is_no_preemption(run: Run) -> None:
     running = run(program, "--progress-timeout=0.5")
     _, errors = running.communicate()
     assert running.returncode == 1, "and not 143, as when somebody had ended the agent"
-    assert "ended with: hung: no step for" in errors
+    assert "reason:     hung: no step for" in errors
 
 
 def test_a_hang_is_a_failure_and_failures_at_one_step_end_the_job(run: Run, tmp_path: Path) -> None:
@@ -162,7 +162,7 @@ sys.exit(4)
     assert "after step 7 (stacks: " in errors
     (stacks,) = tmp_path.glob("logs/*/attempt_0/0/stacks.txt")
     assert "train.py" in stacks.read_text()
-    assert "2 restarts in a row have brought no new step; step 7 is the last" in errors
+    assert "2 consecutive restarts made no progress; the highest completed step is 7" in errors
     (events,) = tmp_path.glob("logs/*/events.jsonl")
     starts = [
         event for event in map(json.loads, events.read_text().splitlines()) if event["name"].endswith("START")

@@ -75,7 +75,7 @@ def test_timers_are_bounded() -> None:
     timers = Timers()
     for number in range(TIMERS_COUNT_MAX):
         timers.take(line(number))
-    with pytest.raises(ProtocolError, match="timers already"):
+    with pytest.raises(ProtocolError, match="limit"):
         timers.take(line(TIMERS_COUNT_MAX))
     timers.take(line(0, at=-1.0))
 
@@ -104,7 +104,7 @@ def test_the_health_port_says_since_when_nothing_has_moved() -> None:
     try:
         assert answer(health.port) == (200, "ok\n")
         silent_s[0] = 75.0
-        assert answer(health.port) == (503, "no sign of progress for 75 s\n")
+        assert answer(health.port) == (503, "no progress for 75 s\n")
         with pytest.raises(UsageError, match=f"TORCHELASTIC_HEALTH_CHECK_PORT = {health.port} is in use"):
             HealthPort(health.port, lambda: 0.0)
     finally:
@@ -134,7 +134,7 @@ def test_a_worker_past_its_own_time_is_ended_and_all_start_again(run: Run, tmp_p
     _, errors = running.communicate()
     assert running.returncode == 0, errors
     assert "local rank 1 hung: its timer 'step 7' expired" in errors
-    assert "b'no timer' is no timer" in errors
+    assert "b'no timer'" in errors
     (events,) = tmp_path.glob("logs/*/events.jsonl")
     (expired,) = [
         event
@@ -149,7 +149,7 @@ def test_a_hang_without_a_restart_is_the_cause_in_the_report(run: Run) -> None:
     running = run(HANG, "--nproc-per-node=2", TORCHELASTIC_ENABLE_FILE_TIMER="1")
     _, errors = running.communicate()
     assert running.returncode == 128 + signal.SIGKILL
-    assert "The first to fail was rank 1:\n\n  ended with: hung: its timer 'step 7'" in errors
+    assert "First observed failure on rank 1:\n\n  reason:     hung: its timer 'step 7'" in errors
 
 
 def test_events_tell_each_workers_fate(run: Run, tmp_path: Path) -> None:

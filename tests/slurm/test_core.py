@@ -70,7 +70,7 @@ def test_one_that_fails_starts_again_later_each_time_and_not_for_ever() -> None:
         assert stage.look(2) == [1]
     stage.end(1, "FAILED", 1)
     assert stage.look(3000) == []
-    assert "stays down" in stage.said and "after 3 restarts" in stage.said
+    assert "not be restarted" in stage.said and "after 3 restarts" in stage.said
     assert stage.status is None, "the other one runs"
 
 

@@ -83,14 +83,14 @@ def test_it_keeps_replicas_alive_until_the_training_is_over(start: Start, tmp_pa
     until((tmp_path / "runs-1").exists)
     first.send_signal(signal.SIGTERM)
     assert first.wait(DEADLINE_S) == 143
-    assert "starts again in 0 s: FAILED, exit code 137" in said.read_text()
-    assert "The jobs go on; the same command finds them again" in said.read_text()
+    assert "restart in 0 s: FAILED, exit code 137" in said.read_text()
+    assert "The jobs are still running. Rerun this command to resume monitoring" in said.read_text()
     second = start()
-    until(lambda: "it would fail again (exit code 93), and stays down" in said.read_text())
-    assert "Replica 0 runs already" in said.read_text()
+    until(lambda: "exit code 93" in said.read_text())
+    assert "Replica 0 is already running" in said.read_text()
     (tmp_path / "finished").touch()
     assert second.wait(DEADLINE_S) == 0
-    assert "has ended well: the training is over" in said.read_text()
+    assert "succeeded: training is complete" in said.read_text()
 
 
 def test_its_jobs_end_with_it_if_that_is_wanted(start: Start, cluster: Cluster, tmp_path: Path) -> None:

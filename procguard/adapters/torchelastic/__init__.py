@@ -17,16 +17,16 @@ __all__ = ["create", "entry"]
 
 
 def entry() -> Callable[[Any], Any]:
-    """What torch registers as the backend ``procguard``: the same function each time."""
+    """Return the handler factory that torch registers as the ``procguard`` rendezvous backend."""
     return create
 
 
 def create(params: Any) -> Any:
-    """Make the handler for torch's ``RendezvousParameters``.
+    """Create a rendezvous handler from torch's ``RendezvousParameters``.
 
     Raises:
-        UsageError: a flag of torchrun cannot work.
-        RendezvousConnectionError: no lighthouse answers, or it refuses this node.
+        UsageError: A torchrun option is invalid.
+        RendezvousConnectionError: The lighthouse is unreachable or rejected this node.
     """
     from procguard.adapters.torchelastic.backend import connect_backend
 

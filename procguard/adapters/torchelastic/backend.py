@@ -113,14 +113,14 @@ class LighthouseBackend(RendezvousHandler):
         """Above 0: start the workers anew, for the round is over."""
         reason = self._rendezvous.called_off()
         if reason:
-            _log.warning("Round %d is over: %s", self._round.number if self._round else 0, reason)
+            _log.warning("Round %d was canceled: %s", self._round.number if self._round else 0, reason)
         return int(bool(reason))
 
     def is_closed(self) -> bool:
         return self._rendezvous.is_over
 
     def set_closed(self) -> None:
-        self._rendezvous.close("its agent has closed it")
+        self._rendezvous.close("closed by an agent")
 
     def shutdown(self) -> bool:
         """Leave. The run is over for the others only if all is done, or if this node has given up."""
@@ -128,7 +128,7 @@ class LighthouseBackend(RendezvousHandler):
         if isinstance(error, ChildFailedError):
             rank, failure = error.get_first_failure()
             why = f"workers failed on {self._rendezvous.name}: rank {rank}: exit code {failure.exitcode}"
-            self._rendezvous.close(f"no restart is left: {why}")
+            self._rendezvous.close(f"restart limit reached: {why}")
         else:
             self._rendezvous.leave()
         self._workers_store = None

@@ -47,8 +47,8 @@ KEYS: dict[str, tuple[Callable[[object], float], str, float | None]] = {
     "last_call_timeout": (_seconds, "seconds", 30.0),
     "connect_timeout": (_seconds, "seconds", 60.0),
     "keep_alive_interval": (_seconds, "seconds", 5.0),
-    "keep_alive_max_attempt": (_count, "a whole number, 0 or more", 3),
-    "node_rank": (_count, "a whole number, 0 or more", None),
+    "keep_alive_max_attempt": (_count, "a non-negative integer", 3),
+    "node_rank": (_count, "a non-negative integer", None),
 }
 """Of ``--rdzv-conf``: how to read each, what to write, and what holds without it."""
 OF_C10D = {
@@ -69,21 +69,21 @@ def read(
     values = {name: default for name, (_, _, default) in KEYS.items()}
     for name, value in conf.items():
         if name in OF_C10D:
-            _log.info("--rdzv-conf: %s has no meaning for the backend procguard", name)
+            _log.info("--rdzv-conf: %s is ignored by the procguard backend", name)
             continue
         if name not in KEYS:
-            raise UsageError(f"--rdzv-conf: there is no key {name!r}; there are {', '.join(KEYS)}")
+            raise UsageError(f"--rdzv-conf: unknown key {name!r}. Valid keys: {', '.join(KEYS)}")
         parse, what, _ = KEYS[name]
         try:
             values[name] = parse(value)
         except ValueError:
-            raise UsageError(f"--rdzv-conf: {name} is {value!r}; write {what}") from None
+            raise UsageError(f"--rdzv-conf: invalid {name} {value!r}. Expected {what}.") from None
     lighthouse, where_set = endpoint.strip(), ENDPOINT
     if not lighthouse:
         lighthouse, where_set = environ.get(LIGHTHOUSE, "").strip(), LIGHTHOUSE
     if not lighthouse:
         raise UsageError(
-            "no lighthouse address: start one with `procguard-lighthouse --port 29510` and give "
+            "no lighthouse address: start one with `procguard-lighthouse --port 29510` and set "
             f"{ENDPOINT} HOST:29510"
         )
     node_rank = values["node_rank"]

@@ -25,7 +25,7 @@ def on_stop_signal(call: Callable[[], None]) -> None:
     """Have this called, on a thread of its own, when this process is told to end. Only in the main thread."""
     if threading.current_thread() is not threading.main_thread():
         _log.warning(
-            "Not in the main thread: a SIGTERM is told to the other nodes when this process has ended"
+            "Not in the main thread: other nodes will detect a SIGTERM only after this process exits"
         )
         return
     reader, writer = socket.socketpair()

@@ -59,7 +59,7 @@ class RoundStore(Store):
         try:
             self._ask(StoreOperation.SET, keys, contents)
         except RoundOver as over:
-            _log.info("Nobody reads %s any more: %s", keys[0], over)
+            _log.info("Skipped writing %s: %s", keys[0], over)
 
     def get(self, key: str) -> bytes:
         return self.multi_get([key])[0]
@@ -68,7 +68,7 @@ class RoundStore(Store):
         try:
             return list(self._ask(StoreOperation.GET, keys)[0])
         except RoundOver as over:
-            _log.info("The round is over before its workers have started: %s", over)
+            _log.info("The round was canceled before its workers started: %s", over)
             return [self._stand_in(key, over) for key in keys]
 
     def add(self, key: str, amount: int) -> int:

@@ -57,7 +57,7 @@ def _log_level(environment: Mapping[str, str]) -> str:
     """torchrun's variable for it. Raises ``UsageError``."""
     level = environment.get("LOGLEVEL") or "WARNING"
     if level.upper() not in LEVELS:
-        raise UsageError(f"LOGLEVEL: {level!r} is not known; write one of {', '.join(LEVELS)}")
+        raise UsageError(f"LOGLEVEL: {level!r} is not a valid log level. Use one of {', '.join(LEVELS)}")
     return level
 
 
@@ -103,11 +103,11 @@ def command(line: CommandLine, environment: Mapping[str, str]) -> tuple[str, tup
     """What a worker runs: a program and its arguments."""
     options, script = line.options, (line.script, *line.arguments)
     if options["no_python"] and options["module"]:
-        raise UsageError("--no-python and --module: a module needs Python; leave one of them out")
+        raise UsageError("--no-python and --module are mutually exclusive. Remove one of them.")
     if options["no_python"] and not options["run_path"]:
         return line.script, line.arguments
     if not options["module"] and not os.path.exists(line.script):
-        raise UsageError(f"{line.script}: there is no such file; give the script's path, or -m for a module")
+        raise UsageError(f"{line.script}: no such file. Check the path, or use -m to run a module.")
     if options["run_path"]:
         return sys.executable, ("-u", "-m", "procguard.agent.run_path", *script)
     python = environment.get("PYTHON_EXEC", sys.executable)

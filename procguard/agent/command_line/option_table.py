@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from procguard.agent.command_line import values
 from procguard.agent.command_line.values import Read
 
-WORKERS, SCRIPT, NODES = "workers", "the script", "several nodes"
-FAILURES, OUTPUT, UNSHOWN = "failures and the end", "output", ""
+WORKERS, SCRIPT, NODES = "workers", "script", "multi-node"
+FAILURES, OUTPUT, UNSHOWN = "restarts and shutdown", "output", ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,25 +44,33 @@ OPTIONS = (
     Option(
         "nproc-per-node",
         WORKERS,
-        "How many on this node: a number, or gpu, cpu or auto for one a device.  [default: 1]",
+        "Number of workers on this node, or gpu, xpu, cpu, or auto for one per device.  [default: 1]",
         values.workers_count,
         "1",
         "N",
     ),
-    Option("role", WORKERS, "A name for them, shown by --tee.  [default: default]", values.text, "default"),
-    Option("virtual-local-rank", WORKERS, "Each sees its own GPU only, as device 0, and LOCAL_RANK is 0."),
+    Option(
+        "role",
+        WORKERS,
+        "Worker role name, used in the --tee prefix.  [default: default]",
+        values.text,
+        "default",
+    ),
+    Option(
+        "virtual-local-rank", WORKERS, "Make only its own GPU visible to each worker, and set LOCAL_RANK=0."
+    ),
     Option("start-method", UNSHOWN, read=values.start_method, default="spawn"),
     Option("numa-binding", UNSHOWN, read=values.text, no_use="start the script by numactl instead"),
-    Option("module", SCRIPT, "SCRIPT is a module, as for python -m.", short="-m"),
-    Option("no-python", SCRIPT, "SCRIPT is a program, to be run as it is."),
-    Option("run-path", SCRIPT, "Run SCRIPT by runpy.run_path; its errors are recorded without @record."),
-    Option("nnodes", NODES, "How many: a number, or MIN:MAX.  [default: 1]", values.nodes, "1", "N"),
-    Option("node-rank", NODES, "This node's place, from 0.  [default: 0]", values.whole(0), "0", "R"),
-    Option("master-addr", NODES, "The address of node 0.", values.text, None, "HOST"),
+    Option("module", SCRIPT, "Run SCRIPT as a module, like python -m.", short="-m"),
+    Option("no-python", SCRIPT, "Execute SCRIPT directly, without Python."),
+    Option("run-path", SCRIPT, "Run SCRIPT with runpy.run_path and record its exceptions without @record."),
+    Option("nnodes", NODES, "Number of nodes, or a range MIN:MAX.  [default: 1]", values.nodes, "1", "N"),
+    Option("node-rank", NODES, "Rank of this node.  [default: 0]", values.whole(0), "0", "R"),
+    Option("master-addr", NODES, "Address of node 0.  [default: 127.0.0.1]", values.text, None, "HOST"),
     Option(
         "master-port",
         NODES,
-        "Where rank 0 will listen.  [default: 29500; with one node, any that is free]",
+        "Port that rank 0 listens on.  [default: 29500, or a free port on a single node]",
         values.port,
         None,
         "PORT",
@@ -70,19 +78,21 @@ OPTIONS = (
     Option(
         "from-slurm",
         NODES,
-        "Under srun: take from Slurm what is not said here: --nnodes, --node-rank, --master-addr, "
-        "--master-port, --rdzv-id; and pass SIGUSR1 on to the workers.",
+        "Under srun, use Slurm's values as defaults for --nnodes, --node-rank, --master-addr, "
+        "--master-port, and --rdzv-id, and forward SIGUSR1 to the workers.",
     ),
-    Option("standalone", NODES, "There is this node only, whatever else is said."),
+    Option("standalone", NODES, "Run a single-node job and ignore the rendezvous options."),
     Option("rdzv-backend", UNSHOWN, read=values.backend, default="static"),
     Option("rdzv-endpoint", NODES, "A lighthouse, in the place of node 0.", values.text, "", "HOST:PORT"),
-    Option("rdzv-id", NODES, "The job's name, alike on all its nodes.", values.text, "none", "NAME"),
+    Option("rdzv-id", NODES, "Job ID. Must be identical on all nodes.", values.text, "none", "NAME"),
     Option("rdzv-conf", UNSHOWN, read=values.pairs, default=""),
-    Option("local-addr", NODES, "This node's address, as others reach it.", values.text, None, "HOST"),
+    Option(
+        "local-addr", NODES, "Address at which other nodes can reach this node.", values.text, None, "HOST"
+    ),
     Option(
         "max-restarts",
         FAILURES,
-        "How often all workers are started again after a failure.  [default: 0]",
+        "Maximum number of restarts after worker failures.  [default: 0]",
         values.whole(0),
         "0",
         "N",
@@ -90,8 +100,8 @@ OPTIONS = (
     Option(
         "stalled-restarts",
         FAILURES,
-        "End the job when so many restarts in a row have brought no new step; 0: never. Workers tell their "
-        "steps by report_step() or a Manager.  [default: 3]",
+        "Fail after N consecutive restarts without a new step (0 disables the limit). Workers report "
+        "steps through report_step() or a Manager.  [default: 3]",
         values.whole(0),
         "3",
         "N",
@@ -99,8 +109,8 @@ OPTIONS = (
     Option(
         "progress-timeout",
         FAILURES,
-        "Start all again when no worker has told of a step for so many seconds; auto: learned from their "
-        "steps.  [default: 0, never]",
+        "Restart all workers if none reports a step for S seconds. Use auto to derive the timeout from "
+        "observed step times.  [default: 0, disabled]",
         values.seconds_or_auto,
         "0",
         "S|auto",
@@ -108,7 +118,7 @@ OPTIONS = (
     Option(
         "node-check",
         NODES,
-        "A program to run before the workers start, each time: where it fails, this node leaves the job.",
+        "Command to run before each attempt. If it fails, this node leaves the job.",
         values.command,
         "",
         "COMMAND",
@@ -116,7 +126,7 @@ OPTIONS = (
     Option(
         "node-check-timeout",
         NODES,
-        "Seconds for it to end; one that takes longer is ignored.  [default: 30]",
+        "Skip --node-check with a warning if it takes longer than S seconds.  [default: 30]",
         values.seconds,
         "30",
         "S",
@@ -124,7 +134,7 @@ OPTIONS = (
     Option(
         "shutdown-timeout",
         FAILURES,
-        "Seconds from the signal that ends workers to SIGKILL.  [default: 30]",
+        "Seconds between the stop signal and SIGKILL at shutdown.  [default: 30]",
         values.seconds,
         None,
         "S",
@@ -132,7 +142,7 @@ OPTIONS = (
     Option(
         "workers-stop-timeout",
         FAILURES,
-        "The same before a restart.  [default: as --shutdown-timeout]",
+        "Seconds between SIGTERM and SIGKILL on a restart.  [default: --shutdown-timeout]",
         values.seconds,
         None,
         "S",
@@ -149,8 +159,8 @@ OPTIONS = (
     Option(
         "on-agent-death",
         FAILURES,
-        "Should this program be killed, its workers are killed too, or keep running until it is started "
-        "again with the same --rdzv-id and --log-dir.  [default: kill]",
+        "If procguard-run is killed, either kill its workers or keep them running until it is restarted "
+        "with the same --rdzv-id and --log-dir.  [default: kill]",
         values.one_of("kill", "keep"),
         "kill",
         "kill|keep",
@@ -158,7 +168,7 @@ OPTIONS = (
     Option(
         "signals-to-handle",
         FAILURES,
-        "Signals that end the run; workers get them too.  [default: SIGTERM,SIGINT,SIGHUP,SIGQUIT]",
+        "Signals that stop this node, also sent to its workers.  [default: SIGTERM,SIGINT,SIGHUP,SIGQUIT]",
         values.signals,
         "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
         "LIST",
@@ -166,7 +176,7 @@ OPTIONS = (
     Option(
         "forward-signals",
         FAILURES,
-        "Signals that workers get and that end nothing, such as SIGUSR1.",
+        "Signals to forward to the workers without stopping the job, such as SIGUSR1.",
         values.signals,
         "",
         "LIST",
@@ -174,8 +184,8 @@ OPTIONS = (
     Option(
         "stop-before-end",
         FAILURES,
-        "With --from-slurm: a Manager's should_stop() is true so many seconds before the time of the job is "
-        "over; 0: not.  [default: 120]",
+        "With --from-slurm, make Manager.should_stop() return True S seconds before the job's time "
+        "limit (0 disables this).  [default: 120]",
         values.seconds,
         "120",
         "S",
@@ -184,7 +194,7 @@ OPTIONS = (
     Option(
         "log-dir",
         OUTPUT,
-        "Where to keep what workers write, in a new folder for each run.  [default: a temporary folder]",
+        "Log directory. Each run creates a subdirectory.  [default: a temporary directory]",
         values.text,
         None,
         "DIR",
@@ -192,7 +202,8 @@ OPTIONS = (
     Option(
         "redirects",
         OUTPUT,
-        "What goes into files: 1 is stdout, 2 stderr, 3 both; or by local rank: 0:3,1:1.  [default: 0]",
+        "Redirect streams to files: 1 (stdout), 2 (stderr), 3 (both), or per local rank, "
+        "such as 0:3,1:1.  [default: 0]",
         values.streams,
         "0",
         "STD",
@@ -201,28 +212,40 @@ OPTIONS = (
     Option(
         "tee",
         OUTPUT,
-        "What goes into files and to the console.  [default: 0]",
+        "Write streams to both files and the console. Same format as --redirects.  [default: 0]",
         values.streams,
         "0",
         "STD",
         "-t",
     ),
     Option(
-        "local-ranks-filter", OUTPUT, "Show only these on the console, such as 0,1.", values.ranks, "", "LIST"
+        "local-ranks-filter",
+        OUTPUT,
+        "Show console output only from these local ranks, such as 0,1.",
+        values.ranks,
+        "",
+        "LIST",
     ),
     Option(
         "duplicate-stdout-filters",
         OUTPUT,
-        "Copy lines of --tee that hold one of these words into filtered_stdout.log.",
+        "Copy teed stdout lines that contain any of these strings to filtered_stdout.log.",
         values.words,
         "",
         "LIST",
     ),
-    Option("duplicate-stderr-filters", OUTPUT, "The same for stderr.", values.words, "", "LIST"),
+    Option(
+        "duplicate-stderr-filters",
+        OUTPUT,
+        "Copy teed stderr lines that contain any of these strings to filtered_stderr.log.",
+        values.words,
+        "",
+        "LIST",
+    ),
     Option(
         "event-log-handler",
         OUTPUT,
-        "Events go into events.jsonl in the log folder; console: to stderr, too.",
+        "Use console to print events to stderr. They are always written to events.jsonl.",
         values.event_log,
         "null",
         "null|console",

@@ -21,22 +21,25 @@ from procguard.errors import UsageError
 
 VARIABLE = "PET_{}"
 DESCRIPTION = """\
-Start a script as several workers, restart them together when one fails, and say at the end who failed first.
-Takes torchrun's options, and needs no PyTorch."""
+Launch distributed workers, restart them together after a failure, and report the first failure.
+Accepts torchrun's options and does not require PyTorch."""
 EPILOG = """\
 examples:
   procguard-run --nproc-per-node 4 train.py --epochs 10
   procguard-run --nproc-per-node gpu --max-restarts 3 --log-dir logs --tee 3 train.py
   procguard-run -m my_package.train
 
-Each option can also be set by a variable: PET_NPROC_PER_NODE=4 for --nproc-per-node 4. Underscores do as well
-as dashes. Ctrl-C ends the workers in good order, a second one at once.
+Every option can be set with an environment variable, such as PET_NPROC_PER_NODE=4, and accepts underscores
+in place of dashes. Press Ctrl-C once to stop the workers gracefully, or twice to kill them.
 
-exit status: 0 all workers ended well; a worker's own code, or 128 + its signal, where it has failed and no
-restart was left; 2 a mistake in the command line; 128 + the signal that has ended the agent itself, such as
-143 for SIGTERM; 200 where the nodes did not come together, or the lighthouse was lost: start it again. A
-worker that exits with 93 is not started again, and one that exits with 94 not on this node: the node leaves
-the job.
+exit codes:
+  0        all workers succeeded
+  2        invalid command line
+  93       a worker exited with 93 to prevent a restart
+  94       this node cannot run the workers and left the job
+  128 + N  signal N terminated procguard-run or the first failed worker
+  200      the rendezvous timed out or the lighthouse is unreachable; retry the command
+  other    the exit code of the first failed worker, or 1 for a hang or a failure on another node
 """
 
 
@@ -44,7 +47,7 @@ class _Parser(argparse.ArgumentParser):
     """Says what is wrong in one line, and where to read on."""
 
     def error(self, message: str) -> NoReturn:
-        raise UsageError(f"{message}; {self.prog} --help shows how it is written")
+        raise UsageError(f"{message}. See {self.prog} --help.")
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +71,7 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLi
     at = _script_at(arguments)
     parsed = vars(parser().parse_args([*map(_with_dashes, arguments[:at]), *arguments[at : at + 1]]))
     if parsed["script"] is None:
-        raise UsageError("there is no script; write it after the options, such as procguard-run train.py")
+        raise UsageError("SCRIPT is required. Add it after the options, for example: procguard-run train.py")
     given = _given(parsed, environment)
     options = {option.dest: _value(option, given.get(option.dest)) for option in OPTIONS}
     if options["from_slurm"]:
@@ -108,7 +111,7 @@ def parser() -> argparse.ArgumentParser:
     """For all that comes before the script's own arguments."""
     made = _Parser(
         prog="procguard-run",
-        usage="procguard-run [OPTIONS] SCRIPT [ARGUMENTS OF THE SCRIPT]",
+        usage="procguard-run [OPTIONS] SCRIPT [SCRIPT_ARGS...]",
         description=DESCRIPTION,
         epilog=EPILOG,
         formatter_class=partial(argparse.RawDescriptionHelpFormatter, max_help_position=34, width=110),
@@ -122,9 +125,12 @@ def parser() -> argparse.ArgumentParser:
         shown = option.help or argparse.SUPPRESS
         groups[option.group].add_argument(*option.names, dest=option.dest, help=shown, **more)
     other = made.add_argument_group("other")
-    other.add_argument("-h", "--help", action="help", help="Show this text.")
+    other.add_argument("-h", "--help", action="help", help="Show this message and exit.")
     other.add_argument(
-        "--version", action="version", version=f"procguard-run {procguard.__version__}", help="Show it."
+        "--version",
+        action="version",
+        version=f"procguard-run {procguard.__version__}",
+        help="Show the version and exit.",
     )
     made.add_argument("script", nargs="?", help=argparse.SUPPRESS)
     return made

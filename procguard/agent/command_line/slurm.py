@@ -54,11 +54,8 @@ def defaults(
     """
     job, step = environment.get("SLURM_JOB_ID"), environment.get("SLURM_STEP_ID")
     if not job or not step:
-        where = "the batch script itself" if job else "no job of Slurm"
-        raise UsageError(
-            f"--from-slurm: this is {where}; write srun procguard-run --from-slurm ..., which starts it on "
-            "each node of a job"
-        )
+        where = "directly in the batch script" if job else "outside a Slurm job"
+        raise UsageError(f"--from-slurm cannot be used {where}. Run: srun procguard-run --from-slurm ...")
     tasks = _number(environment, "SLURM_STEP_NUM_TASKS")
     task = _number(environment, "SLURM_PROCID")
     restarts = environment.get("SLURM_RESTART_COUNT") or "0"
@@ -126,7 +123,7 @@ def watch_first_node(environment: Mapping[str, str], ask: Ask = ask) -> None:
             # Slurm is away, the job is just ending, or it may not be queued again.
             with suppress(OSError, subprocess.SubprocessError, ValueError):
                 if has_lost_first_node(environment["SLURM_JOB_ID"], ask):
-                    _log.warning("The job starts again: its first node is lost, and its batch script with it")
+                    _log.warning("Requeuing the job: the node that ran its batch script was lost")
                     ask(("scontrol", "requeue", environment["SLURM_JOB_ID"]))
 
     if environment.get("SLURM_NODEID") in ("1", "2") and environment.get("SLURM_LOCALID") == "0":
@@ -154,7 +151,7 @@ def seconds_left(text: str) -> float | None:
 def _number(environment: Mapping[str, str], name: str) -> int:
     text = environment.get(name, "")
     if not text.isdecimal():
-        raise UsageError(f"--from-slurm: {name} is {text!r}, and srun sets a number; start this with srun")
+        raise UsageError(f"--from-slurm: {name} must be a number, got {text!r}. Launch with srun.")
     return int(text)
 
 
@@ -166,8 +163,8 @@ def _first_host(environment: Mapping[str, str], ask: Ask) -> str:
     except (OSError, subprocess.SubprocessError, ValueError) as error:
         why = getattr(error, "stderr", "") or str(error)
         raise UsageError(
-            f"--from-slurm: scontrol does not say which node of {nodes!r} is the first ({why.strip()}); put "
-            "Slurm's commands into PATH, or give --master-addr or --rdzv-endpoint"
+            f"--from-slurm: scontrol could not expand the node list {nodes!r} ({why.strip()}). Add "
+            "scontrol to PATH, or set --master-addr or --rdzv-endpoint"
         ) from None
     return first
 
@@ -179,6 +176,6 @@ def _end_of_job(environment: Mapping[str, str], now: float, ask: Ask) -> float |
     try:
         left_s = seconds_left(ask(("squeue", "-h", "-j", environment["SLURM_JOB_ID"], "-o", "%L")))
     except (OSError, subprocess.SubprocessError) as error:
-        _log.warning("Nobody knows when the time of this job is over, so no stop before it: %s", error)
+        _log.warning("Ignoring --stop-before-end because the job's time limit is unknown: %s", error)
         return None
     return None if left_s is None else now + left_s

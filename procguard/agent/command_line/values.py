@@ -38,7 +38,7 @@ def text(value: str) -> str:
 def flag(value: str) -> bool:
     """Of a variable: torchrun takes 1 and 0."""
     if value not in ("0", "1"):
-        raise UsageError(f"{value!r} is neither on nor off; write 1 or 0")
+        raise UsageError(f"{value!r} is not a valid flag value. Use 1 or 0.")
     return value == "1"
 
 
@@ -47,7 +47,7 @@ def whole(least: int) -> Read:
 
     def read(value: str) -> int:
         if not value.isdecimal() or int(value) < least:
-            raise UsageError(f"{value!r} is no number from {least} on")
+            raise UsageError(f"{value!r} is not an integer greater than or equal to {least}")
         return int(value)
 
     return read
@@ -56,7 +56,7 @@ def whole(least: int) -> Read:
 def port(value: str) -> int:
     """A TCP port."""
     if not value.isdecimal() or not 1 <= int(value) <= PORT_MAX:
-        raise UsageError(f"{value!r} is no port; write a number from 1 to {PORT_MAX}")
+        raise UsageError(f"{value!r} is not a valid port. Use a number from 1 to {PORT_MAX}")
     return int(value)
 
 
@@ -67,7 +67,7 @@ def seconds(value: str) -> float:
     except ValueError:
         found = -1.0
     if not 0 <= found < 1e9:
-        raise UsageError(f"{value!r} is no time span; write seconds, such as 30 or 0.5")
+        raise UsageError(f"{value!r} is not a valid duration. Use seconds, such as 30 or 0.5")
     return found
 
 
@@ -81,7 +81,7 @@ def one_of(*words: str) -> Read:
 
     def read(value: str) -> str:
         if value not in words:
-            raise UsageError(f"{value!r} is not known; write {' or '.join(words)}")
+            raise UsageError(f"{value!r} is not a valid choice. Use {' or '.join(words)}")
         return value
 
     return read
@@ -92,7 +92,7 @@ def workers_count(value: str) -> int | str:
     if value in DEVICES:
         return value
     if not value.isdecimal() or not 1 <= int(value) <= WORKERS_COUNT_MAX:
-        raise UsageError(f"{value!r} is no number of workers; write one from 1 on, or gpu, cpu or auto")
+        raise UsageError(f"{value!r} is not a valid worker count. Use a positive integer, gpu, cpu, or auto.")
     return int(value)
 
 
@@ -101,9 +101,7 @@ def nodes(value: str) -> tuple[int, int]:
     least, colon, most = value.partition(":")
     found = [int(part) for part in (least, most if colon else least) if part.isdecimal()]
     if len(found) != 2 or not 1 <= found[0] <= found[1]:
-        raise UsageError(
-            f"{value!r} is no number of nodes; write one such as 2, or the least and the most: 1:4"
-        )
+        raise UsageError(f"{value!r} is not a valid node count. Use N or MIN:MAX, such as 2 or 1:4.")
     return found[0], found[1]
 
 
@@ -138,7 +136,7 @@ def ranks(value: str) -> frozenset[int]:
     """A list of local ranks."""
     parts = [part.strip() for part in value.split(",")] if value else []
     if not all(part.isdecimal() for part in parts):
-        raise UsageError(f"{value!r} is no list of local ranks; write one such as 0,1")
+        raise UsageError(f"{value!r} is not a comma-separated list of local ranks, such as 0,1")
     return frozenset(map(int, parts))
 
 
@@ -152,7 +150,7 @@ def command(value: str) -> list[str]:
     try:
         return shlex.split(value)
     except ValueError as error:
-        raise UsageError(f"{value!r} is no command ({error}); quote it as for a shell") from None
+        raise UsageError(f"{value!r} is not a valid command ({error}). Use shell quoting.") from None
 
 
 def pairs(value: str) -> dict[str, str]:
@@ -161,7 +159,7 @@ def pairs(value: str) -> dict[str, str]:
     for part in filter(None, (part.strip() for part in value.split(","))):
         key, equals, setting = part.partition("=")
         if not equals or not key.strip():
-            raise UsageError(f"{part!r} is no setting; write KEY=VALUE")
+            raise UsageError(f"{part!r} is not in the format KEY=VALUE")
         found[key.strip()] = setting.strip()
     return found
 
@@ -171,5 +169,5 @@ def signals(value: str) -> str:
     names = [name.strip() for name in value.split(",") if name.strip()]
     for name in names:
         if signal_number(name, "signal") in (signal_number("KILL", ""), signal_number("STOP", "")):
-            raise UsageError(f"{name}: nobody can handle it; leave it out")
+            raise UsageError(f"{name} cannot be caught. Remove it from the list.")
     return value

@@ -39,8 +39,7 @@ class WorkerError:
 
 
 def record(function: Callable[P, R]) -> Callable[P, R]:
-    """Have the agent show the traceback of an exception that ends this function, which is a worker's
-    first."""
+    """Decorate a worker's main function so that the agent reports the traceback of an uncaught exception."""
 
     @wraps(function)
     def recorded(*args: P.args, **kwargs: P.kwargs) -> R:
@@ -89,7 +88,7 @@ def read_error(path: Path) -> WorkerError | None:
         return WorkerError(_short(str(message.get("message", ""))), _short(str(stack)), written_at, content)
     except (ValueError, RecursionError, LookupError, TypeError, AttributeError):
         return WorkerError(
-            f"(its error file cannot be read: it is cut, or no JSON) {text[:200]}", "", written_at
+            f"(the error file cannot be read: truncated or invalid JSON) {text[:200]}", "", written_at
         )
 
 
@@ -106,4 +105,4 @@ def hand_up(content: dict[str, Any], exit_code: int) -> None:
 
 
 def _short(text: str) -> str:
-    return text if len(text) <= TEXT_CHARS_MAX else text[:TEXT_CHARS_MAX] + "\n... (cut)"
+    return text if len(text) <= TEXT_CHARS_MAX else text[:TEXT_CHARS_MAX] + "\n... (truncated)"

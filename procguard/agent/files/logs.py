@@ -25,7 +25,7 @@ _NO_ROOM = {errno.ENOSPC, errno.EIO, errno.ESTALE, errno.ENOMEM, errno.EMFILE, e
 
 
 class Std(IntFlag):
-    """Which of a worker's streams."""
+    """Selects a worker's standard streams."""
 
     NONE = 0
     OUT = 1
@@ -34,24 +34,27 @@ class Std(IntFlag):
 
     @classmethod
     def from_str(cls, text: str) -> Std | dict[int, Std]:
-        """``3`` is for all workers, ``0:3,1:1`` for each local rank. Raises ``UsageError``."""
+        """Parse a value for all workers (``3``) or per local rank (``0:3,1:1``). Raises ``UsageError``."""
         if re.fullmatch("[0-3]", text):
             return cls(int(text))
         if re.fullmatch("[0-9]+:[0-3](,[0-9]+:[0-3])*", text):
             pairs = (pair.split(":") for pair in text.split(","))
             return {int(rank): cls(int(streams)) for rank, streams in pairs}
         raise UsageError(
-            f"{text!r} names no streams; write 1 for stdout, 2 for stderr, 3 for both, 0 for none, "
+            f"{text!r} is not a valid stream. Use 1 for stdout, 2 for stderr, 3 for both, 0 for none, "
             "or a list by local rank, such as 0:3,1:1"
         )
 
 
 @dataclass(frozen=True)
 class DefaultLogsSpecs:
-    """What is written where.
+    """Configures where worker output is written.
 
-    ``redirects`` go into files, ``tee`` into files and to the console. ``local_ranks_filter``: only these
-    workers are shown on the console. ``log_dir``: None is a temporary folder, ``/dev/null`` is none at all.
+    Args:
+        log_dir: Base directory. None uses a temporary directory, and ``/dev/null`` disables log files.
+        redirects: Streams to write to files, for all workers or per local rank.
+        tee: Streams to write to both files and the console.
+        local_ranks_filter: If set, only these local ranks are shown on the console.
     """
 
     log_dir: str | None = None
@@ -98,12 +101,12 @@ def run_folder(specs: DefaultLogsSpecs, run_id: str) -> Path | None:
         # On a full disk Python finds no temporary folder.
         if specs.log_dir is None or error.errno in _NO_ROOM:
             raise NodeUnfit(
-                f"--log-dir: {specs.log_dir or 'the temporary folder'} cannot be used on this node "
-                f"({error.strerror}); make room, or name another one"
+                f"--log-dir: {specs.log_dir or 'the temporary directory'} cannot be used on this node "
+                f"({error.strerror}). Free up space or choose another directory."
             ) from None
         raise UsageError(
-            f"--log-dir: {specs.log_dir} cannot hold a folder ({error.strerror}); "
-            f"name one that this user can write to, or {os.devnull} for none"
+            f"--log-dir: cannot create a directory in {specs.log_dir} ({error.strerror}). "
+            f"Choose a writable directory, or {os.devnull} to disable log files."
         ) from None
 
 

@@ -60,7 +60,9 @@ class RunFolder:
             replace_file(self.path / NAME, json.dumps(content).encode())
         except OSError as error:
             _log.error(
-                "%s: not written (%s): a later agent will not find the workers", self.path / NAME, error
+                "Could not write %s (%s). A restarted agent will not find the workers",
+                self.path / NAME,
+                error,
             )
 
     def close(self) -> None:

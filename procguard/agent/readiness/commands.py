@@ -51,7 +51,7 @@ class Commands:
             except subprocess.TimeoutExpired:
                 _kill(process)
                 process.wait()
-                raise TimeoutError(f"no end within {timeout_s:g} s") from None
+                raise TimeoutError(f"timed out after {timeout_s:g} s") from None
             length = output.seek(0, os.SEEK_END)
             output.seek(max(0, length - OUTPUT_BYTES_MAX))
             return code, output.read().decode(errors="replace").strip()

@@ -57,7 +57,9 @@ class GpuMemory:
                 return
             if self._clock() - began_at >= TIMEOUT_S:
                 held = ", ".join(f"GPU {gpu} {used[gpu] - self._before[gpu]} MiB" for gpu in sorted(late))
-                _log.warning("Memory of the workers before is still in use after %.0f s: %s", TIMEOUT_S, held)
+                _log.warning(
+                    "GPU memory from the previous attempt is still in use after %.0f s: %s", TIMEOUT_S, held
+                )
                 self._before = used  # it is somebody else's, then
                 return
             self._commands.sleep(INTERVAL_S)

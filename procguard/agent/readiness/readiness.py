@@ -37,12 +37,12 @@ class Readiness:
         try:
             code, output = self._commands.run(self._check, self._check_timeout_s)
         except OSError as error:
-            _log.warning("The node was not checked: %s: %s", name, error.strerror or error)
+            _log.warning("Skipped the node check: %s: %s", name, error.strerror or error)
             return ""
         if code == 0 or self._commands.is_stopped:
             return ""
         how = f"exit code {code}" if code > 0 else f"killed by signal {-code}"
-        return f"the node check {name} has failed ({how}): {output or 'it says nothing'}"
+        return f"the node check {name} failed ({how}): {output or 'no output'}"
 
     def stop(self) -> None:
         """Nobody waits any more."""

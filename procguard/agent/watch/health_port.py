@@ -36,7 +36,7 @@ class HealthPort:
 
     def __init__(self, port: str | int, silent_s: Callable[[], float]) -> None:
         if not str(port).isdecimal():
-            raise UsageError(f"{VARIABLE}: {port!r} is no port; write a number, such as 8080")
+            raise UsageError(f"{VARIABLE}: {port!r} is not a valid port. Use a number, such as 8080")
         listener = listening_socket(HOST, int(port), BACKLOG, host_key="the address", port_key=VARIABLE)
         self._server = _Server((HOST, 0), _answerer(silent_s), bind_and_activate=False)
         self._server.socket.close()
@@ -91,7 +91,7 @@ def _answerer(silent_s: Callable[[], float]) -> type[PromptRequests]:
         def do_GET(self) -> None:
             seconds = silent_s()
             is_well = seconds <= SILENCE_S_MAX
-            text = "ok" if is_well else f"no sign of progress for {seconds:.0f} s"
+            text = "ok" if is_well else f"no progress for {seconds:.0f} s"
             body = f"{text}\n".encode()
             self.send_response(200 if is_well else 503)
             self.send_header("Content-Type", "text/plain; charset=utf-8")

@@ -107,7 +107,7 @@ class Liveness:
             letters = {rank: stat.letter for rank, stat in stats.items() if stat}
             rank = self._stuck.look(letters, self._beat_at)
             if rank is not None:
-                why = f"in a system call that has not ended for {self._stuck.timeout_s:g} s (D)"
+                why = f"blocked in a system call for {self._stuck.timeout_s:g} s (state D)"
                 self._hangs(Hang(pids[rank], why, is_stuck=True))
         if self._stacks_thread and self._stacks_thread.is_alive():
             return  # nobody is ended before it is known where he is
@@ -119,7 +119,7 @@ class Liveness:
             )
             self._stacks_thread.start()
         else:
-            doubt = "" if late.is_sure else "; too little is known of this job's steps to end it for that"
+            doubt = "" if late.is_sure else "; not restarting, because too few steps have been observed"
             self._hangs(Hang(late.pid, f"{late.why}{doubt}", is_only_told=not late.is_sure))
 
     def silent_s(self) -> float:
@@ -142,7 +142,7 @@ class Liveness:
         except (OSError, UsageError) as error:
             if self._are_timers_wanted:
                 raise
-            _log.info("Nobody hears of the workers' steps: %s", error)
+            _log.info("Step reporting is unavailable: %s", error)
             return None
 
     def _opened_at(self, path: Path, stack: ExitStack) -> TimerPipe:
@@ -179,5 +179,5 @@ def _timeout(environment: Mapping[str, str]) -> float:
         return max(0.0, float(text))
     except ValueError:
         raise UsageError(
-            f"{stuck_workers.VARIABLE}: {text!r} is no time span; write seconds, or 0 for never"
+            f"{stuck_workers.VARIABLE}: {text!r} is not a valid duration. Use seconds, or 0 to disable."
         ) from None

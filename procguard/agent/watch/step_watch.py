@@ -106,7 +106,7 @@ class StepWatch:
 
     def _described(self, silent_s: float, step: int) -> str:
         usual_s = self._timeout.usual_s
-        usual = "" if usual_s is None else f", where {usual_s:.2f} s is usual"
+        usual = "" if usual_s is None else f" (typical step time: {usual_s:.2f} s)"
         return f"hung: no step for {silent_s:.0f} s after step {step}{usual}"
 
     def begin_round(self, restart_count: int, ranks: Mapping[int, int]) -> str:
@@ -128,5 +128,5 @@ class StepWatch:
             if not 0 < self._vain_restarts_max <= count:
                 return ""
             best = self._steps.best
-            furthest = "" if best is None else f"; step {best} is the last that was ever done"
-            return f"{count} restarts in a row have brought no new step{furthest} (--stalled-restarts)"
+            furthest = "" if best is None else f"; the highest completed step is {best}"
+            return f"{count} consecutive restarts made no progress{furthest} (--stalled-restarts)"

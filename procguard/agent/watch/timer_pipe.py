@@ -118,7 +118,9 @@ def _made(path: Path) -> tuple[Path, int]:
         os.mkfifo(path, 0o600)
         return path, os.open(path, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:
-        raise UsageError(f"{FILE_VARIABLE}: no pipe can be made at {path} ({error.strerror})") from None
+        raise UsageError(
+            f"{FILE_VARIABLE}: cannot create a named pipe at {path} ({error.strerror})"
+        ) from None
 
 
 def _has_reader(path: Path) -> bool:

@@ -42,7 +42,7 @@ class Timers:
         elif key in self._timers or len(self._timers) < TIMERS_COUNT_MAX:
             self._timers[key] = timer
         else:
-            raise ProtocolError(f"there are {TIMERS_COUNT_MAX} timers already")
+            raise ProtocolError(f"the limit of {TIMERS_COUNT_MAX} timers was reached")
         return timer
 
     def take_expired(self, now: float) -> list[Timer]:
@@ -70,7 +70,7 @@ def _parse(line: bytes) -> Timer:
         version, pid, scope = content["version"], content["pid"], content["scope_id"]
         expires_at, signal = float(content["expiration_time"]), content["signal"]
     except (ValueError, LookupError, TypeError, RecursionError):
-        raise ProtocolError(f"{line[:100]!r} is no timer") from None
+        raise ProtocolError(f"{line[:100]!r} is not a valid timer request") from None
     if version != VERSION or type(pid) is not int or type(signal) is not int or not isfinite(expires_at):
-        raise ProtocolError(f"{line[:100]!r} is no timer of version {VERSION}")
+        raise ProtocolError(f"{line[:100]!r} is not a valid timer request of version {VERSION}")
     return Timer(pid, str(scope)[:SCOPE_CHARS_MAX], expires_at, signal)

@@ -52,10 +52,7 @@ def connect(
         LighthouseUnreachable, LighthouseRejected: it could not join within ``connect_timeout_s``.
     """
     if is_shared and run_id in ("", NO_RUN_ID):
-        raise UsageError(
-            f"the run's id is {run_id!r}, as of every run that was given none, and two of them on one "
-            "lighthouse would become one; give --rdzv-id a name that only this run has"
-        )
+        raise UsageError(f"jobs that share a lighthouse need unique IDs, got {run_id!r}. Set --rdzv-id.")
     try:
         at = parse_address(lighthouse)
         job_id = parse_name(f"{JOB_PREFIX}{run_id}")

@@ -126,7 +126,7 @@ class LighthouseRendezvous:
                     self._check_waiting(began_at)
                     self._news.wait(LOOK_INTERVAL_S)
         if problem := unreachable_master(joined.nodes):
-            _log.warning("The workers will not find each other: %s", problem)
+            _log.warning("The workers will be unable to connect: %s", problem)
         return joined
 
     def waits_for(self) -> str:
@@ -204,14 +204,14 @@ class LighthouseRendezvous:
             while (answer := self._session.store_answer) is None:
                 wait_s = give_up_at - time.monotonic()
                 if self._has_left or self._session.gone:
-                    raise RoundOver("this node is no member any more")
+                    raise RoundOver("this node is no longer part of the job")
                 if wait_s <= 0:
                     raise TimeoutError(f"no value for {', '.join(keys)} within {timeout_s:g} s")
                 self._news.wait(wait_s)
         if answer.round_over:
             raise RoundOver(self._talk.called_off or answer.problem)
         if answer.problem:
-            raise LighthouseRejected(f"the store of the round refuses: {answer.problem}")
+            raise LighthouseRejected(f"the rendezvous store rejected the request: {answer.problem}")
         return answer.values, answer.amount
 
     # --- the end
@@ -271,7 +271,7 @@ class LighthouseRendezvous:
         """Join the run's job anew, if the lighthouse has given this node up."""
         if self._session.gone is None or self._has_left:
             return
-        _log.warning("Joining the run anew: %s", self._session.called_off)
+        _log.warning("Rejoining the job: %s", self._session.called_off)
         self._membership.leave(step=0)
         self._membership = self._become_member(self._observer)
         with self._news:
@@ -291,14 +291,18 @@ class LighthouseRendezvous:
             session.refusal is not None
             and now - session.refused_at > REFUSAL_PATIENCE_S + options.keep_alive_s
         ):
-            raise LighthouseRejected(f"the lighthouse at {self._where} refused: {session.refusal.text}")
+            raise LighthouseRejected(
+                f"the lighthouse at {self._where} rejected this node: {session.refusal.text}"
+            )
         silent_s = now - session.heard_at
         if silent_s > options.connect_timeout_s:
             raise LighthouseUnreachable(explain_unreachable(self._where, silent_s))
         if now - began_at > options.join_timeout_s and session.is_answered:
             why = self.waits_for()
             session.ask_place(None, now)
-            raise RendezvousTimeout(f"no round of run {self.run_id!r} within {now - began_at:.0f} s: {why}")
+            raise RendezvousTimeout(
+                f"rendezvous {self.run_id!r} timed out after {now - began_at:.0f} s: {why}"
+            )
 
     def _await_answer(self, timeout_s: float) -> None:
         """Wait until the lighthouse has taken in what was said last, or is silent for too long."""

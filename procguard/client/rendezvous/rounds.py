@@ -48,8 +48,8 @@ def unreachable_master(nodes: tuple[Node, ...]) -> str:
     if not (others and is_own_machine(master.address)):
         return ""
     return (
-        f"{master.name} gives its address as {master.address}, where {others[0]} does not reach it; start "
-        "its agent with --local-addr, or name the lighthouse by an address that all nodes use"
+        f"{master.name} advertises {master.address}, which {others[0]} cannot reach. Set "
+        "--local-addr on that node, or use a non-loopback address for the lighthouse."
     )
 
 

@@ -34,8 +34,8 @@ SILENCE_FIRST_S = 2.5
 """Each report is answered. Without a word for so long, connect afresh."""
 SILENCE_LAST_S = 10.0
 _REASONS = {
-    RoundReason.LAST_CALL: "enough nodes are there, and more may come",
-    RoundReason.SETTLING: "the lighthouse finds out which nodes are left",
+    RoundReason.LAST_CALL: "minimum reached, waiting for additional nodes",
+    RoundReason.SETTLING: "the lighthouse is checking which nodes are alive",
 }
 """Where the name alone does not say it."""
 
@@ -158,13 +158,13 @@ class NodeSession:
     def called_off(self) -> str:
         """Why the present round is over; empty while it goes on."""
         if self.gone is not None:
-            return f"the lighthouse has given this node up: {self.gone}"
+            return f"the lighthouse evicted this node: {self.gone}"
         if self.round is None or self.status is None or self.status.round < self.round.id:
             return ""
         if self.status.end is RunEnd.FAILED:
             return f"the run has failed: {self.status.end_reason}"
         if self.status.round > self.round.id:
-            return "the others have gone on without this node"
+            return "the job continued without this node"
         return self.status.called_off
 
     # --- what the lighthouse says
@@ -241,6 +241,6 @@ def describe_wait(waiting: RoundWaiting | None) -> str:
         return "the lighthouse did not answer"
     missing = f"; waiting for {', '.join(waiting.missing)}" if waiting.missing else ""
     if waiting.reason is RoundReason.GOES_ON:
-        return "the present round is full, and goes on"
+        return "the job is full, so this node is a spare"
     reason = _REASONS.get(waiting.reason) or waiting.reason.name.lower().replace("_", " ")
     return f"{reason}: {waiting.have} of {waiting.need}{missing}"

@@ -13,16 +13,18 @@ def refuse(offer: NodeOffer, others: Mapping[str, NodeOffer]) -> Rejected | None
     limits = offer.limits
     if not 1 <= limits.min_nodes <= limits.max_nodes:
         return _conflict(
-            f"{limits.min_nodes}:{limits.max_nodes} nodes: give MIN:MAX, 1 or more, the lesser first"
+            f"--nnodes {limits.min_nodes}:{limits.max_nodes} is invalid. Use MIN:MAX with 1 <= MIN <= MAX."
         )
     for name, other in others.items():
         if other.limits != limits:
             return _conflict(
-                f"this node says {_described(limits)}, but {name} says {_described(other.limits)}; "
-                "start all nodes of a run with the same"
+                f"this node has {_described(limits)}, but {name} has {_described(other.limits)}; "
+                "use the same settings on all nodes"
             )
         if offer.node_rank is not None and other.node_rank == offer.node_rank:
-            return _conflict(f"node rank {offer.node_rank} is that of {name}; give each node another")
+            return _conflict(
+                f"node rank {offer.node_rank} is already used by {name}. Use a unique --node-rank."
+            )
     return None
 
 
@@ -31,6 +33,6 @@ def _conflict(text: str) -> Rejected:
 
 
 def _described(limits: RunLimits) -> str:
-    restarts = "any number of" if limits.max_restarts is None else limits.max_restarts
+    restarts = "unlimited" if limits.max_restarts is None else limits.max_restarts
     nodes = f"{limits.min_nodes}:{limits.max_nodes} nodes"
-    return f"{nodes}, {restarts} restarts, a last call of {limits.last_call_s:g} s"
+    return f"{nodes}, {restarts} restarts, last_call_timeout={limits.last_call_s:g}"

@@ -100,7 +100,7 @@ class RendezvousRequests:
         run = self.runs.get(slot.member.job_id) if slot else None
         if slot is not None and run is not None and slot.member.replica_id in run.nodes:
             if run.store.is_over and not run.called_off and run.end is RunEnd.OPEN:
-                run.call_off("the lighthouse was restarted while the round began")
+                run.call_off("the lighthouse restarted during the rendezvous")
                 self._members.changed(run.job_id)
             self._answer(run, run.store.request(slot.member.replica_id, request))
 
@@ -204,7 +204,7 @@ def _news(run: Run, before: RunStatus) -> list[str]:
     """What has changed since, in words for the log."""
     texts = []
     if run.called_off and run.called_off != before.called_off:
-        texts.append(f"Round {before.round.number} of {run.job_id} is over: {run.called_off}")
+        texts.append(f"Round {before.round.number} of {run.job_id} was canceled: {run.called_off}")
     if run.round and run.round.id != before.round:
         names = listed([node.name for node in run.round.nodes])
         texts.append(f"Round {run.round.id.number} of {run.job_id}: {len(run.round.nodes)} nodes ({names})")

@@ -194,7 +194,7 @@ class Run:
             return
         for name, known in self.nodes.items():
             if known.offer is not None and self._rank_of(name, known) is not None:
-                self.call_off(f"{name} starts its workers anew")
+                self.call_off(f"{name} is restarting its workers")
         left = {node.name for node in self.round.nodes if _is(node, live.get(node.name))}
         if settling and self.unaccounted(live, ended):
             return
@@ -202,12 +202,12 @@ class Run:
             self.finish(RunEnd.SUCCEEDED, "the workers of all nodes have finished")
         for node in self.round.nodes:
             if node.name not in left and node.name not in self.finished:
-                cause = ended.get(node.name, "it did not come back after the lighthouse restarted")
-                self.call_off(f"{node.name} is gone: {cause}")
+                cause = ended.get(node.name, "it did not reconnect after the lighthouse restarted")
+                self.call_off(f"{node.name} was lost: {cause}")
                 self.failure = ""
         if self.is_on_trial and self.is_judged and not any(live[name].suspect for name in left):
             assert self.limits is not None
-            self.finish(RunEnd.FAILED, f"no restart is left, of {self.limits.max_restarts}: {self.failure}")
+            self.finish(RunEnd.FAILED, f"restart limit ({self.limits.max_restarts}) reached: {self.failure}")
         if self.called_off and not settling:
             self._check_restart_is_possible(len(live))
         newcomers = [
@@ -216,7 +216,7 @@ class Run:
             if node.offer and self._rank_of(name, node) is None and not live[name].suspect
         ]
         if self.limits and not self.finished and is_wanted(len(newcomers), len(left), self.limits):
-            self.call_off(f"{newcomers[0]} waits to join")
+            self.call_off(f"{newcomers[0]} is waiting to join")
 
     def _check_restart_is_possible(self, live_count: int) -> None:
         finished = sum(not node.can_restart for node in self.nodes.values())

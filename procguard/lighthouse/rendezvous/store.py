@@ -69,7 +69,7 @@ class Store:
         if request.operation is StoreOperation.ADD:
             before = self._values.get(request.keys[0], b"0") if request.keys else b""
             if not before.isdigit() or len(before) > DIGITS_MAX:
-                return [(node, _answer(request, problem=f"there is no number to add to at {request.keys}"))]
+                return [(node, _answer(request, problem=f"the value at {request.keys} is not an integer"))]
             amount = min(int(before) + request.amount, NUMBER_MAX)
             values = (b"%d" % amount,)
         if len(values) != len(request.keys):
@@ -77,7 +77,7 @@ class Store:
             return [(node, _answer(request, problem=text))]
         new = dict(zip(request.keys, values, strict=True))
         if not self._has_room(new):
-            text = f"the store of this round is full: it takes {KEYS_MAX} keys and {BYTES_MAX} bytes"
+            text = f"the store of this round is full: the limit is {KEYS_MAX} keys and {BYTES_MAX} bytes"
             return [(node, _answer(request, problem=text))]
         self._written[node] = _answer(request, amount=amount)
         for key, value in new.items():
@@ -108,4 +108,6 @@ def _answer(
 
 
 def _over(request: StoreRequest) -> StoreAnswer:
-    return StoreAnswer(request.round, request.serial, (), 0, "this round is over", round_over=True)
+    return StoreAnswer(
+        request.round, request.serial, (), 0, "this round is no longer active", round_over=True
+    )

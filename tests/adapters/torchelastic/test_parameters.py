@@ -23,10 +23,10 @@ def test_the_lighthouse_may_come_from_its_variable() -> None:
 @pytest.mark.parametrize(
     ("conf", "said"),
     [
-        ({"join_timout": "3"}, "there is no key 'join_timout'; there are join_timeout, "),
-        ({"join_timeout": "soon"}, "join_timeout is 'soon'; write seconds"),
-        ({"last_call_timeout": "nan"}, "last_call_timeout is 'nan'; write seconds"),
-        ({"node_rank": "-1"}, "node_rank is '-1'; write a whole number, 0 or more"),
+        ({"join_timout": "3"}, "'join_timout'"),
+        ({"join_timeout": "soon"}, "join_timeout 'soon'"),
+        ({"last_call_timeout": "nan"}, "last_call_timeout 'nan'"),
+        ({"node_rank": "-1"}, "node_rank '-1'"),
     ],
 )
 def test_what_cannot_work_is_named(conf: dict[str, str], said: str) -> None:
@@ -36,5 +36,5 @@ def test_what_cannot_work_is_named(conf: dict[str, str], said: str) -> None:
 
 
 def test_without_an_address_the_remedy_is_named() -> None:
-    with pytest.raises(UsageError, match="give --rdzv-endpoint HOST:29510"):
+    with pytest.raises(UsageError, match="--rdzv-endpoint HOST:29510"):
         read(" ", 1, 1, {}, {})

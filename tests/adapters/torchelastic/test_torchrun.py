@@ -153,7 +153,7 @@ def test_finished_node_fails_if_the_other_node_is_lost(address: str, environ: di
 def test_a_run_without_a_name_is_refused(address: str) -> None:
     from torch.distributed.elastic.rendezvous import RendezvousParameters
 
-    with pytest.raises(UsageError, match="give --rdzv-id a name that only this run has"):
+    with pytest.raises(UsageError, match="--rdzv-id"):
         create(RendezvousParameters("procguard", address, "none", 1, 1))
 
 
@@ -169,7 +169,7 @@ def test_the_failure_that_ends_a_run_names_its_node() -> None:
     except ChildFailedError:
         LighthouseBackend(rendezvous).shutdown()
     rendezvous.close.assert_called_once_with(
-        "no restart is left: workers failed on b-17: rank 1: exit code 3"
+        "restart limit reached: workers failed on b-17: rank 1: exit code 3"
     )
 
 

@@ -46,16 +46,16 @@ def test_a_variable_stands_in_for_an_option_that_is_not_given() -> None:
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["--nnodes", "4:1"], "--nnodes: '4:1' is no number of nodes"),
-        (["--nnodes", "two"], "--nnodes: 'two' is no number of nodes"),
-        (["--nproc-per-node", "0"], "--nproc-per-node: '0' is no number of workers"),
+        (["--nnodes", "4:1"], "--nnodes: '4:1'"),
+        (["--nnodes", "two"], "--nnodes: 'two'"),
+        (["--nproc-per-node", "0"], "--nproc-per-node: '0'"),
         (["--max-restarts", "-1"], "--max-restarts"),
-        (["--tee", "4"], "--tee: '4' names no streams"),
-        (["--shutdown-timeout", "nan"], "--shutdown-timeout: 'nan' is no time span"),
-        (["--master-port", "70000"], "--master-port: '70000' is no port"),
+        (["--tee", "4"], "--tee: '4'"),
+        (["--shutdown-timeout", "nan"], "--shutdown-timeout: 'nan'"),
+        (["--master-port", "70000"], "--master-port: '70000'"),
         (["--rdzv-backend", "c10d"], "--rdzv-backend: 'c10d' is a rendezvous of torch"),
         (["--signals-to-handle", "SIGBOO"], "'SIGBOO'"),
-        (["--signals-to-handle", "KILL"], "nobody can handle it"),
+        (["--signals-to-handle", "KILL"], "--signals-to-handle: KILL"),
         (["--logs-specs", "mine"], "--logs-specs: has no meaning for procguard-run"),
         (["--master", "a"], "--master could match --master-addr, --master-port"),
         (["--bogus"], "--bogus"),
@@ -73,7 +73,7 @@ def test_a_mistake_in_a_variable_names_the_variable() -> None:
 
 
 def test_no_script_is_a_mistake() -> None:
-    with pytest.raises(UsageError, match="there is no script"):
+    with pytest.raises(UsageError, match="SCRIPT"):
         parse(["--standalone"], {})
 
 

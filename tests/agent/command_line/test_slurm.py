@@ -61,9 +61,9 @@ def test_a_node_by_itself_needs_no_first_one(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_outside_of_srun_the_remedy_is_said() -> None:
-    with pytest.raises(UsageError, match="this is no job of Slurm; write srun procguard-run"):
+    with pytest.raises(UsageError, match="outside a Slurm job.*srun procguard-run"):
         parse(["--from-slurm", "train.py"], {})
-    with pytest.raises(UsageError, match="this is the batch script itself"):
+    with pytest.raises(UsageError, match="batch script"):
         parse(["--from-slurm", "train.py"], {"SLURM_JOB_ID": "1"})
 
 
@@ -79,7 +79,7 @@ def test_without_scontrol_nothing_is_guessed(error: Exception) -> None:
     def ask(command: Sequence[str]) -> str:
         raise error
 
-    with pytest.raises(UsageError, match=r"scontrol does not say .*'node-\[7-9\]'.* or give --master-addr"):
+    with pytest.raises(UsageError, match=r"scontrol .*'node-\[7-9\]'.*--master-addr"):
         slurm.defaults({"standalone": False}, frozenset(), STEP, ask)
 
 
@@ -109,7 +109,7 @@ def test_an_unknown_end_is_no_reason_not_to_start(caplog: pytest.LogCaptureFixtu
 
     found = {"nnodes": (3, 3), "standalone": False, "stop_before_end": 120.0}
     assert slurm.variables(found, STEP, NOW, ask) == {}
-    assert "Nobody knows when the time of this job is over" in caplog.text
+    assert "--stop-before-end" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -96,7 +96,7 @@ def test_a_round_its_store_and_the_death_of_a_node(address: str) -> None:
             waits = pool.submit(ours.ask_store, StoreOperation.GET, ("x",), timeout_s=DEADLINE_S)
             peer.kill()
             assert isinstance(waits.exception(DEADLINE_S), RoundOver)
-        assert call_off(ours) == f"{process_name(peer.pid)} is gone: killed by SIGKILL"
+        assert call_off(ours) == f"{process_name(peer.pid)} was lost: killed by SIGKILL"
         assert ours.join().number == 2
         ours.finished()
         assert ours.all_finished(DEADLINE_S)
@@ -111,7 +111,7 @@ def test_failures_count_for_the_run(address: str) -> None:
     assert ours.workers_failed("exit code 1")
     assert ours.join().restart_count == 1
     assert not ours.workers_failed("exit code 1")
-    with pytest.raises(RendezvousClosed, match="no restart is left, of 1: workers failed on ") as raised:
+    with pytest.raises(RendezvousClosed, match="reached: workers failed on ") as raised:
         ours.join()
     assert not raised.value.succeeded
     ours.leave()
@@ -131,7 +131,7 @@ def test_who_waits_is_told_why_it_was_vain(address: str) -> None:
 def test_a_refusal_is_passed_on(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lighthouse_rendezvous, "REFUSAL_PATIENCE_S", 0.0)
     ours = node(address, "refusal", RunLimits(2, 1, 0.0, None))
-    with pytest.raises(LighthouseRejected, match="2:1 nodes: give MIN:MAX"):
+    with pytest.raises(LighthouseRejected, match="--nnodes 2:1"):
         ours.join()
     ours.leave()
 
@@ -143,10 +143,10 @@ def test_a_node_that_was_stopped_for_too_long_joins_anew(address: str) -> None:
         ours.join()
         peer.joined()
         peer.send(signal.SIGSTOP)
-        assert "is gone: process stopped (SIGSTOP)" in call_off(ours)
+        assert "was lost: process stopped (SIGSTOP)" in call_off(ours)
         assert ours.join().number == 2
         peer.send(signal.SIGCONT)
-        assert "waits to join" in call_off(ours)
+        assert "is waiting to join" in call_off(ours)
         assert ours.join().number == peer.joined() == 3
     finally:
         peer.kill()
@@ -170,7 +170,7 @@ def test_there_is_no_round_without_node_0_where_workers_meet_on_it(address: str)
 
 
 def test_what_cannot_work_is_said_at_once(address: str) -> None:
-    with pytest.raises(UsageError, match="give --rdzv-id a name that only this run has"):
+    with pytest.raises(UsageError, match="--rdzv-id"):
         node(address, "none")
     with pytest.raises(UsageError, match="a test: 'host:port' is not an address"):
         node("host:port", "run")

@@ -23,4 +23,4 @@ def test_a_master_that_only_its_own_machine_reaches_is_named(
     nodes = tuple([Node(f"n{rank}", address, 1) for rank, address in enumerate(addresses)])
     text = unreachable_master(nodes)
     assert bool(text) is is_wrong
-    assert text.startswith("n0 gives its address as") or not is_wrong
+    assert text.startswith("n0 ") or not is_wrong

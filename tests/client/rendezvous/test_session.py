@@ -116,7 +116,7 @@ def test_a_round_is_over_when_the_lighthouse_says_so_or_the_others_go_on(talk: T
     talk.hear(STATUS._replace(round=RoundId(7, 3), called_off="b is gone"))
     assert talk.session.called_off == "b is gone"
     talk.hear(STATUS._replace(round=RoundId(7, 4)))
-    assert talk.session.called_off == "the others have gone on without this node"
+    assert talk.session.called_off == "the job continued without this node"
     talk.get_place(5)
     assert talk.session.called_off == ""
 
@@ -135,7 +135,7 @@ def test_a_lighthouse_that_has_restarted_is_told_of_the_round(talk: Talk) -> Non
 def test_one_that_was_given_up_knows_it_and_joins_anew(talk: Talk) -> None:
     talk.get_place()
     talk.hear(Rejoin(TOKEN, LIFE, Cause(CauseKind.HEARTBEAT_TIMEOUT)))
-    assert talk.session.called_off == "the lighthouse has given this node up: heartbeat timed out"
+    assert talk.session.called_off == "the lighthouse evicted this node: heartbeat timed out"
     talk.session.is_member_again(b"1" * 16, Incarnation(7, 9))
     talk.session.ask_place(OFFER, talk.now)
     assert talk.report()[:2] == (b"1" * 16, (7, 9))

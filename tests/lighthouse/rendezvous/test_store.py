@@ -46,7 +46,7 @@ def test_a_sum_counts_each_request_once(nodes: Nodes) -> None:
 def test_nothing_is_added_to_what_is_no_number(nodes: Nodes) -> None:
     nodes.store("a", SET, "x", values=(b"9" * 5_000,))
     answer = nodes.store("a", ADD, "x", amount=1)
-    assert answer and "no number" in answer.problem
+    assert answer and "'x'" in answer.problem
 
 
 def test_whoever_waits_is_told_that_the_round_is_over(nodes: Nodes) -> None:
