@@ -7,10 +7,12 @@
 #
 #   FROM pytorch/pytorch
 #   COPY --from=procguard /wheels /wheels
-#   RUN pip install --no-cache-dir /wheels/*.whl
+#   RUN PIP_BREAK_SYSTEM_PACKAGES=1 pip install --no-cache-dir /wheels/*.whl
 #   COPY train.py /app/
 #   WORKDIR /app
 #   USER 10001:10001
+#
+# PyTorch images from 2.10 on use the system Python, where pip requires that variable (PEP 668).
 
 ARG PYTHON=3.13
 

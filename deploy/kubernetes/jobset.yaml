@@ -16,7 +16,9 @@ spec:
           completionMode: Indexed
           completions: 2
           parallelism: 2
-          backoffLimit: 5
+          # One failed Job fails or restarts the whole JobSet, so a group must never reach this limit. Its pods
+          # are retried with exponential backoff. Exit with 93 to fail the JobSet, or set activeDeadlineSeconds.
+          backoffLimit: 2147483647
           podReplacementPolicy: Failed
           podFailurePolicy: # as in job.yaml
             rules:

@@ -78,7 +78,7 @@ def run(
 ) -> None:
     """Submit SCRIPT once per replica, and resubmit it after a failure.
 
-    Exit code 0 marks training as complete. Exit code 93 prevents resubmission. If this command is
+    Exit code 0 marks training as complete. Exit codes 2 and 93 prevent resubmission. If this command is
     restarted, it finds its jobs by name.
     """
     name = name or script.stem

@@ -17,7 +17,7 @@ from procguard.slurm.core import UNKNOWN, Job
 
 TIMEOUT_S = 60.0
 COLUMNS = {"JobID": 20, "Name": 300, "State": 30, "exit_code": 12, "NodeList": 2000}
-KEPT = ("SLURM_CONF", "SLURM_CLUSTERS")
+KEPT = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTERS")
 """Of the variables of a job that this runs in itself: others would steer those that it submits."""
 
 
@@ -77,8 +77,10 @@ class Slurm:
         return Job(int(job), int(replica), state, exit_code(int(status)), self._hosts(nodes, state))
 
     def _hosts(self, nodes: str, state: str) -> tuple[str, ...]:
-        if "[" not in nodes or state in ("RUNNING", "COMPLETING"):  # nobody asks for those
-            return (nodes,) if nodes else ()
+        if "[" not in nodes:
+            return tuple(nodes.split(",")) if nodes else ()
+        if state in ("RUNNING", "COMPLETING"):  # only displayed, so not worth a call to scontrol
+            return (nodes,)
         return tuple(self._ask(["scontrol", "show", "hostnames", nodes]).split())
 
     def _forgotten(self, job: int, replica: int) -> Job:

@@ -3,7 +3,7 @@
 A replica has one job at a time. What becomes of it when that has ended:
 
 - ended well: the training is over, and no replica is started any more;
-- exit code 93: it would fail again, so it is never started again;
+- exit code 2 or 93: it would fail again, so it is never started again;
 - cancelled: somebody wants it so;
 - out of time, stopped early (exit code 143), preempted, its node lost: it is started again, and that is
   nobody's failure;
@@ -237,7 +237,7 @@ class RunnerCore:
             yield Say(f"{what} succeeded: training is complete")
         elif job.state == "CANCELLED":
             yield Say(f"{what} was canceled and will not be restarted")
-        elif job.exit_code == DO_NOT_RETRY:
+        elif job.exit_code in (USAGE, DO_NOT_RETRY):
             yield Say(f"{what} will not be restarted: exit code {job.exit_code} is not retryable")
         elif job.state in NO_FAILURE:
             replica.due = now
@@ -281,4 +281,4 @@ class RunnerCore:
         if self._has_finished:
             return DONE
         codes = {replica.last.exit_code for replica in self._replicas if replica.last}
-        return DO_NOT_RETRY if codes == {DO_NOT_RETRY} else FAILED
+        return max(codes) if codes and codes <= {USAGE, DO_NOT_RETRY} else FAILED

@@ -146,3 +146,8 @@ def test_kubeflows_variables_are_understood() -> None:
     config = config_of(parse(arguments, variables), variables)
     assert (config.min_nodes, config.max_nodes, config.nproc_per_node) == (4, 4, 2)
     assert (config.node_rank, config.master_addr, config.master_port) == (3, "job-node-0-0.job", 29500)
+
+
+def test_one_group_cannot_exhaust_its_backoff_and_fail_the_jobset() -> None:
+    (job,) = jobs(of_kind("JobSet", "digits-groups"))
+    assert job["backoffLimit"] == 2**31 - 1

@@ -1,20 +1,22 @@
 """How many workers a node has room for: one a GPU, or one a core.
 
-NVIDIA's and AMD's drivers list their devices in the file system, so nothing has to be loaded for that. For
-others torch is asked, in a process of its own, where it is installed.
+NVIDIA GPUs are counted through NVML, which omits devices that a container or cgroup denies access to. AMD
+GPUs are listed in sysfs. For other devices, torch is queried in a subprocess.
 """
 
 from __future__ import annotations
 
+import ctypes
 import os
 import subprocess
 import sys
 from collections.abc import Mapping
+from itertools import takewhile
 from pathlib import Path
 
 from procguard.errors import UsageError
 
-NVIDIA = Path("/proc/driver/nvidia/gpus")
+NVML = "libnvidia-ml.so.1"
 AMD = Path("/sys/class/kfd/kfd/topology/nodes")
 TORCH_TIMEOUT_S = 120.0
 _TORCHS_COUNT = "import torch; print({}.device_count() if {}.is_available() else 0)"
@@ -26,21 +28,40 @@ def count(kind: str, environment: Mapping[str, str]) -> int:
     Raises:
         UsageError: there is none.
     """
-    if kind in ("gpu", "auto") and (found := _visible(_gpus(), environment)):
+    if kind in ("gpu", "auto") and (found := len(visible_gpus(environment))):
         return found
     if kind == "xpu" and (found := _ask_torch("torch.xpu")):
         return found
     if kind in ("cpu", "auto"):
         return len(os.sched_getaffinity(0))
     raise UsageError(
-        f"--nproc-per-node: there is no {kind} here; write a number, or cpu for one worker a core"
+        f"--nproc-per-node: no {kind} is available. Use a number, or cpu for one worker per core."
     )
 
 
-def _gpus() -> int:
-    if NVIDIA.is_dir():
-        return len(list(NVIDIA.iterdir()))
-    return sum(_has_cores(node) for node in AMD.iterdir()) if AMD.is_dir() else 0
+def visible_gpus(environment: Mapping[str, str]) -> list[str]:
+    """The GPUs that workers can use, as entries for ``CUDA_VISIBLE_DEVICES``."""
+    listed = environment.get("CUDA_VISIBLE_DEVICES")
+    installed = _nvml_count()
+    if not installed and AMD.is_dir():
+        installed = sum(_has_cores(node) for node in AMD.iterdir())
+        if (allowed := environment.get("ROCR_VISIBLE_DEVICES")) is not None:
+            installed = len(_select(installed, allowed))
+        listed = environment.get("HIP_VISIBLE_DEVICES", listed)
+    return _select(installed, listed) if installed else []
+
+
+def _nvml_count() -> int:
+    try:
+        nvml = ctypes.CDLL(NVML)
+    except OSError:
+        return 0
+    if nvml.nvmlInit_v2():
+        return 0
+    found = ctypes.c_uint()
+    failed = nvml.nvmlDeviceGetCount_v2(ctypes.pointer(found))
+    nvml.nvmlShutdown()
+    return 0 if failed else found.value
 
 
 def _has_cores(node: Path) -> bool:
@@ -51,12 +72,13 @@ def _has_cores(node: Path) -> bool:
         return False
 
 
-def _visible(installed: int, environment: Mapping[str, str]) -> int:
-    """As many as the workers are to see."""
-    for name in ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES"):
-        if (listed := environment.get(name)) is not None:
-            return min(installed, len([device for device in listed.split(",") if device.strip()]))
-    return installed
+def _select(installed: int, listed: str | None) -> list[str]:
+    """Apply a device list like CUDA does: the first invalid entry ends it."""
+    ordinals = [str(index) for index in range(installed)]
+    if listed is None:
+        return ordinals
+    names = (name.strip() for name in listed.split(","))
+    return list(takewhile(lambda name: name in ordinals or name.startswith(("GPU-", "MIG-")), names))
 
 
 def _ask_torch(module: str) -> int:

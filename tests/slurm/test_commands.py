@@ -1,0 +1,28 @@
+"""Reading jobs from a stand-in for squeue."""
+
+import pytest
+
+from procguard.guard.recovery.restart_policy import RestartPolicy
+from procguard.slurm import core
+from procguard.slurm.commands import COLUMNS, Slurm
+
+
+@pytest.fixture
+def jobs(tmp_path):
+    """One job that exited with 2, on a cluster that has no local slurm.conf."""
+    row = "".join(f"%-{width}s" for width in COLUMNS.values())
+    squeue = tmp_path / "squeue"
+    squeue.write_text(f'#!/bin/sh\n[ "$SLURM_CONF_SERVER" ] && printf {row} 7 x-0 FAILED 512 left,right')
+    squeue.chmod(0o755)
+    return Slurm("x", {"PATH": str(tmp_path), "SLURM_CONF_SERVER": "controller"}).jobs()
+
+
+def test_node_list_without_brackets_is_split(jobs):
+    assert jobs == [core.Job(7, 0, "FAILED", 2, ("left", "right"))]
+
+
+def test_usage_error_is_not_resubmitted(jobs):
+    runner = core.RunnerCore(core.Options(1, RestartPolicy(10, 3600, 10, 600)))
+    runner.step(core.Seen([]), 0)
+    runner.step(core.Submitted(0, 7), 0)
+    assert runner.step(core.Seen(jobs), 10)[-1] == core.End(2)
