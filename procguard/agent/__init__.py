@@ -16,8 +16,17 @@ if TYPE_CHECKING:
     from procguard.agent.files.logs import DefaultLogsSpecs, Std
     from procguard.agent.launch import LaunchConfig, elastic_launch
     from procguard.agent.spec import ProcessFailure, RunResult, Worker, WorkerGroup, WorkerSpec, WorkerState
+    from procguard.errors import ChildFailedError
+
+TORCHELASTIC_ENABLE_FILE_TIMER = "TORCHELASTIC_ENABLE_FILE_TIMER"
+"""Name of the environment variable that enables worker timers when set to 1."""
+TORCHELASTIC_TIMER_FILE = "TORCHELASTIC_TIMER_FILE"
+"""Name of the environment variable that holds the path for torch's ``FileTimerClient``."""
 
 __all__ = [
+    "TORCHELASTIC_ENABLE_FILE_TIMER",
+    "TORCHELASTIC_TIMER_FILE",
+    "ChildFailedError",
     "DefaultLogsSpecs",
     "LaunchConfig",
     "LocalElasticAgent",
@@ -33,6 +42,7 @@ __all__ = [
 ]
 
 _MODULES = {
+    "ChildFailedError": "launch",
     "DefaultLogsSpecs": "files.logs",
     "LaunchConfig": "launch",
     "LocalElasticAgent": "agent",

@@ -35,6 +35,7 @@ from procguard.agent.results import Ends
 from procguard.agent.round_calls import RoundCalls
 from procguard.agent.spec import DEFAULT_ROLE, RunResult, WorkerGroup, WorkerSpec, WorkerState
 from procguard.agent.standalone import StandaloneRendezvous
+from procguard.agent.torch_compat.rendezvous import TorchRendezvous
 from procguard.agent.watch.liveness import Hang, Liveness, session_of
 from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.workers import OnAgentDeath, Workers, local_rank_of
@@ -66,7 +67,7 @@ class LocalElasticAgent:
 
     Args:
         spec: The workers to run.
-        logs_specs: Where worker output is written.
+        logs_specs: Where worker output is written. torch's ``LogsSpecs`` objects are also accepted.
         start_method: Accepted for compatibility. Functions always run in a new interpreter, as with
             ``spawn``.
         exit_barrier_timeout: Seconds to wait for the other nodes after this node's workers succeed. If it
@@ -111,7 +112,12 @@ class LocalElasticAgent:
         node_check_timeout: float = 30.0,
     ) -> None:
         self._spec = spec
-        self._logs = logs_specs or DefaultLogsSpecs()
+        self._layout = self._logs = logs_specs or DefaultLogsSpecs()
+        if hasattr(self._layout, "reify"):  # torch's LogsSpecs places the workers' files itself
+            self._logs = DefaultLogsSpecs()
+        self._rendezvous = spec.rdzv_handler
+        if hasattr(spec.rdzv_handler, "next_rendezvous"):
+            self._rendezvous = TorchRendezvous(spec.rdzv_handler, spec.local_world_size, spec.max_restarts)
         self._barrier_timeout_s = exit_barrier_timeout
         self._prefix = log_line_prefix_template
         self._timeout_s = shutdown_timeout
@@ -129,7 +135,7 @@ class LocalElasticAgent:
         self._steps = StepWatch(progress_timeout, stalled_restarts)
         self._in_vain = ""
         self._readiness = Readiness(node_check, node_check_timeout, os.environ)
-        self._run_id = spec.rdzv_handler.run_id if spec.rdzv_handler else run_id or f"run-{uuid4().hex[:12]}"
+        self._run_id = self._rendezvous.run_id if self._rendezvous else run_id or f"run-{uuid4().hex[:12]}"
         self._group = WorkerGroup(spec)
         self._core = AgentCore()
         self._inbox: SimpleQueue[core.Event | WorkerEvent | Hang] = SimpleQueue()
@@ -207,7 +213,7 @@ class LocalElasticAgent:
         self._console = Console(spec, self._prefix, self._hostname)
         stack.callback(self._console.close)
         self._live = Liveness(os.environ, folder, self._stuck_timeout_s, self._steps, self._inbox.put, stack)
-        self._preparation = Preparation(spec, self._logs, folder, self._run_id, stack)
+        self._preparation = Preparation(spec, self._layout, folder, self._run_id, stack)
         if self._health_check_server:
             self._health_check_server.start()
             stack.callback(self._health_check_server.stop)
@@ -215,12 +221,18 @@ class LocalElasticAgent:
 
     def _close_folder(self, folder: RunFolder) -> None:
         folder.close()
-        if self._logs.log_dir is None and self._core.state is not WorkerState.FAILED:
+        if self._logs.log_dir is not None:
+            return
+        if self._logs.redirects:
+            _log.warning("Worker output was written to %s", folder.path)
+        has_files = any(folder.path.glob("attempt_*/*/*"))
+        path_was_logged = _log.isEnabledFor(logging.INFO) or self._logs.redirects
+        if not (has_files or path_was_logged or self._core.state is WorkerState.FAILED):
             shutil.rmtree(folder.path, ignore_errors=True)
 
     def _begin(self, left: RunRecord | None) -> None:
         adopted = self._adopt(left) if left else set()
-        rendezvous = self._spec.rdzv_handler or StandaloneRendezvous(
+        rendezvous = self._rendezvous or StandaloneRendezvous(
             self._run_id,
             self._spec.local_world_size,
             self._spec.max_restarts,

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import sys
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 
 from procguard.errors import ProtocolError, SignalException, UsageError
 from procguard.guard.process.exits import WorkerState
@@ -28,17 +28,17 @@ _LIVING = (MemberState.ALIVE, MemberState.SUSPECT)
 
 
 class EmbeddedLighthouse:
-    """Listens on all addresses of this machine from when it is made until the end of its context.
+    """Listens on ``bind`` from when it is made until the end of its context.
 
     Raises:
         UsageError: it cannot; its own error says why.
     """
 
-    def __init__(self, port: int, *, ipv6: bool = False) -> None:
-        self._loopback, self._port = "::1" if ipv6 else "127.0.0.1", port
+    def __init__(self, port: int, bind: str) -> None:
+        self._loopback, self.port = "::1" if ":" in bind else "127.0.0.1", port
         self._manager = ProcessManager()
         command = [sys.executable, "-m", "procguard.lighthouse.cli", "--port", str(port), "--bind"]
-        options = ["::" if ipv6 else "0.0.0.0", "--insecure", "--http-port", "0", "--log-level", "warning"]
+        options = [bind, "--insecure", "--http-port", "0", "--log-level", "warning"]
         folder = ["--state-dir", str(self._manager.state_dir)]
         settings = {"command": [*command, *options, *folder], "on_supervisor_death": "kill"}
         try:
@@ -74,9 +74,9 @@ class EmbeddedLighthouse:
             if state is not WorkerState.RUNNING or time.monotonic() > until:
                 *_, why = self._manager.tail(NAME).decode(errors="replace").strip().split("Error: ")
                 raise UsageError(
-                    f"node 0 runs the job's lighthouse, and that does not start: {why or 'it is silent'}\n"
-                    "--rdzv-conf lighthouse_port=PORT names another port, on all nodes; "
-                    "--rdzv-endpoint HOST:PORT a lighthouse that runs already"
+                    f"cannot start the job's lighthouse: {why or 'no response'}\n"
+                    "Choose another port with --rdzv-conf lighthouse_port=PORT on all nodes, "
+                    "or use a running lighthouse with --rdzv-endpoint HOST:PORT."
                 )
 
     def _has_members(self) -> bool:
@@ -87,14 +87,23 @@ class EmbeddedLighthouse:
 
     def _ask(self, timeout_s: float = 10 * LOOK_S) -> Snapshot | None:
         """What it knows; None when it does not answer in time."""
-        with closing(ZmqMemberTransport(self._loopback, self._port, None)) as transport:
-            transport.send(encode(SnapshotRequest("")))
-            transport.wait(timeout_s)
+        return _snapshot(self._loopback, self.port, "", timeout_s)
+
+
+def accepts_nodes(host: str, port: int, job_id: str) -> bool:
+    """Whether a lighthouse answers there and is not about to exit with a previous job of this ID."""
+    found = _snapshot(host, port, job_id, 2.0)
+    return found is not None and all(job.run.status.end is RunEnd.OPEN for job in found.jobs if job.run)
+
+
+def _snapshot(host: str, port: int, job_id: str, timeout_s: float) -> Snapshot | None:
+    deadline = time.monotonic() + timeout_s
+    with closing(ZmqMemberTransport(host, port, None)) as transport:
+        transport.send(encode(SnapshotRequest(job_id)))
+        while (left_s := deadline - time.monotonic()) > 0:
+            transport.wait(left_s)
             for frame in transport.receive(count_max=1):
-                try:
-                    answer = decode(frame)
-                except ProtocolError:
-                    continue
-                if isinstance(answer, Snapshot):
-                    return answer
-        return None
+                with suppress(ProtocolError):
+                    if isinstance(answer := decode(frame), Snapshot):
+                        return answer
+    return None

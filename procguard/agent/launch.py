@@ -8,17 +8,20 @@ Names, arguments and results are those of ``torch.distributed.launcher.api``.
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from math import inf
 from typing import Any, Literal
 
 from procguard.agent.agent import STOP_SIGNALS, LocalElasticAgent
+from procguard.agent.endpoints import Mode, Nodes, Plan
 from procguard.agent.failures import report
 from procguard.agent.files.logs import DefaultLogsSpecs
-from procguard.agent.nodes import Nodes, joined
+from procguard.agent.nodes import choose_plan, joined
 from procguard.agent.spec import Entrypoint, RunResult, WorkerSpec
+from procguard.agent.torch_compat import plugins
 from procguard.agent.watch.health_port import well_meanwhile
 from procguard.agent.workers import OnAgentDeath
 from procguard.client.rendezvous.rounds import Rendezvous
@@ -34,7 +37,7 @@ class LaunchConfig:
     """Job settings for :class:`elastic_launch`. See ``procguard-run --help`` for their meaning.
 
     The fields up to ``shutdown_timeout`` match ``torch.distributed.launcher.api.LaunchConfig``.
-    ``monitor_interval`` and ``start_method`` are accepted for compatibility and have no effect.
+    ``monitor_interval``, ``start_method`` and ``metrics_cfg`` are accepted but have no effect.
     """
 
     min_nodes: int
@@ -69,13 +72,15 @@ class LaunchConfig:
     node_rank: int | None = None
     master_addr: str | None = None
     master_port: int | None = None
+    metrics_cfg: dict[str, str] = field(default_factory=dict)
+    numa_options: Any = None
 
 
 class elastic_launch:
     """Launch ``entrypoint`` on this node's workers.
 
     Call the instance with the entrypoint's arguments. It returns ``{global rank: return value}`` for the
-    workers of this node.
+    workers of this node. ``config`` may also be torch's own ``LaunchConfig``.
 
     Raises:
         ChildFailedError: Workers failed and the restart limit was reached.
@@ -88,9 +93,10 @@ class elastic_launch:
         self._entrypoint = entrypoint
 
     def __call__(self, *arguments: Any) -> dict[int, Any]:
-        config = self._config
-        if config.max_nodes == 1 and not config.rdzv_endpoint:
-            return _run(config, self._entrypoint, arguments, None)
+        names = [each.name for each in fields(LaunchConfig) if hasattr(self._config, each.name)]
+        config = LaunchConfig(**{name: getattr(self._config, name) for name in names})
+        if config.node_rank is None and "rank" in config.rdzv_configs:
+            config.node_rank = int(config.rdzv_configs["rank"])
         job = Nodes(
             config.run_id,
             (config.min_nodes, config.max_nodes),
@@ -102,17 +108,29 @@ class elastic_launch:
             config.master_addr,
             config.master_port,
             config.local_addr,
+            config.rdzv_backend,
         )
         with ExitStack() as stack:
             with well_meanwhile(os.environ):
-                rendezvous = stack.enter_context(joined(job, os.environ))
-            return _run(config, self._entrypoint, arguments, rendezvous)
+                plan, rendezvous = choose_plan(job, os.environ), None
+                if plan.mode is Mode.TORCH:
+                    rendezvous = plugins.rendezvous_backend(job)
+                elif plan.mode is not Mode.SINGLE:
+                    rendezvous = stack.enter_context(joined(job, plan, os.environ))
+            values = _run(config, self._entrypoint, arguments, rendezvous, plan)
+            if plan.mode is Mode.TORCH and rendezvous is not None:
+                rendezvous.shutdown()
+            return values
 
 
 def _run(
-    config: LaunchConfig, entrypoint: Entrypoint, arguments: tuple[Any, ...], rendezvous: Rendezvous | None
+    config: LaunchConfig,
+    entrypoint: Entrypoint,
+    arguments: tuple[Any, ...],
+    rendezvous: Rendezvous | None,
+    plan: Plan,
 ) -> dict[int, Any]:
-    is_static = not config.rdzv_endpoint
+    is_static = plan.mode in (Mode.SINGLE, Mode.STATIC)
     spec = WorkerSpec(
         role=config.role,
         local_world_size=config.nproc_per_node,
@@ -120,12 +138,13 @@ def _run(
         entrypoint=entrypoint,
         args=arguments,
         max_restarts=config.max_restarts,
-        master_addr=config.master_addr if is_static else None,
-        master_port=config.master_port if is_static else None,
+        master_addr=plan.host if is_static else None,
+        master_port=plan.port if is_static else None,
         event_log_handler=config.event_log_handler,
         duplicate_stdout_filters=config.duplicate_stdout_filters,
         duplicate_stderr_filters=config.duplicate_stderr_filters,
         virtual_local_rank=config.virtual_local_rank,
+        numa_options=config.numa_options,
     )
     agent = LocalElasticAgent(
         spec,
@@ -159,7 +178,13 @@ def raise_if_failed(agent: LocalElasticAgent, result: RunResult) -> None:
     name = group.spec.get_entrypoint_name()
     failures = list(result.failures.values())
     text = report(name, failures, sorted(others), agent.restart_count, agent.told_to_all)
-    raise ChildFailedError(text, result.failures)
+    error: Any = ChildFailedError(text, result.failures)
+    if "torch.distributed.elastic.multiprocessing.errors" in sys.modules:
+        from procguard.agent.torch_compat import errors
+
+        error = errors.ChildFailedError(text, result.failures)
+    error.name = name
+    raise error
 
 
 def _names(text: str) -> list[str]:

@@ -1,136 +1,223 @@
-"""How the nodes of a job find each other: by a lighthouse that is named, or by one that node 0 runs.
-
-The second is for the line that torchrun's users know, ``--nnodes N --node-rank R --master-addr A
---master-port P``: node 0 listens ten ports above P, which rank 0 itself will want.
-"""
+"""Connects this node to its job: finds or starts the lighthouse that ``endpoints`` calls for."""
 
 from __future__ import annotations
 
 import logging
 import socket
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
-from typing import Any, NamedTuple
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
 
-from procguard.adapters.torchelastic.parameters import Parameters, read
-from procguard.agent.embedded_lighthouse import EmbeddedLighthouse
-from procguard.client.rendezvous.connect import connect
+from procguard.adapters.torchelastic.parameters import KEYS, OF_C10D, Parameters, read
+from procguard.agent import endpoints
+from procguard.agent.embedded_lighthouse import EmbeddedLighthouse, accepts_nodes
+from procguard.agent.endpoints import NO_ID, PORT_MAX, Mode, Nodes, Plan
+from procguard.client.rendezvous.connect import JOB_PREFIX, connect
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous
+from procguard.env import Address, parse_flag
 from procguard.errors import LighthouseUnreachable, UsageError
+from procguard.transport.zmq.keys import VARIABLE as KEYS_VARIABLE
 
 _log = logging.getLogger(__name__)
 
-MASTER_ADDR, MASTER_PORT = "127.0.0.1", 29500
-PORT_OFFSET = 10
-PORT_MAX = 65_534  # notices use the next one
-NO_NAME = "none"
 CONNECT_TIMEOUT_S = 5.0
+STARTUP_GRACE_S = 3.0
+"""A launch script may have started a lighthouse in the background just before this agent."""
 RETRY_S = 0.2
-SAY_INTERVAL_S = 10.0
+LOG_INTERVAL_S = 10.0
+ZMQ_GREETING = b"\xff"
 
 
-class Nodes(NamedTuple):
-    """What one of several nodes knows of the job.
+def choose_plan(job: Nodes, environment: Mapping[str, str]) -> Plan:
+    """Decide how to meet the other nodes. A lighthouse that listens at the endpoint takes precedence.
 
-    ``endpoint``: a lighthouse; empty: node 0 runs one. ``conf``: as of ``--rdzv-conf``.
+    A static endpoint is ambiguous: for torchrun it is the address of rank 0. Node 0 decides by whether the
+    address is its own and unused, and the other nodes follow whichever lighthouse appears.
     """
-
-    run_id: str
-    nodes: tuple[int, int]
-    local_world_size: int
-    max_restarts: int
-    endpoint: str = ""
-    conf: Mapping[str, Any] = {}
-    node_rank: int | None = None
-    master_addr: str | None = None
-    master_port: int | None = None
-    local_addr: str | None = None
+    plan = endpoints.resolve(job, has_keys=bool(environment.get(KEYS_VARIABLE)))
+    if plan.mode is Mode.EXTERNAL or not job.endpoint:
+        return plan
+    host, port = endpoints.split(job.endpoint, plan.port)
+    if not port:
+        return plan
+    if _is_lighthouse(host, port):
+        return Plan(Mode.EXTERNAL)
+    if job.backend != "static" or not endpoints.may_be_shared(job):
+        return plan
+    found = _parameters(job, job.endpoint, plan, environment)
+    timeout_s = found.join_timeout_s if job.node_rank else found.connect_timeout_s
+    for waited_s in _attempts(f"a lighthouse or node 0 at {job.endpoint}", timeout_s):
+        if _is_lighthouse(host, port):
+            return Plan(Mode.EXTERNAL)
+        if job.node_rank:
+            if _find(job, host, _ports(job, plan)):
+                break
+        elif waited_s >= STARTUP_GRACE_S and _can_bind(host, port):
+            break
+    return plan
 
 
 @contextmanager
-def joined(job: Nodes, environment: Mapping[str, str]) -> Iterator[LighthouseRendezvous]:
-    """Be a node of this job while it lasts.
+def joined(job: Nodes, plan: Plan, environment: Mapping[str, str]) -> Iterator[LighthouseRendezvous]:
+    """Join the job's lighthouse for the duration of the context, starting it if that is this node's task.
 
     Raises:
-        UsageError: an option cannot work, or node 0 cannot run the lighthouse.
-        LighthouseUnreachable, LighthouseRejected: there is no lighthouse, or it refuses this node.
+        UsageError: an option is invalid, or the lighthouse cannot be started.
+        LighthouseUnreachable, LighthouseRejected: there is no lighthouse, or it rejects this node.
     """
-    conf = dict(job.conf)
-    own_port = (job.master_port or MASTER_PORT) + PORT_OFFSET
-    if (named := conf.pop("lighthouse_port", None)) is not None:
-        own_port = _port(str(named))
-    if job.node_rank is not None:
-        conf["node_rank"] = job.node_rank
+    is_shared = plan.mode is Mode.EXTERNAL
+    found = _parameters(job, job.endpoint or plan.host, plan, environment)
     with ExitStack() as stack:
-        if job.endpoint:
-            found = read(job.endpoint, *job.nodes, conf, environment)
-            rendezvous = _connected(job, found, environment, is_shared=True)
-            stack.callback(rendezvous.leave)  # if nobody has until then
-            yield rendezvous
-            return
-        host, rank = job.master_addr or MASTER_ADDR, job.node_rank or 0
-        address = f"[{host}]:{own_port}" if ":" in host else f"{host}:{own_port}"
-        found = read(address, *job.nodes, {**conf, "node_rank": rank}, environment)
-        if rank == 0:
-            stack.enter_context(EmbeddedLighthouse(own_port, ipv6=":" in host))
-        else:
-            _await_node_0(host, own_port, found.join_timeout_s)
-        found = found._replace(where_set="--master-addr and --master-port")
-        rendezvous = _connected(job, found, environment, is_shared=False)
+        address = job.local_addr
+        if not is_shared:
+            port = find_or_host(job, plan, found.join_timeout_s, stack)
+            where_set = "--rdzv-endpoint" if job.endpoint else "--master-addr and --master-port"
+            found = found._replace(lighthouse=str(Address(plan.host, port)), where_set=where_set)
+            if not address and _can_bind(plan.host):  # the name may resolve to loopback only on this host
+                address = plan.host
+        rendezvous = connect(
+            found.lighthouse,
+            job.run_id or NO_ID,
+            found.limits._replace(max_restarts=job.max_restarts),
+            where_set=found.where_set,
+            local_world_size=job.local_world_size,
+            address=address,
+            node_rank=found.node_rank,
+            master_port=plan.port if plan.mode is Mode.STATIC else 0,
+            join_timeout_s=found.join_timeout_s,
+            connect_timeout_s=found.connect_timeout_s,
+            keep_alive_s=found.keep_alive_s,
+            is_shared=is_shared,
+            environ=environment if is_shared else {},  # an embedded lighthouse has no keys
+        )
         stack.callback(rendezvous.leave)
         try:
             yield rendezvous
         except LighthouseUnreachable:
-            if rank == 0:
+            if is_shared:
                 raise
             raise LighthouseUnreachable(
-                "node 0 has ended, or cannot be reached: its agent runs the lighthouse, which is silent at "
-                f"{address}; start procguard-run again on node 0, and here"
+                f"the node that hosts the job's lighthouse at {found.lighthouse} exited or is unreachable. "
+                "Restart procguard-run on all nodes."
             ) from None
 
 
-def _port(text: str) -> int:
-    if not text.isdecimal() or not 1 <= int(text) <= PORT_MAX:
-        raise UsageError(f"--rdzv-conf: lighthouse_port is {text!r}; write a number from 1 to {PORT_MAX}")
-    return int(text)
+def find_or_host(job: Nodes, plan: Plan, timeout_s: float, stack: ExitStack) -> int:
+    """Return the port of the job's own lighthouse. One that this node starts runs until ``stack`` closes."""
+    ports = _ports(job, plan)
+    target = f"the job's lighthouse on {plan.host}, port {' or '.join(map(str, ports))}"
+    attempts = _attempts(target, timeout_s)
+    while not (port := _find(job, plan.host, ports)):
+        if _should_host(job, plan) and _win_election(ports[0], stack):
+            return stack.enter_context(_host(plan.host, ports)).port
+        next(attempts)
+    return port
 
 
-def _await_node_0(host: str, port: int, timeout_s: float) -> None:
-    """It may be started minutes after the others. Raises ``LighthouseUnreachable``."""
-    began_at = said_at = time.monotonic()
-    while (now := time.monotonic()) < began_at + timeout_s:
-        try:
-            socket.create_connection((host, port), CONNECT_TIMEOUT_S).close()
-            return
-        except OSError as error:
-            if now - said_at >= SAY_INTERVAL_S:
-                said_at = now
-                _log.warning(
-                    "Still waiting for node 0 at %s port %d: %s", host, port, error.strerror or error
-                )
-            time.sleep(RETRY_S)
-    raise LighthouseUnreachable(
-        f"node 0 has not been there within {timeout_s:g} s, at {host} port {port}; was procguard-run started "
-        "on it, with --node-rank 0 and the same --master-addr and --master-port?"
+def _parameters(job: Nodes, endpoint: str, plan: Plan, environment: Mapping[str, str]) -> Parameters:
+    conf: dict[str, Any] = {key: job.conf[key] for key in job.conf.keys() - {"lighthouse_port", "rank"}}
+    if plan.mode is Mode.STATIC:
+        conf["node_rank"] = job.node_rank or 0
+        if "timeout" in conf:
+            conf.setdefault("join_timeout", conf.pop("timeout"))
+    elif plan.mode is Mode.EXTERNAL and job.node_rank is not None:
+        conf["node_rank"] = job.node_rank
+    if plan.mode is not Mode.EXTERNAL:
+        for key in conf.keys() - KEYS.keys() - OF_C10D:
+            _log.warning("--rdzv-conf: ignoring unknown setting %s=%s", key, conf.pop(key))
+    return read(endpoint, *job.nodes, conf, environment)
+
+
+def _ports(job: Nodes, plan: Plan) -> tuple[int, ...]:
+    if "lighthouse_port" not in job.conf:
+        return endpoints.lighthouse_ports(plan.port)
+    text = str(job.conf["lighthouse_port"])
+    if not text.isdecimal() or not 1 <= int(text) < PORT_MAX:
+        raise UsageError(
+            f"--rdzv-conf: invalid lighthouse_port {text!r}. Use a number from 1 to {PORT_MAX - 1}."
+        )
+    return (int(text),)
+
+
+def _find(job: Nodes, host: str, ports: Sequence[int]) -> int:
+    job_id = f"{JOB_PREFIX}{job.run_id or NO_ID}"
+    return next(
+        (port for port in ports if _is_lighthouse(host, port) and accepts_nodes(host, port, job_id)), 0
     )
 
 
-def _connected(
-    job: Nodes, found: Parameters, environment: Mapping[str, str], *, is_shared: bool
-) -> LighthouseRendezvous:
-    return connect(
-        found.lighthouse,
-        job.run_id or NO_NAME,
-        found.limits._replace(max_restarts=job.max_restarts),
-        where_set=found.where_set,
-        local_world_size=job.local_world_size,
-        address=job.local_addr,
-        node_rank=found.node_rank,
-        master_port=0 if is_shared else job.master_port or MASTER_PORT,
-        join_timeout_s=found.join_timeout_s,
-        connect_timeout_s=found.connect_timeout_s,
-        keep_alive_s=found.keep_alive_s,
-        is_shared=is_shared,
-        environ=environment if is_shared else {},  # node 0's own lighthouse knows of no keys
+def _should_host(job: Nodes, plan: Plan) -> bool:
+    if plan.mode is Mode.STATIC:
+        return not job.node_rank
+    if "is_host" not in job.conf:
+        return plan.host == socket.gethostname() or _can_bind(plan.host)
+    text = str(job.conf["is_host"]).lower()
+    try:
+        return text in ("t", "y") or (text not in ("f", "n") and parse_flag(text))
+    except UsageError as error:
+        raise UsageError(f"--rdzv-conf: is_host: {error}") from None
+
+
+def _win_election(port: int, stack: ExitStack) -> bool:
+    """Choose one of the agents on this host. Abstract socket names have the same scope as ports."""
+    lock = socket.socket(socket.AF_UNIX)
+    try:
+        lock.bind(f"\0procguard-lighthouse-{port}")
+    except OSError:
+        lock.close()
+        return False
+    stack.enter_context(lock)
+    return True
+
+
+def _host(host: str, ports: Sequence[int]) -> EmbeddedLighthouse:
+    bind = "::" if any(family == socket.AF_INET6 for family, _ in _addresses(host, 0)[:1]) else "0.0.0.0"
+    for port in ports[:-1]:
+        if _can_bind(bind, port) and _can_bind(bind, port + 1):
+            with suppress(UsageError):  # another job may have taken one of them since
+                return EmbeddedLighthouse(port, bind)
+    return EmbeddedLighthouse(ports[-1], bind)
+
+
+def _addresses(host: str, port: int) -> list[tuple[int, Any]]:
+    """Families and socket addresses, IPv4 first. Empty if the name does not resolve yet."""
+    try:
+        return sorted(
+            (found[0], found[4]) for found in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        )
+    except (OSError, UnicodeError):
+        return []
+
+
+def _can_bind(host: str, port: int = 0) -> bool:
+    for family, address in _addresses(host, port)[:1]:
+        with suppress(OSError), socket.socket(family) as probe:
+            probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            probe.bind(address)
+            return True
+    return False
+
+
+def _is_lighthouse(host: str, port: int) -> bool:
+    """Sends nothing, because the port may be a TCPStore. ZeroMQ greets first, with or without keys."""
+    try:
+        with socket.create_connection((host, port), CONNECT_TIMEOUT_S) as connection:
+            return connection.recv(1) == ZMQ_GREETING
+    except (OSError, UnicodeError):
+        return False
+
+
+def _attempts(target: str, timeout_s: float) -> Iterator[float]:
+    """Pace a polling loop. Yields the time waited, and raises ``LighthouseUnreachable`` on timeout."""
+    began_at = logged_at = time.monotonic()
+    while (now := time.monotonic()) < began_at + timeout_s:
+        if now - logged_at >= LOG_INTERVAL_S:
+            logged_at = now
+            _log.warning("Still waiting for %s", target)
+        time.sleep(RETRY_S)
+        yield now - began_at
+    raise LighthouseUnreachable(
+        f"timed out after {timeout_s:g} s waiting for {target}. Check that it was started and that all nodes "
+        "use the same address. If --rdzv-endpoint is forwarded to this node, set --rdzv-conf is_host=1."
     )

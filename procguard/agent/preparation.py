@@ -9,11 +9,12 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from procguard.agent.environment import ERROR_FILE, arguments_of, worker_environment
+from procguard.agent.environment import ERROR_FILE, arguments_of, places, worker_environment
 from procguard.agent.files.console import STDERR_FD, STDOUT_FD
-from procguard.agent.files.logs import DefaultLogsSpecs, WorkerFiles, worker_files
+from procguard.agent.files.logs import DefaultLogsSpecs, WorkerFiles, reified_files, worker_files
 from procguard.agent.function_call import FunctionCall
 from procguard.agent.spec import Worker, WorkerSpec
+from procguard.agent.torch_compat.plugins import bind_numa
 from procguard.agent.workers import WorkerStart
 from procguard.client.rendezvous.rounds import Round
 from procguard.guard.process.manager import Output
@@ -25,15 +26,14 @@ class Preparation:
     Args:
         folder: the run's; None where nothing is to be written.
         stack: ends what is needed as long as the run lasts.
-
-    Raises:
-        UsageError: the entrypoint is a function that cannot be sent to a worker.
     """
 
     def __init__(
         self, spec: WorkerSpec, logs: DefaultLogsSpecs, folder: Path | None, run_id: str, stack: ExitStack
     ) -> None:
         self._spec, self._logs, self._folder, self._run_id = spec, logs, folder, run_id
+        self._reified: dict[int, dict[str, str]] = {}
+        """The workers' environments, which a torch ``LogsSpecs`` may have added to."""
         self._call: FunctionCall | None = None
         if callable(function := spec.entrypoint):
             private = Path(stack.enter_context(TemporaryDirectory(prefix="procguard_call_")))
@@ -41,8 +41,15 @@ class Preparation:
             self._call = FunctionCall(private, function, arguments)
 
     def files(self, round_: Round) -> list[WorkerFiles]:
-        """By local rank. Makes nothing."""
+        """By local rank."""
         attempt, ranks = round_.number - 1, range(self._spec.local_world_size)
+        if reify := getattr(self._logs, "reify", None):
+            self._reified = {
+                worker.local_rank: worker_environment(self._spec, round_, worker, self._run_id, os.environ)
+                for worker in places(round_, len(ranks))
+            }
+            destinations = reify(self._reified)
+            return [reified_files(destinations, rank) for rank in ranks]
         return [worker_files(self._logs, self._folder, attempt, rank) for rank in ranks]
 
     def starts(
@@ -55,7 +62,7 @@ class Preparation:
         """By local rank, with the folders made that they write into. ``variables`` are added to each.
 
         Raises:
-            UsageError: there is no device for one of them.
+            UsageError: there is no device for one of them, or the function cannot be pickled.
             OSError: a folder cannot be made.
         """
         return [
@@ -74,10 +81,14 @@ class Preparation:
         environment = {
             **worker_environment(self._spec, round_, worker, self._run_id, os.environ),
             **variables,
+            **self._reified.get(worker.local_rank, {}),
             ERROR_FILE: str(files.error_file or ""),
         }
-        output = Output(files.stdout or STDOUT_FD, files.stderr or STDERR_FD)
-        return WorkerStart(worker.local_rank, self._command(worker.local_rank), environment, output)
+        output = Output(files.stdout or STDOUT_FD, files.stderr or STDERR_FD, foreground=True)
+        command = self._command(worker.local_rank)
+        if numa_options := getattr(self._spec, "numa_options", None):
+            command = bind_numa(command, worker.local_rank, numa_options)
+        return WorkerStart(worker.local_rank, command, environment, output)
 
     def _command(self, local_rank: int) -> list[str]:
         if self._call is not None:

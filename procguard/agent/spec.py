@@ -5,6 +5,7 @@ Pure.
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
@@ -48,6 +49,7 @@ class WorkerSpec:
 
     ``entrypoint`` is a function or a command, and receives ``args``. Without an ``rdzv_handler``, the job
     has a single node. ``monitor_interval`` has no effect, because exits are detected immediately.
+    ``rdzv_handler`` may be one of torch's ``RendezvousHandler`` objects.
     """
 
     role: str
@@ -66,6 +68,8 @@ class WorkerSpec:
     duplicate_stdout_filters: list[str] | None = None
     duplicate_stderr_filters: list[str] | None = None
     virtual_local_rank: bool = False
+    numa_options: Any = None
+    """torch's ``NumaOptions``, to bind each worker to the CPUs closest to its GPU."""
 
     def __post_init__(self) -> None:
         if self.local_world_size < 1:
@@ -137,6 +141,13 @@ class ProcessFailure:
     hostname: str = ""
     ended_by_agent: bool = False
     error_file_data: dict[str, Any] = field(default_factory=dict)
+
+    def signal_name(self) -> str:
+        """Return the name of the signal that terminated the worker, or ``<N/A>``."""
+        try:
+            return signal.Signals(-self.exitcode).name
+        except ValueError:
+            return "<N/A>"
 
 
 @dataclass

@@ -3,19 +3,35 @@
 from __future__ import annotations
 
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
+from procguard.agent.endpoints import lighthouse_ports
 from tests.guard.conftest import nothing_left
+from tests.lighthouse.running import free_ports
 
 __all__ = ["nothing_left"]
 
 Run = Callable[..., "subprocess.Popen[str]"]
 REPOSITORY = Path(__file__).parents[2]
+
+
+def master_port() -> int:
+    """A port such that jobs on it and on the next one find all of their ports unused."""
+    for _ in range(100):
+        port = free_ports()
+        with suppress(OSError):
+            for first in (*lighthouse_ports(port), *lighthouse_ports(port + 1)):
+                for each in (first, first + 1):
+                    socket.create_server(("127.0.0.1", each)).close()
+            return port
+    raise AssertionError("no free ports")
 
 
 @pytest.fixture
@@ -32,6 +48,7 @@ def run(tmp_path: Path, nothing_left: None) -> Iterator[Run]:
             [sys.executable, "-m", "procguard.agent", *options, str(script), *arguments],
             cwd=tmp_path,
             text=True,
+            stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             env={**os.environ, "PYTHONPATH": str(REPOSITORY), "TMPDIR": str(tmp_path), **variables},

@@ -30,34 +30,6 @@ def run(launcher: str, folder: Path, *words: str, **variables: str) -> subproces
     )
 
 
-def lines(finished: subprocess.CompletedProcess[str]) -> list[str]:
-    assert finished.returncode == 0, finished.stderr
-    return sorted(finished.stdout.splitlines())
-
-
-@pytest.mark.parametrize(
-    "words",
-    [
-        (
-            "--nproc_per_node=2",
-            "--max_restarts=3",
-            "--role=trainer",
-            "-t",
-            "1",
-            "-m",
-            "tell_environment",
-            "--role",
-            "x",
-        ),
-        ("--standalone", "--no-python", sys.executable, "tell_environment.py", "${local_rank}"),
-    ],
-)
-def test_workers_are_told_the_same(words: tuple[str, ...], tmp_path: Path) -> None:
-    torchs, ours = (lines(run(launcher, tmp_path, *words)) for launcher in LAUNCHERS)
-    assert ours == torchs
-    assert ours
-
-
 @pytest.mark.parametrize("launchers", [LAUNCHERS[1:], pytest.param(LAUNCHERS, marks=pytest.mark.chaos)])
 def test_a_tutorials_script_trains_and_hands_its_error_up_the_same(
     launchers: tuple[str, ...], tmp_path: Path

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.agent.nodes import PORT_OFFSET
-from tests.agent.conftest import Run
+from tests.agent.conftest import Run, master_port
 from tests.guard.processes import until
 from tests.lighthouse.running import Lighthouse, free_ports
 
@@ -150,7 +149,7 @@ def test_spares_take_the_places_of_nodes_that_are_killed_or_unfit(job: Job) -> N
 
 
 def test_the_usual_line_needs_no_lighthouse(run: Run, tmp_path: Path) -> None:
-    port = free_ports() - PORT_OFFSET  # node 0's lighthouse takes the two
+    port = master_port()
     job = Job(run, tmp_path, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
     agents = [job.agent(str(rank), f"--node-rank={rank}") for rank in (1, 0)]
     for name in "01":
@@ -161,7 +160,7 @@ def test_the_usual_line_needs_no_lighthouse(run: Run, tmp_path: Path) -> None:
 
 
 def test_who_loses_node_0_and_its_lighthouse_is_told_to_start_it_again(run: Run, tmp_path: Path) -> None:
-    port = free_ports() - PORT_OFFSET
+    port = master_port()
     options = ("--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
     job = Job(run, tmp_path, *options, "--rdzv-conf=connect_timeout=5")
     first, second = (job.agent(name, f"--node-rank={name}") for name in "01")
@@ -169,11 +168,11 @@ def test_who_loses_node_0_and_its_lighthouse_is_told_to_start_it_again(run: Run,
     first.send_signal(signal.SIGINT)
     _, errors = second.communicate()
     assert second.returncode == 200
-    assert "start procguard-run again on node 0" in errors
+    assert f"127.0.0.1:{port + 10}" in errors
 
 
 def test_finished_node_fails_if_node_0_is_lost_with_its_lighthouse(run: Run, tmp_path: Path) -> None:
-    options = ("--nnodes=2", f"--master-port={free_ports() - PORT_OFFSET}", "--rdzv-conf=connect_timeout=3")
+    options = ("--nnodes=2", f"--master-port={master_port()}", "--rdzv-conf=connect_timeout=3")
     job = Job(run, tmp_path, *options)
     job.do("1.done")
     first, second = (job.agent(name, f"--node-rank={name}") for name in "01")
@@ -181,6 +180,16 @@ def test_finished_node_fails_if_node_0_is_lost_with_its_lighthouse(run: Run, tmp
     first.kill()
     second.communicate()
     assert second.returncode == 200
+
+
+def test_jobs_on_adjacent_ports_do_not_collide(run: Run, tmp_path: Path) -> None:
+    port, job = master_port(), Job(run, tmp_path, "--nnodes=2")
+    places = [(each, rank) for each in (port, port + 1) for rank in (0, 1)]
+    agents = [job.agent(f"{p}-{rank}", f"--master-port={p}", f"--node-rank={rank}") for p, rank in places]
+    for each, rank in places:
+        job.told(f"{each}-{rank}", f"{rank} 2 0")
+    job.do("end")
+    assert [agent.wait(60) for agent in agents] == [0] * 4
 
 
 def test_a_shared_lighthouse_wants_a_name_for_the_job(run: Run, address: str) -> None:
@@ -200,5 +209,5 @@ def test_without_lighthouse_or_peers_the_status_says_start_again(run: Run, addre
     lost = run(
         PROGRAM, f"--rdzv-endpoint=127.0.0.1:{port}", "--rdzv-id=lost", "--rdzv-conf=connect_timeout=0.5"
     )
-    assert "no lighthouse answered at" in lost.communicate()[1]
+    assert f"127.0.0.1:{port}" in lost.communicate()[1]
     assert lost.returncode == 200

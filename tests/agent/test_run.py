@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import sys
 from pathlib import Path
 
 import pytest
@@ -111,7 +112,7 @@ os._exit(3)
     assert "or immediately if you press Ctrl-C twice" in line
     running.send_signal(signal.SIGINT)
     line = running.stderr.readline()
-    assert "(the agent was told to end); SIGKILL follows in 5" in line
+    assert "stop signal); sending SIGKILL in 5" in line
     assert "or immediately if you press Ctrl-C again" in line
     running.send_signal(signal.SIGINT)
     assert running.wait() == 128 + signal.SIGINT
@@ -215,3 +216,15 @@ def test_too_few_devices_are_a_mistake_and_no_failure(run: Run) -> None:
     _, errors = running.communicate()
     assert running.returncode == 2
     assert errors.startswith("procguard-run: --virtual-local-rank: no device for local rank 1")
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_stop_signal_reaches_a_trainer_behind_a_shell_once(run: Run, number: int) -> None:
+    program = (
+        f"import signal; wanted = [{number:d}]; signal.pthread_sigmask(signal.SIG_BLOCK, wanted)\n"
+        "print('ready', flush=True); signal.sigwait(wanted); print('saved', signal.sigtimedwait(wanted, 0.3))"
+    )
+    agent = run(program, "--no-python", "bash", "-c", '"$0" "$1"; exit', sys.executable)
+    assert agent.stdout.readline() == "ready\n"
+    agent.send_signal(number)
+    assert agent.communicate()[0] == "saved None\n"

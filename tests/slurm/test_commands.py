@@ -1,5 +1,7 @@
 """Reading jobs from a stand-in for squeue."""
 
+from __future__ import annotations
+
 import pytest
 
 from procguard.guard.recovery.restart_policy import RestartPolicy

@@ -15,6 +15,7 @@ from procguard.agent.failures import status_of
 from procguard.agent.files.error_files import hand_up
 from procguard.agent.files.logs import DefaultLogsSpecs
 from procguard.agent.launch import LaunchConfig, elastic_launch
+from procguard.agent.torch_compat import plugins
 from procguard.errors import (
     ChildFailedError,
     ProcGuardError,
@@ -56,6 +57,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def _log_level(environment: Mapping[str, str]) -> str:
     """torchrun's variable for it. Raises ``UsageError``."""
     level = environment.get("LOGLEVEL") or "WARNING"
+    level = {"WARN": "WARNING", "FATAL": "CRITICAL", "NOTSET": "WARNING"}.get(level.upper(), level)
     if level.upper() not in LEVELS:
         raise UsageError(f"LOGLEVEL: {level!r} is not a valid log level. Use one of {', '.join(LEVELS)}")
     return level
@@ -66,16 +68,31 @@ def config_of(line: CommandLine, environment: Mapping[str, str]) -> LaunchConfig
     options = line.options
     count = options["nproc_per_node"]
     least, most = (1, 1) if options["standalone"] else options["nnodes"]
+    logs = DefaultLogsSpecs(
+        options["log_dir"] or None,
+        options["redirects"],
+        options["tee"],
+        options["local_ranks_filter"] or None,
+    )
+    if options["logs_specs"] not in (None, "default"):
+        logs = plugins.logs_specs(options["logs_specs"], logs)
+    backend = options["rdzv_backend"]
+    if backend not in ("static", "c10d", "procguard") and not (
+        options["rdzv_endpoint"] or options["standalone"]
+    ):
+        raise UsageError(f"--rdzv-backend {backend!r} is not built in and requires --rdzv-endpoint")
+    if backend == "c10d" and options["from_slurm"] and not options["rdzv_endpoint"]:
+        backend = "static"  # Slurm provides the address and the ranks
+    ignores_master = options["standalone"] or (most == 1 and options["master_port"] is None)
     return LaunchConfig(
         min_nodes=least,
         max_nodes=most,
         nproc_per_node=count if isinstance(count, int) else devices.count(count, environment),
-        logs_specs=DefaultLogsSpecs(
-            options["log_dir"], options["redirects"], options["tee"], options["local_ranks_filter"] or None
-        ),
+        logs_specs=logs,
         run_id=options["rdzv_id"] if "rdzv_id" in line.given else "",
         role=options["role"],
         rdzv_endpoint="" if options["standalone"] else options["rdzv_endpoint"],
+        rdzv_backend=backend,
         rdzv_configs=options["rdzv_conf"],
         max_restarts=options["max_restarts"],
         local_addr=options["local_addr"],
@@ -94,8 +111,9 @@ def config_of(line: CommandLine, environment: Mapping[str, str]) -> LaunchConfig
         node_check=options["node_check"],
         node_check_timeout=options["node_check_timeout"],
         node_rank=options["node_rank"] if "node_rank" in line.given else None,
-        master_addr=options["master_addr"],
-        master_port=options["master_port"],
+        master_addr=None if ignores_master else options["master_addr"],
+        master_port=None if ignores_master else options["master_port"],
+        numa_options=options["numa_binding"] and plugins.numa_options(options["numa_binding"]),
     )
 
 

@@ -16,8 +16,7 @@ FAILURES, OUTPUT, UNSHOWN = "restarts and shutdown", "output", ""
 class Option:
     """One option.
 
-    ``read`` None: it is a flag. ``default`` is a text, as a user would write it. ``no_use``: it is refused,
-    and this is the remedy.
+    ``read`` None: it is a flag. ``default`` is a text, as a user would write it.
     """
 
     name: str
@@ -27,7 +26,6 @@ class Option:
     default: str | None = None
     metavar: str = "TEXT"
     short: str = ""
-    no_use: str = ""
 
     @property
     def dest(self) -> str:
@@ -60,7 +58,15 @@ OPTIONS = (
         "virtual-local-rank", WORKERS, "Make only its own GPU visible to each worker, and set LOCAL_RANK=0."
     ),
     Option("start-method", UNSHOWN, read=values.start_method, default="spawn"),
-    Option("numa-binding", UNSHOWN, read=values.text, no_use="start the script by numactl instead"),
+    Option(
+        "numa-binding",
+        WORKERS,
+        "Bind each worker to the CPUs near its GPU: node, socket, exclusive, or core-complex. "
+        "Requires PyTorch and numactl.",
+        values.one_of("node", "socket", "exclusive", "core-complex"),
+        None,
+        "MODE",
+    ),
     Option("module", SCRIPT, "Run SCRIPT as a module, like python -m.", short="-m"),
     Option("no-python", SCRIPT, "Execute SCRIPT directly, without Python."),
     Option("run-path", SCRIPT, "Run SCRIPT with runpy.run_path and record its exceptions without @record."),
@@ -82,10 +88,34 @@ OPTIONS = (
         "--master-port, and --rdzv-id, and forward SIGUSR1 to the workers.",
     ),
     Option("standalone", NODES, "Run a single-node job and ignore the rendezvous options."),
-    Option("rdzv-backend", UNSHOWN, read=values.backend, default="static"),
-    Option("rdzv-endpoint", NODES, "A lighthouse, in the place of node 0.", values.text, "", "HOST:PORT"),
+    Option(
+        "rdzv-backend",
+        NODES,
+        "static (fixed node ranks), c10d (a node on the endpoint's host coordinates the job), procguard "
+        "(a separate lighthouse), or another backend registered with PyTorch.  [default: static]",
+        values.text,
+        "static",
+        "NAME",
+    ),
+    Option(
+        "rdzv-endpoint",
+        NODES,
+        "Address of a lighthouse or of the coordinating node. Overrides --master-addr and --master-port.",
+        values.text,
+        "",
+        "HOST:PORT",
+    ),
     Option("rdzv-id", NODES, "Job ID. Must be identical on all nodes.", values.text, "none", "NAME"),
-    Option("rdzv-conf", UNSHOWN, read=values.pairs, default=""),
+    Option(
+        "rdzv-conf",
+        NODES,
+        "Rendezvous settings, with times in seconds: join_timeout (600), last_call_timeout (30), "
+        "connect_timeout (60), is_host, lighthouse_port. A silent node is evicted after "
+        "keep_alive_interval (5) times keep_alive_max_attempt (3).",
+        values.pairs,
+        "",
+        "KEY=VALUE,...",
+    ),
     Option(
         "local-addr", NODES, "Address at which other nodes can reach this node.", values.text, None, "HOST"
     ),
@@ -250,5 +280,12 @@ OPTIONS = (
         "null",
         "null|console",
     ),
-    Option("logs-specs", UNSHOWN, read=values.text, no_use="use --log-dir, --redirects and --tee"),
+    Option(
+        "logs-specs",
+        OUTPUT,
+        "Name of a torchrun.logs_specs entry point that lays out the log files.",
+        values.text,
+        None,
+        "NAME",
+    ),
 )

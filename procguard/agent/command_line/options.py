@@ -78,6 +78,8 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLi
         for dest, found in slurm.defaults(options, frozenset(given), environment).items():
             given.setdefault(dest, found)
         options = {option.dest: _value(option, given.get(option.dest)) for option in OPTIONS}
+    if arguments[at + 1 : at + 2] == ["--"] and "--" not in arguments[:at]:
+        at += 1
     return CommandLine(parsed["script"], tuple(arguments[at + 1 :]), options, frozenset(given))
 
 
@@ -91,8 +93,6 @@ def _given(parsed: Mapping[str, Any], environment: Mapping[str, str]) -> dict[st
             written = Written(name, environment.get(name) or None)
         if written.value is not None:
             given[option.dest] = written
-            if option.no_use:
-                raise UsageError(f"{written.source}: has no meaning for procguard-run; {option.no_use}")
     return given
 
 

@@ -27,7 +27,6 @@ class Written(NamedTuple):
 PORT_MAX = 65_535
 WORKERS_COUNT_MAX = 4_096
 DEVICES = ("gpu", "cpu", "auto", "xpu")
-FOREIGN_BACKENDS = ("c10d", "etcd", "etcd-v2", "zeus")
 
 
 def text(value: str) -> str:
@@ -37,9 +36,9 @@ def text(value: str) -> str:
 
 def flag(value: str) -> bool:
     """Of a variable: torchrun takes 1 and 0."""
-    if value not in ("0", "1"):
+    if not value.isdecimal():
         raise UsageError(f"{value!r} is not a valid flag value. Use 1 or 0.")
-    return value == "1"
+    return bool(int(value))
 
 
 def whole(least: int) -> Read:
@@ -55,8 +54,8 @@ def whole(least: int) -> Read:
 
 def port(value: str) -> int:
     """A TCP port."""
-    if not value.isdecimal() or not 1 <= int(value) <= PORT_MAX:
-        raise UsageError(f"{value!r} is not a valid port. Use a number from 1 to {PORT_MAX}")
+    if not value.isdecimal() or int(value) > PORT_MAX:
+        raise UsageError(f"{value!r} is not a valid port. Use a number from 0 to {PORT_MAX}")
     return int(value)
 
 
@@ -103,18 +102,6 @@ def nodes(value: str) -> tuple[int, int]:
     if len(found) != 2 or not 1 <= found[0] <= found[1]:
         raise UsageError(f"{value!r} is not a valid node count. Use N or MIN:MAX, such as 2 or 1:4.")
     return found[0], found[1]
-
-
-def backend(value: str) -> str:
-    """The rendezvous: ours."""
-    if value in FOREIGN_BACKENDS:
-        raise UsageError(
-            f"{value!r} is a rendezvous of torch; leave it out, and let --rdzv-endpoint name a "
-            "procguard-lighthouse (or --master-addr the first node)"
-        )
-    if value not in ("static", "procguard"):
-        raise UsageError(f"{value!r} is not known; leave it out")
-    return value
 
 
 def start_method(value: str) -> str:

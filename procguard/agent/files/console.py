@@ -51,7 +51,12 @@ class Console:
             for stream, path in own.shown.items():
                 sinks = [Sink(stream)]
                 if filters := self._filters[stream]:
-                    sinks.append(Sink(self._opened(path.parents[1] / FILTERED[stream]), filters))
+                    sinks.append(
+                        Sink(
+                            self._opened(own.filtered.get(stream) or path.parents[1] / FILTERED[stream]),
+                            filters,
+                        )
+                    )
                 self._tee.follow(path, prefix, sinks, from_end=from_end)
 
     def end_round(self) -> None:

@@ -11,9 +11,10 @@ import os
 import re
 import tempfile
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntFlag
 from pathlib import Path
+from typing import Any
 
 from procguard.errors import NodeUnfit, UsageError
 
@@ -74,6 +75,8 @@ class WorkerFiles:
     stderr: Path | None
     error_file: Path | None
     shown: Mapping[int, Path]
+    filtered: Mapping[int, Path] = field(default_factory=dict)
+    """Overrides where filtered lines are copied, by descriptor."""
 
 
 def folder_name(run_id: str) -> str:
@@ -129,5 +132,21 @@ def worker_files(specs: DefaultLogsSpecs, folder: Path | None, attempt: int, loc
     return WorkerFiles(written[Std.OUT], written[Std.ERR], own / ERROR_FILE, shown)
 
 
+def reified_files(destinations: Any, local_rank: int) -> WorkerFiles:
+    """Convert the ``LogsDest`` that a torch ``LogsSpecs`` returned."""
+
+    def files(*names: str | None) -> dict[int, Path]:
+        return {fd: Path(name) for fd, name in enumerate(names, 1) if name and name != os.devnull}
+
+    stdout, stderr = destinations.stdouts.get(local_rank), destinations.stderrs.get(local_rank)
+    return WorkerFiles(
+        Path(stdout) if stdout else None,
+        Path(stderr) if stderr else None,
+        files(destinations.error_files.get(local_rank)).get(1),
+        files(destinations.tee_stdouts.get(local_rank), destinations.tee_stderrs.get(local_rank)),
+        files(getattr(destinations, "filtered_stdout", ""), getattr(destinations, "filtered_stderr", "")),
+    )
+
+
 def _of_rank(streams: Std | Mapping[int, Std], local_rank: int) -> Std:
-    return streams if isinstance(streams, Std) else streams.get(local_rank, Std.NONE)
+    return Std(int(streams if isinstance(streams, int) else streams.get(local_rank, 0)))

@@ -13,6 +13,7 @@ import os
 import re
 import select
 import threading
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -25,7 +26,9 @@ INTERVAL_S = 0.05
 CHUNK_BYTES = 1 << 20
 LINE_BYTES_MAX = 64 << 10
 LAST_LINES_S = 5.0
-_LINE_END = re.compile(rb"\r\n|\n|\r")
+PARTIAL_LINE_S = 0.5
+"""An unterminated line, such as a progress bar or a prompt, is shown once it has not grown for this long."""
+_LINE_END = re.compile(rb"\r*\n\r*|\r+")
 """A progress bar writes a lone carriage return: each of its states is a line."""
 
 
@@ -58,17 +61,25 @@ class _Followed:
     prefix: bytes
     sinks: Sequence[Sink]
     unfinished: bytes = field(default=b"")
+    grown_at: float = 0.0
+    was_flushed: bool = False
+    """The last line was shown before its terminator arrived."""
 
     def copy(self, *, to_the_end: bool) -> bool:
         """Show what has come; whether there may be more."""
         chunk = self.file.read(CHUNK_BYTES)
         text = self.unfinished + chunk
+        if chunk:
+            self.grown_at = time.monotonic()
+        text = text.lstrip(b"\r")
+        if text and self.was_flushed:
+            text, self.was_flushed = text.removeprefix(b"\n"), False
         *lines, self.unfinished = _LINE_END.split(text)
-        if text.endswith(b"\r") and lines and not to_the_end:  # its line feed may still come
-            self.unfinished = lines.pop() + b"\r"
-        if self.unfinished and (len(self.unfinished) > LINE_BYTES_MAX or (to_the_end and not chunk)):
+        self.was_flushed |= text.endswith(b"\r")  # its line feed may still come
+        is_idle = not chunk and (to_the_end or time.monotonic() - self.grown_at > PARTIAL_LINE_S)
+        if self.unfinished and (is_idle or len(self.unfinished) > LINE_BYTES_MAX):
             lines.append(self.unfinished)
-            self.unfinished = b""
+            self.unfinished, self.was_flushed = b"", True
         for sink in self.sinks if lines else ():
             sink.write(self.prefix, lines)
         return bool(chunk)

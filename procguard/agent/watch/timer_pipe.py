@@ -113,8 +113,8 @@ def _made(path: Path) -> tuple[Path, int]:
         path = path.with_name(f"{path.name}.{os.getpid()}")
     try:
         with contextlib.suppress(FileNotFoundError):
-            if path.is_fifo():
-                path.unlink()  # of an agent that was killed
+            if path.is_fifo() or (path.is_file() and not path.stat().st_size):
+                path.unlink()  # left by a killed agent, or a placeholder from mktemp
         os.mkfifo(path, 0o600)
         return path, os.open(path, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:

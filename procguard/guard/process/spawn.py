@@ -86,6 +86,25 @@ class MainProcess:
         """Send a signal to this process alone."""
         proc.send_signal(self.pidfd, number)
 
+    def signal_wrapped(self, number: int) -> bool:
+        """Signal the process group of a wrapper such as a shell, and return whether it was signaled.
+
+        Python is excluded: a trainer that stops gracefully still needs its DataLoader workers.
+        """
+        with contextlib.suppress(OSError):
+            program = os.path.basename(os.readlink(f"/proc/{self.pid}/exe"))
+            if "python" not in program and not self.has_ended():
+                os.killpg(self.pid, number)
+                os.killpg(self.pid, signal.SIGCONT)
+                return True
+        return False
+
+    def leads(self, pid: int) -> bool:
+        """Whether ``pid`` is in this process's group."""
+        with contextlib.suppress(OSError):
+            return os.getpgid(pid) == self.pid
+        return False
+
     def kill_group(self) -> None:
         """SIGKILL to the process and, where that can only be its own, to its process group."""
         proc.send_signal(self.pidfd, signal.SIGKILL)
@@ -119,6 +138,7 @@ def spawn(
     environment: Mapping[str, str],
     stdout: int,
     stderr: int,
+    inherit_stdin: bool = False,
 ) -> MainProcess:
     """Start a process in a session of its own.
 
@@ -133,7 +153,7 @@ def spawn(
         with fork_lock:
             popen = subprocess.Popen(
                 list(command),
-                stdin=subprocess.DEVNULL,
+                stdin=None if inherit_stdin else subprocess.DEVNULL,
                 stdout=stdout,
                 stderr=stderr,
                 cwd=working_dir,

@@ -67,6 +67,8 @@ class Output:
 
     stdout: Path | int
     stderr: Path | int
+    foreground: bool = False
+    """Inherit stdin, and send the stop signal to the process group if the main process is a wrapper."""
 
 
 @dataclass
@@ -107,6 +109,7 @@ class Worker:
         self._orphans: dict[ProcessId, int] = {}
         self._killing = False
         self._orphan_count = 0
+        self._group_signaled = False
         self._search_is_due = False
         self._pid_file: PidFile | None = None
         self.stopped_with_all = False
@@ -229,7 +232,7 @@ class Worker:
                 self._orphans[orphan] = pidfd
                 self._orphan_count += 1
                 self._context.loop.add_reader(pidfd, partial(self._orphan_ended, orphan))
-                if not kill:
+                if not (kill or (self._group_signaled and self._process and self._process.leads(orphan.pid))):
                     proc.send_signal(pidfd, self.stop_signal)
                     proc.send_signal(pidfd, signals.SIGCONT)
         if kill:
@@ -272,7 +275,10 @@ class Worker:
             self._spawn()
         elif isinstance(effect, lifecycle.SendStopSignal):
             assert self._process is not None
-            self._process.signal(self.stop_signal)
+            if self.output and self.output.foreground:
+                self._group_signaled = self._process.signal_wrapped(self.stop_signal)
+            if not self._group_signaled:
+                self._process.signal(self.stop_signal)
             self._process.signal(signals.SIGCONT)  # one that is stopped hears nothing
         elif isinstance(effect, lifecycle.KillProcessGroup):
             if self._process is not None:
@@ -317,6 +323,7 @@ class Worker:
     # --- the process ---
 
     def _spawn(self) -> None:
+        self._group_signaled = False
         self._set_log_paths()
         self._refresh()
         try:
@@ -356,6 +363,7 @@ class Worker:
                 environment=environment_of(os.environ, config.env, self.environment, token),
                 stdout=stdout,
                 stderr=stderr,
+                inherit_stdin=bool(self.output and self.output.foreground),
             )
             record = replace(intent, pid=process.pid, start_ticks=process.start_ticks)
             book.write(record)

@@ -1,5 +1,7 @@
 """GPU counting, with a stand-in for the NVML library."""
 
+from __future__ import annotations
+
 from types import SimpleNamespace
 
 import pytest

@@ -61,7 +61,7 @@ def test_a_node_by_itself_needs_no_first_one(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_outside_of_srun_the_remedy_is_said() -> None:
-    with pytest.raises(UsageError, match="outside a Slurm job.*srun procguard-run"):
+    with pytest.raises(UsageError, match=r"outside a Slurm job.*srun procguard-run"):
         parse(["--from-slurm", "train.py"], {})
     with pytest.raises(UsageError, match="batch script"):
         parse(["--from-slurm", "train.py"], {"SLURM_JOB_ID": "1"})

@@ -106,3 +106,17 @@ def test_a_console_that_somebody_made_non_blocking_is_not_gone(tee: Tee, tmp_pat
     threading.Thread(target=end, daemon=True).start()
     with os.fdopen(reading, "rb") as console:
         assert console.read() == MORE_THAN_A_PIPE_HOLDS
+
+
+def test_latest_state_of_a_progress_bar_is_shown_once(tee: Tee, tmp_path: Path) -> None:
+    path = tmp_path / "a"
+    reading, writing = os.pipe()
+    with path.open("wb", buffering=0) as file:
+        tee.follow(path, "", [Sink(writing)])
+        for written, expected in ((b"\r1/2", b"1/2\n"), (b"\r2/2", b"2/2\n"), (b"\ndone\n", b"done\n")):
+            file.write(written)
+            assert select.select([reading], [], [], DEADLINE_S)[0]
+            assert os.read(reading, 100) == expected
+    tee.end_all()
+    os.close(reading)
+    os.close(writing)

@@ -1,0 +1,118 @@
+"""Translates torchrun's address options into a way for the nodes to meet. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from enum import Enum, auto
+from typing import Any, NamedTuple
+
+from procguard.errors import UsageError
+
+LOOPBACK = "127.0.0.1"
+MASTER_PORT, C10D_PORT, LIGHTHOUSE_PORT = 29500, 29400, 29510
+PORT_OFFSET = 10
+PORT_MAX = 65_535
+NO_ID = "none"
+
+
+class Mode(Enum):
+    """How the nodes of a job find each other."""
+
+    SINGLE = auto()
+    """There are no other nodes."""
+    STATIC = auto()
+    """Node 0 hosts a lighthouse, and every node knows its rank."""
+    ELECTED = auto()
+    """A node on the endpoint's host starts a lighthouse, which assigns the ranks."""
+    EXTERNAL = auto()
+    """The endpoint is a lighthouse."""
+    TORCH = auto()
+    """A backend from torch's rendezvous registry."""
+
+
+class Nodes(NamedTuple):
+    """The rendezvous options of one node."""
+
+    run_id: str
+    nodes: tuple[int, int]
+    local_world_size: int
+    max_restarts: int
+    endpoint: str = ""
+    conf: Mapping[str, Any] = {}
+    node_rank: int | None = None
+    master_addr: str | None = None
+    master_port: int | None = None
+    local_addr: str | None = None
+    backend: str = "static"
+
+
+class Plan(NamedTuple):
+    """The mode and its address. For SINGLE and STATIC, rank 0 listens there; port 0 means any."""
+
+    mode: Mode
+    host: str = ""
+    port: int = 0
+
+
+def resolve(job: Nodes, *, has_keys: bool = False) -> Plan:
+    """Apply torchrun's precedence rules, assuming that no lighthouse is listening at the endpoint yet."""
+    least, most = job.nodes
+    if job.backend == "c10d":
+        host, port = split(job.endpoint or "localhost", C10D_PORT)
+        if most == 1 or (port == 0 and least == 1):
+            return Plan(Mode.SINGLE, job.local_addr or LOOPBACK)
+        plan = Plan(Mode.ELECTED, host, port)
+    elif not job.endpoint:
+        host = (job.master_addr or "").strip("[]")
+        if most == 1:
+            local = job.local_addr if job.master_port is None else None
+            return Plan(Mode.SINGLE, host or local or LOOPBACK, job.master_port or 0)
+        plan = Plan(
+            Mode.STATIC, host or LOOPBACK, MASTER_PORT if job.master_port is None else job.master_port
+        )
+    elif job.backend == "procguard" or "://" in job.endpoint:
+        return Plan(Mode.EXTERNAL)
+    else:
+        host, port = split(job.endpoint, LIGHTHOUSE_PORT)
+        if job.backend != "static":
+            return Plan(Mode.TORCH, host, port)
+        has_no_rank = most > 1 and job.node_rank is None
+        if (
+            port
+            and may_be_shared(job)
+            and (has_keys or has_no_rank or least < most or port == LIGHTHOUSE_PORT)
+        ):
+            return Plan(Mode.EXTERNAL)
+        if most == 1:
+            return Plan(Mode.SINGLE, host, port)
+        plan = Plan(Mode.STATIC, host, port)
+    if not plan.port:
+        option = "--rdzv-endpoint" if job.endpoint else "--master-port"
+        raise UsageError(
+            f"{option}: port 0 works only on a single node. Use the same fixed port on all nodes."
+        )
+    return plan
+
+
+def may_be_shared(job: Nodes) -> bool:
+    """Whether the options allow for a separately started lighthouse at the endpoint."""
+    return bool(job.endpoint) and job.run_id not in ("", NO_ID) and "is_host" not in job.conf
+
+
+def split(endpoint: str, default_port: int) -> tuple[str, int]:
+    """Parse ``HOST``, ``HOST:PORT``, ``[IPV6]``, ``[IPV6]:PORT`` or ``IPV6:PORT``."""
+    match = re.fullmatch(r"(\[[\w:.%-]+\]|[\w.-]+|[\w.]*:[\w:.]*(?=:))(?::([0-9]{1,5}))?", endpoint.strip())
+    if not match or int(match[2] or 0) > PORT_MAX:
+        raise UsageError(f"--rdzv-endpoint: {endpoint!r} is not a valid address. Use HOST or HOST:PORT.")
+    return match[1].strip("[]"), int(match[2] or default_port)
+
+
+def lighthouse_ports(port: int) -> tuple[int, ...]:
+    """The ports at which a job's own lighthouse may listen, in order of preference.
+
+    A lighthouse also uses the next port, so the first choices of adjacent jobs overlap. Their second choices
+    are distinct even numbers.
+    """
+    offsets = PORT_OFFSET, 2001 if port % 2 else 1000
+    return tuple(port + offset if port + offset < PORT_MAX else port - offset for offset in offsets)

@@ -1,0 +1,3 @@
+"""Accepts torch's own launcher objects. torch is imported only for jobs that use them."""
+
+from __future__ import annotations

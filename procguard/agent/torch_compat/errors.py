@@ -1,0 +1,24 @@
+"""An exception that programs written for either launcher can catch."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError as TorchError
+
+from procguard import errors
+
+
+class ChildFailedError(errors.ChildFailedError, TorchError):
+    """Both ProcGuard's and torch's ``ChildFailedError``."""
+
+    def __init__(self, message: str, failures: Mapping[int, Any]) -> None:
+        Exception.__init__(self, message)
+        self.failures = dict(failures)
+
+    def get_first_failure(self) -> tuple[int, Any]:
+        """Return the first failure, with the missing-file placeholder that torch's ``@record`` needs."""
+        rank, failure = super().get_first_failure()
+        return rank, replace(failure, error_file=failure.error_file or "<N/A>")

@@ -1,0 +1,72 @@
+"""The torchrun options that are delegated to torch: log layouts, NUMA binding and rendezvous backends."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from importlib import import_module
+from typing import Any
+
+from procguard.agent.endpoints import NO_ID, Nodes
+from procguard.agent.files.logs import DefaultLogsSpecs, Std
+from procguard.errors import UsageError
+
+
+def logs_specs(name: str, options: DefaultLogsSpecs) -> Any:
+    """Instantiate the ``LogsSpecs`` class that is registered under this name."""
+    from importlib.metadata import entry_points
+
+    found = entry_points(group="torchrun.logs_specs")
+    if name not in found.names:
+        raise UsageError(
+            f"--logs-specs: no torchrun.logs_specs entry point is named {name!r}. Install its package."
+        )
+    std = _load("--logs-specs", "distributed.elastic.multiprocessing", "Std")
+
+    def convert(streams: Any) -> Any:
+        return std(int(streams)) if isinstance(streams, Std) else {r: convert(s) for r, s in streams.items()}
+
+    return found[name].load()(
+        log_dir=options.log_dir,
+        redirects=convert(options.redirects),
+        tee=convert(options.tee),
+        local_ranks_filter=options.local_ranks_filter,
+    )
+
+
+def numa_options(mode: str) -> Any:
+    """Build torch's ``NumaOptions`` for a value of ``--numa-binding``."""
+    affinity = _load("--numa-binding", "numa.binding", "AffinityMode")(mode)
+    return _load("--numa-binding", "numa.binding", "NumaOptions")(affinity_mode=affinity)
+
+
+def bind_numa(command: Sequence[str], local_rank: int, options: Any) -> list[str]:
+    """Wrap a command so that it runs on the CPUs closest to its GPU."""
+    wrap = _load("--numa-binding", "numa.binding", "_maybe_wrap_command_args_with_numa_binding")
+    try:
+        return list(wrap(tuple(command), gpu_index=local_rank, numa_options=options))
+    except (AssertionError, OSError, RuntimeError, ValueError) as error:
+        raise UsageError(
+            f"--numa-binding: cannot bind local rank {local_rank} ({error}). It requires a GPU and numactl."
+        ) from error
+
+
+def rendezvous_backend(job: Nodes) -> Any:
+    """Create a handler from torch's registry."""
+    option = f"--rdzv-backend {job.backend}"
+    parameters = _load(option, "distributed.elastic.rendezvous", "RendezvousParameters")
+    create = _load(option, "distributed.elastic.rendezvous.registry", "get_rendezvous_handler")
+    try:
+        return create(
+            parameters(job.backend, job.endpoint, job.run_id or NO_ID, *job.nodes, job.local_addr, **job.conf)
+        )
+    except (ImportError, ValueError) as error:
+        raise UsageError(f"{option} is unavailable ({error}). Use c10d, static, or procguard.") from error
+
+
+def _load(option: str, module: str, name: str) -> Any:
+    try:
+        return getattr(import_module(f"torch.{module}"), name)
+    except (ImportError, AttributeError) as error:
+        raise UsageError(
+            f"{option} requires torch.{module}.{name} ({error}). Install or upgrade PyTorch."
+        ) from None

@@ -1,0 +1,149 @@
+"""Runs the agent on a torch ``RendezvousHandler``.
+
+The handler forms the rounds. Worker counts, failures, heartbeats and the exit barrier go through its store.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import threading
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any
+
+from procguard.client.rendezvous.rounds import Node, Round
+from procguard.errors import RendezvousClosed
+from procguard.system.servers import HeldPort
+
+POLL_S = 0.1
+KEEP_ALIVE_S = 15.0
+LINGER_S = 5.0
+"""This process may host the store, so it stays until the other nodes have read the result."""
+
+
+class TorchRendezvous:
+    """Implements ``Rendezvous``. As with torch's agent, the caller shuts the handler down."""
+
+    def __init__(self, handler: Any, local_world_size: int, max_restarts: int) -> None:
+        self.run_id: str = handler.get_run_id()
+        self.worker_environment: Mapping[str, str] = {}
+        self._handler, self._size, self._max_restarts = handler, local_world_size, max_restarts
+        self._round = Round(0, 0, 0, (), "", 0)
+        self._restarts = 0
+        self._store: Any = None
+        self._port: HeldPort | None = None
+        self._reason = ""
+        self._succeeded = False
+        self._callbacks: list[Callable[[], None]] = []
+        self._done = threading.Event()
+        self._watcher: threading.Thread | None = None
+
+    def join(self) -> Round:
+        """Wait for the next round."""
+        from torch.distributed import PrefixStore
+
+        self.leave()
+        if self._store is not None and self._store.add("closed", 0):
+            raise RendezvousClosed(f"run {self.run_id!r} failed: {self._reason}")
+        formed = self._handler.next_rendezvous()
+        # The static backend returns the same store for every round.
+        generation = (formed.store.add("procguard/joined", 1) - 1) // formed.world_size
+        self._store = PrefixStore(f"procguard/{generation}", formed.store)
+        self._port = HeldPort()
+        own = socket.gethostname(), self._size, self._restarts, self._port.port
+        self._store.set(f"node/{formed.rank}", json.dumps(own))
+        offers = [json.loads(self._store.get(f"node/{rank}")) for rank in range(formed.world_size)]
+        hosts, sizes, restarts, ports = zip(*offers, strict=True)
+        self._restarts, self._reason = max(restarts), ""
+        nodes, master = tuple(map(Node, hosts, hosts, sizes)), formed.bootstrap_store_info.master_addr
+        self._round = Round(self._round.number + 1, self._restarts, formed.rank, nodes, master, ports[0])
+        self._done = threading.Event()
+        self._watcher = threading.Thread(target=self._watch, args=(self._done,), daemon=True)
+        self._watcher.start()
+        return self._round
+
+    def waits_for(self) -> str:
+        """Describe what ``join`` is waiting for."""
+        return f"torch's {self._handler.get_backend()} rendezvous"
+
+    def called_off(self) -> str:
+        """Why the current round was canceled, or an empty string."""
+        return self._reason
+
+    def on_called_off(self, callback: Callable[[], None]) -> None:
+        """Register a callback for canceled rounds."""
+        self._callbacks.append(callback)
+
+    def workers_failed(self, text: str) -> bool:
+        """Report a failure to all nodes, and return whether a restart is allowed."""
+        self._restarts += 1
+        may_restart = self._restarts <= self._max_restarts
+        self._cancel(f"workers failed on {socket.gethostname()}: {text}", closed=not may_restart)
+        return may_restart
+
+    def finished(self) -> None:
+        """Report that this node's workers succeeded."""
+        with suppress(Exception):  # the watcher reports a broken store
+            self._store.add("finished", 1)
+
+    def all_finished(self, timeout_s: float) -> bool:
+        """Wait until every node's workers have succeeded."""
+        self._done.wait(min(timeout_s, threading.TIMEOUT_MAX))
+        return self._succeeded
+
+    def close(self, reason: str) -> None:
+        """Finish the run on all nodes."""
+        self.leave()
+        if not self._succeeded:
+            self._cancel(reason, closed=True)
+        deadline = time.monotonic() + LINGER_S
+        with suppress(Exception):  # the store's host may have exited
+            self._store.add("exited", 1)
+            while self._store.add("exited", 0) < len(self._round.nodes) and time.monotonic() < deadline:
+                time.sleep(POLL_S)
+
+    def leave(self) -> None:
+        """Stop taking part in the current round."""
+        self._done.set()
+        if self._watcher:
+            self._watcher.join(LINGER_S)
+        if self._port:
+            self._port.close()
+
+    def _cancel(self, reason: str, *, closed: bool = False) -> None:
+        with suppress(Exception):  # the other nodes see a broken store themselves
+            self._store.add("closed", int(closed))
+            self._store.set("reason", reason)
+            self._store.add("canceled", 1)
+
+    def _watch(self, done: threading.Event) -> None:
+        try:
+            reason = self._poll(done)
+        except Exception as error:  # noqa: BLE001 - each backend has its own exception types
+            reason = f"the rendezvous store is unreachable: {error}"
+        if reason and not done.is_set():
+            self._reason = reason
+            for callback in self._callbacks:
+                callback()
+        done.set()
+
+    def _poll(self, done: threading.Event) -> str:
+        """Each node monitors the heartbeat counter of the next one."""
+        store, rank, count = self._store, self._round.group_rank, len(self._round.nodes)
+        neighbor, last_count, changed_at = (rank + 1) % count, 0, time.monotonic()
+        while not done.wait(POLL_S):
+            store.add(f"heartbeat/{rank}", 1)
+            if (finished := store.add("finished", 0)) == count:
+                self._succeeded = True
+                break
+            if store.add("canceled", 0):
+                return str(store.get("reason").decode())
+            if (heartbeats := store.add(f"heartbeat/{neighbor}", 0)) != last_count:
+                last_count, changed_at = heartbeats, time.monotonic()
+            elif time.monotonic() - changed_at > KEEP_ALIVE_S:
+                self._cancel(f"node {neighbor} was lost: no heartbeat for {KEEP_ALIVE_S:g} s")
+            if not finished and self._handler.num_nodes_waiting():
+                self._cancel("a node is waiting to join")
+        return ""

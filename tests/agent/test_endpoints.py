@@ -1,0 +1,47 @@
+"""Address rules that the differential test cannot run: default ports, remote hosts and lighthouses."""
+
+from __future__ import annotations
+
+import pytest
+
+from procguard.agent.endpoints import Mode, Nodes, Plan, lighthouse_ports, resolve, split
+from procguard.errors import UsageError
+
+JOB = Nodes("job", (2, 2), 1, 0)
+
+
+@pytest.mark.parametrize(
+    ("options", "plan"),
+    [
+        ({}, Plan(Mode.STATIC, "127.0.0.1", 29500)),
+        ({"master_addr": "[::1]"}, Plan(Mode.STATIC, "::1", 29500)),
+        ({"backend": "c10d", "endpoint": "a", "master_addr": "b"}, Plan(Mode.ELECTED, "a", 29400)),
+        ({"backend": "c10d"}, Plan(Mode.ELECTED, "localhost", 29400)),
+        ({"endpoint": "a:7", "node_rank": 1}, Plan(Mode.STATIC, "a", 7)),
+        ({"endpoint": "a:7"}, Plan(Mode.EXTERNAL)),
+        ({"endpoint": "a", "node_rank": 1}, Plan(Mode.EXTERNAL)),
+        ({"endpoint": "a:7", "node_rank": 1, "backend": "procguard"}, Plan(Mode.EXTERNAL)),
+    ],
+)
+def test_resolve(options, plan):
+    assert resolve(JOB._replace(**options)) == plan
+
+
+def test_keys_prevent_an_unauthenticated_fallback():
+    assert resolve(JOB._replace(endpoint="a:7", node_rank=0), has_keys=True).mode is Mode.EXTERNAL
+
+
+def test_port_0_is_rejected_for_several_nodes():
+    with pytest.raises(UsageError, match="--master-port: port 0"):
+        resolve(JOB._replace(master_port=0))
+
+
+@pytest.mark.parametrize("text", ["a", " a_b.c-d:0 ", "10.0.0.1:65535", "[::1]", "[fd00::2]:7", "fd00::2:7"])
+def test_endpoints_are_split_like_torch(text):
+    utils = pytest.importorskip("torch.distributed.elastic.rendezvous.utils")
+    assert split(text, 5) == utils.parse_rendezvous_endpoint(text, 5)
+
+
+def test_fallback_ports_do_not_overlap():
+    used = [lighthouse_ports(port)[1] + extra for port in range(29500, 30000) for extra in (0, 1)]
+    assert len(set(used)) == len(used)

@@ -1,0 +1,102 @@
+"""The Python API with torch's own configuration objects, handlers and exceptions."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+pytest.importorskip("torch")
+
+from torch.distributed.elastic.multiprocessing import DefaultLogsSpecs, Std
+from torch.distributed.elastic.multiprocessing.errors import ChildFailedError, record
+from torch.distributed.launcher.api import LaunchConfig
+
+from procguard import agent
+from procguard.agent.endpoints import Nodes
+from procguard.agent.torch_compat import plugins, rendezvous
+from tests.agent.conftest import REPOSITORY
+from tests.lighthouse.running import free_ports
+
+
+def config(tmp_path, **options):
+    logs = DefaultLogsSpecs(str(tmp_path), redirects=Std.OUT)
+    return LaunchConfig(1, 1, 1, logs, rdzv_backend="c10d", rdzv_endpoint="localhost:0", **options)
+
+
+def test_queue_and_shared_value_survive_a_restart(tmp_path):
+    """Runs in a subprocess, because multiprocessing's resource tracker lives as long as its parent."""
+    command = [sys.executable, "-m", "tests.agent.scripts.functions", str(tmp_path)]
+    assert subprocess.check_output(command, cwd=REPOSITORY, text=True, timeout=120) == "{0: 'done'} 1 2 2\n"
+
+
+def test_failure_is_torchs_child_failed_error(tmp_path):
+    with pytest.raises(ChildFailedError) as raised:
+        record(agent.elastic_launch(config(tmp_path, max_restarts=0), "sh"))("-c", "echo hi; kill -9 $$")
+    assert isinstance(raised.value, agent.ChildFailedError)
+    assert (raised.value.name, raised.value.failures[0].signal_name()) == ("sh", "SIGKILL")
+    assert [path.read_text() for path in tmp_path.glob("*/attempt_0/0/stdout.log")] == ["hi\n"]
+
+
+def test_logs_specs_entry_point_is_instantiated(tmp_path):
+    options = agent.DefaultLogsSpecs(str(tmp_path), agent.Std.OUT, {1: agent.Std.ERR})
+    assert plugins.logs_specs("default", options) == DefaultLogsSpecs(str(tmp_path), Std.OUT, {1: Std.ERR})
+
+
+def test_timer_file_may_be_an_empty_placeholder(tmp_path, monkeypatch):
+    path = tmp_path / "timers"
+    path.touch()
+    monkeypatch.setenv(agent.TORCHELASTIC_ENABLE_FILE_TIMER, "1")
+    monkeypatch.setenv(agent.TORCHELASTIC_TIMER_FILE, str(path))
+    assert agent.elastic_launch(config(tmp_path), "test")("-p", str(path)) == {0: None}
+
+
+def test_numa_binding_uses_the_cpus_that_torch_selects(tmp_path, monkeypatch):
+    """The GPU topology and numactl are stand-ins."""
+    binding = pytest.importorskip("torch.numa.binding")
+    monkeypatch.setattr(binding, "_get_validated_logical_cpus_to_bind_to", lambda **_: {4, 5})
+    (tmp_path / "numactl").write_text('#!/bin/sh\necho "$@"')
+    (tmp_path / "numactl").chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    agent.elastic_launch(config(tmp_path, numa_options=plugins.numa_options("node")), "train")()
+    assert next(tmp_path.rglob("stdout.log")).read_text() == "--physcpubind=4-5 train\n"
+
+
+def handlers(backend):
+    job = Nodes("job", (2, 2), 1, 0, f"127.0.0.1:{free_ports()}", local_addr="127.0.0.1", backend=backend)
+    settings = {"timeout": 60, "join_timeout": 60}
+    return [plugins.rendezvous_backend(job._replace(conf={"rank": rank, **settings})) for rank in (0, 1)]
+
+
+@pytest.mark.parametrize("max_restarts", [0, 1])
+@pytest.mark.parametrize("backend", ["static", pytest.param("c10d", marks=pytest.mark.chaos)])
+def test_nodes_on_torch_handlers_share_their_result(tmp_path, backend, max_restarts):
+    script = f"id=$TORCHELASTIC_RESTART_COUNT-$RANK-$WORLD_SIZE; touch {tmp_path}/$id; [ $id != 0-2-3 ]"
+
+    def run(handler, size):
+        spec = agent.WorkerSpec(
+            "w", size, handler, entrypoint="sh", args=("-c", script), max_restarts=max_restarts
+        )
+        return agent.LocalElasticAgent(spec, agent.DefaultLogsSpecs(os.devnull)).run().is_failed()
+
+    both = handlers(backend)
+    with ThreadPoolExecutor() as pool:
+        assert list(pool.map(run, both, (1, 2))) == [not max_restarts] * 2
+    for handler in both:
+        handler.shutdown()
+    assert sorted(path.name for path in tmp_path.glob("1-*")) == ["1-0-3", "1-1-3", "1-2-3"] * max_restarts
+
+
+def test_lost_node_on_a_torch_handler_is_not_a_success(monkeypatch):
+    monkeypatch.setattr(rendezvous, "KEEP_ALIVE_S", 0.3)
+    nodes = [rendezvous.TorchRendezvous(handler, 1, 0) for handler in handlers("static")]
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(rendezvous.TorchRendezvous.join, nodes))
+    nodes[0].finished()
+    nodes[1].leave()
+    assert not nodes[0].all_finished(30)
+    assert "heartbeat" in nodes[0].called_off()
+    nodes[0].leave()
