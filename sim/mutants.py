@@ -272,7 +272,7 @@ MUTANTS = (
     Mutant(
         "a restarted lighthouse does not wait for its nodes",
         "lighthouse.rendezvous.requests:RendezvousRequests.decide",
-        "settling = self._timers.runs(Timer.SETTLE) or self._timers.runs(Timer.NODES_RETURN, run)",
+        "settling |= self._timers.runs(Timer.NODES_RETURN, job)",
         "settling = False",
         _rounds,
     ),
