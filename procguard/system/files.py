@@ -14,6 +14,7 @@ from pathlib import Path
 LOCK_POLL_S = 0.01
 _PID_BYTES_MAX = 20
 _SYMLINKS_MAX = 40
+_FULL_BELOW_BYTES = 1 << 20
 _DESCRIPTOR_PATH = re.compile(r"/(?:dev|proc/(?P<pid>self|\d+))/fd/(?P<fd>\d+)")
 
 
@@ -118,7 +119,9 @@ def is_disk_full(path: Path) -> bool:
         usage = os.statvfs(path)
     except OSError:
         return False
-    return (usage.f_blocks > 0 and usage.f_bavail == 0) or (usage.f_files > 0 and usage.f_favail == 0)
+    # A full disk rarely has exactly zero blocks free: every failed write or deleted record releases a few.
+    no_blocks = usage.f_bavail * usage.f_frsize < _FULL_BELOW_BYTES and usage.f_bavail < usage.f_blocks / 10
+    return no_blocks or (usage.f_files > 0 and usage.f_favail == 0)
 
 
 def lock_file(path: Path, mode: int = 0o600) -> int:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.system.files import Locked, lock_file, locked_folder, replace_file
+from procguard.system.files import Locked, is_disk_full, lock_file, locked_folder, replace_file
 
 DEADLINE_S = 30.0
 
@@ -90,3 +90,19 @@ def test_those_who_lock_a_folder_take_turns(tmp_path: Path) -> None:
     with locked_folder(tmp_path):
         assert go_on.is_set()
     holder.join()
+
+
+@pytest.mark.parametrize(
+    ("blocks", "free", "inodes", "full"),
+    [
+        (10**6, 3, 9, True),
+        (10**6, 999, 0, True),
+        (10**6, 999, 9, False),
+        (64, 50, 9, False),
+        (0, 0, 9, False),
+    ],
+)
+def test_disk_is_full_when_blocks_or_inodes_run_out(monkeypatch, blocks, free, inodes, full):
+    usage = os.statvfs_result((4096, 4096, blocks, free, free, 100, inodes, inodes, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda path: usage)
+    assert is_disk_full(Path()) is full

@@ -193,7 +193,7 @@ class LogFiles:
     def _check_free_space(self, folders: set[Path]) -> None:
         self.full_directories = tuple(sorted(filter(is_disk_full, folders)))
         for folder in self.full_directories:
-            self._report(f"space {folder}", f"{folder}: the disk is full; worker output is being lost")
+            self._report(f"space {folder}", f"{folder}: the disk is full; worker output may be lost")
 
     def _report(self, about: str, text: str) -> None:
         """Say it at most once a minute."""
