@@ -29,7 +29,13 @@ def draw(report: Json, path: Path) -> None:
             seconds = (case["p50"] or case["min"] or 1000 * case["limit_s"]) / 1000
             axes.barh(y, seconds, height=0.36, color=color, alpha=1 if case["p50"] else 0.3)
             label = f"{library}: {result(case)}"
-            axes.annotate(label, (seconds if case["p50"] else LEFT_S, y), (4, 0), textcoords="offset points", va="center")
+            axes.annotate(
+                label,
+                (seconds if case["p50"] else LEFT_S, y),
+                (4, 0),
+                textcoords="offset points",
+                va="center",
+            )
     axes.set(xscale="log", xlim=(LEFT_S, RIGHT_S), xlabel="Seconds (log scale); pale bars are lower bounds")
     axes.xaxis.set_major_formatter("{x:,g}")
     axes.set_yticks(range(len(rows)), [f"{FAULTS[fault]}, {settings}" for fault, settings in rows])
