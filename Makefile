@@ -53,7 +53,7 @@ $(OLDEST)/.ready: pyproject.toml .ci/oldest.py
 
 check: lint test
 
-# Some 35 minutes, on a machine that should have nothing else to do. ONLY=quorum measures that alone.
+# About 50 minutes, on a machine that should have nothing else to do. ONLY=quorum measures that alone.
 bench: $(PEERS)/.ready
 	$(PEERS)/bin/python -m benchmarks.page --measure $(ONLY:%=--only %)
 
@@ -72,6 +72,17 @@ test-gpu: $(READY)
 # The pictures in docs/img, of real processes: two minutes. Needs chromium and pngquant.
 screenshots: $(READY)
 	$(BIN)/python -m tests.web.screenshots
+
+.PHONY: docs
+docs: $(VENV)/.docs-ready
+	$(BIN)/python -m sphinx --quiet --fresh-env --fail-on-warning docs build/docs
+	@echo 'Open build/docs/index.html'
+
+$(VENV)/.docs-ready: pyproject.toml
+	@$(CHECK_PYTHON)
+	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[docs]'
+	touch $@
 
 lint: $(READY)
 	$(BIN)/ruff format --check .

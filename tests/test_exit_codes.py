@@ -1,4 +1,4 @@
-"""The table of exit codes in docs/deployment/kubernetes.md is that of the module."""
+"""The table of exit codes in docs/reference/exit-codes.md is that of the module."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from tests.lighthouse.running import REPOSITORY
 
 
 def test_the_page_has_each_code_and_no_other() -> None:
-    page = (REPOSITORY / "docs" / "deployment" / "kubernetes.md").read_text(encoding="utf-8")
-    _, _, table = page.partition("| exit code |")
+    page = (REPOSITORY / "docs" / "reference" / "exit-codes.md").read_text(encoding="utf-8")
+    _, _, table = page.partition("| Code |")
     told = re.findall(r"^\| (\d+)(?: \+ N)? \|", table.partition("\n\n")[0], re.MULTILINE)
     known = [value for value in vars(exit_codes).values() if type(value) is int]
     assert list(map(int, told)) == sorted(known)

@@ -111,7 +111,7 @@ def lines_of(page: str) -> dict[str, list[str]]:
     sections = dict(re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", page, re.DOTALL | re.MULTILINE))
     return {
         title: [
-            line for block in re.findall(r"```\n(.*?)```", text, re.DOTALL) for line in block.splitlines()
+            line for block in re.findall(r"```bash\n(.*?)```", text, re.DOTALL) for line in block.splitlines()
         ]
         for title, text in sections.items()
     }
@@ -129,8 +129,7 @@ def test_the_scripts_look_for_all_that_a_manager_needs() -> None:
 
 
 def test_on_one_machine(clone: Clone) -> None:
-    get_it, start_manager, start_worker, *asks = lines_of(PAGE.read_text())["On one machine"]
-    assert get_it.startswith("git clone")
+    start_manager, start_worker, *asks = lines_of(PAGE.read_text())["On one machine"]
     clone.start_manager(start_manager)
     launcher = clone.begin(start_worker)
     first = until(lambda: clone.pid_of("worker1"), "the worker runs")

@@ -1,0 +1,32 @@
+"""Runs the scripts of docs/guides/frameworks.md unchanged, each as a single replica."""
+
+from __future__ import annotations
+
+import runpy
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+from tests.docs.pages import code_blocks
+from tests.lighthouse.running import Lighthouse
+
+pytestmark = pytest.mark.filterwarnings("ignore")  # the frameworks have many to give
+
+
+@pytest.mark.parametrize("number", [1, 2], ids=["lightning", "transformers"])
+def test_a_script(
+    number: int, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    package = request.node.callspec.id
+    if find_spec(package) is None:
+        pytest.skip(f"{package} is not installed: pip install 'procguard[{package}]'")
+    common, *scripts = code_blocks("docs/guides/frameworks.md", "python")
+    assert len(scripts) == 2
+    (tmp_path / "train.py").write_text(common + scripts[number - 1])
+    monkeypatch.chdir(tmp_path)
+    with Lighthouse("--port=0").listening() as running:
+        monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", f"127.0.0.1:{running.port}")
+        trained = runpy.run_path("train.py")
+    learned = trained["loss"](trained["model"](trained["dataset"].tensors[0]), trained["dataset"].tensors[1])
+    assert learned.item() < 1, "of 2.3 at first"

@@ -1,0 +1,111 @@
+"""Runs the quickstart, the README example and the loops of the training guide."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.docs.pages import code_blocks
+from tests.guard.processes import until
+from tests.lighthouse.running import DEADLINE_S, REPOSITORY, Lighthouse, free_ports
+
+torch = pytest.importorskip("torch")
+
+QUICKSTART = "docs/getting-started/quickstart.md"
+
+
+@pytest.fixture
+def terminal(tmp_path):
+    """Starts a documented command on a free port. Returns its process and the file with its output."""
+    port = str(free_ports())
+    environ = {
+        **os.environ,
+        "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
+        "PYTHONPATH": str(REPOSITORY),
+        "XDG_STATE_HOME": str(tmp_path),
+        "OMP_NUM_THREADS": "1",
+    }
+    with ExitStack() as stack:
+
+        def start(command):
+            output = tmp_path / f"{len(list(tmp_path.glob('*.out')))}.out"
+            words = ["env", *command.replace("29510", port).split()]
+            with output.open("w") as file:
+                process = stack.enter_context(subprocess.Popen(words, cwd=tmp_path, env=environ, stdout=file))
+            stack.callback(process.kill)
+            return process, output
+
+        yield start
+
+
+@pytest.fixture
+def lighthouse(monkeypatch):
+    with Lighthouse("--port=0").listening() as running:
+        monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", f"127.0.0.1:{running.port}")
+        yield
+
+
+def steps(output, replicas, after=0):
+    printed = re.findall(rf"step (\d+): {replicas} replicas", output.read_text())
+    return [step for step in map(int, printed) if step > after]
+
+
+def test_quickstart_survives_a_kill_and_heals(terminal, tmp_path):
+    (script,) = code_blocks(QUICKSTART, "python")
+    (tmp_path / "train.py").write_text(script)
+    serve, first, second, status, failures, _demo = code_blocks(QUICKSTART, "bash")
+
+    def output_of(command):
+        process, output = terminal(command)
+        assert process.wait(DEADLINE_S) == 0
+        return output.read_text()
+
+    terminal(serve)
+    _, survivor = terminal(first)
+    victim, _ = terminal(second)
+    together = until(lambda: steps(survivor, 2), "both replicas train")[-1]
+    assert str(victim.pid) in output_of(status)
+
+    victim.kill()
+    alone = until(lambda: steps(survivor, 1, after=together), "the survivor continues")[-1]
+    assert "SIGKILL" in output_of(failures)
+
+    _, restarted = terminal(second)
+    assert until(lambda: steps(restarted, 2), "the restarted replica trains")[0] > alone
+    assert steps(restarted, 1) == []
+
+
+def test_readme_example_learns_the_sum(lighthouse):
+    (script,) = code_blocks("README.md", "python")
+    script, count = re.subn(r"loader.epoch < \d+", "loader.epoch < 4", script)
+    assert count == 1
+    names = {}
+    exec(script, names)
+    torch.testing.assert_close(names["model"].weight, torch.ones(1, 16), atol=0.01, rtol=0)
+
+
+@pytest.mark.parametrize(("block", "step_count"), [(0, 80), (1, 100)], ids=["basic", "accumulation"])
+def test_training_guide_loop_learns_the_sum(lighthouse, block, step_count):
+    from procguard.adapters.torch import prepare
+
+    torch.manual_seed(0)
+    features, model = torch.randn(256, 4), torch.nn.Linear(4, 1)
+    dataset = torch.utils.data.TensorDataset(features, features.sum(1, keepdim=True))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    names = {
+        "prepare": prepare,
+        "model": model,
+        "optimizer": optimizer,
+        "scheduler": torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999),
+        "loader": torch.utils.data.DataLoader(dataset, 32),
+        "loss_fn": torch.nn.MSELoss(),
+    }
+    exec(code_blocks("docs/guides/training.md", "python")[block], names)
+    assert names["manager"].current_step() == step_count
+    torch.testing.assert_close(model.weight, torch.ones(1, 4), atol=0.01, rtol=0)

@@ -1,0 +1,47 @@
+"""Checks the handwritten reference pages against the code, and the pages that Sphinx does not build."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import fields
+
+import pytest
+
+from procguard.config import ConfigLoader, LighthouseConfig
+from procguard.env import TrainerSettings, WorkerSettings
+from tests.docs.pages import code_blocks, text_of
+from tests.lighthouse.running import REPOSITORY
+
+
+def test_every_trainer_and_worker_variable_is_documented():
+    declared = {each.metadata["variable"].name for each in fields(TrainerSettings) + fields(WorkerSettings)}
+    documented = re.findall(r"`(\w+)`", text_of("docs/reference/environment-variables.md"))
+    assert declared - set(documented) == set()
+
+
+def test_documented_lighthouse_timeouts_are_the_defaults():
+    rows = re.findall(r"\| `(\w+_ms)` \| ([\d,]+) \|", text_of("docs/concepts/timeouts.md"))
+    defaults = {name: value for name, value in LighthouseConfig() if name.endswith("_ms")}
+    assert {name: int(value.replace(",", "")) for name, value in rows} == defaults
+
+
+def test_guard_guide_configuration_loads(tmp_path):
+    path = tmp_path / "guard.yaml"
+    path.write_text(code_blocks("docs/guides/guard.md", "yaml")[0])
+    assert [worker.worker_id for worker in ConfigLoader(path).load().workers] == ["trainer-0", "trainer-1"]
+
+
+@pytest.mark.parametrize("page", ["README.md", "README.zh-CN.md", "examples/ddp_proactive/README.md"])
+def test_readme_links_resolve(page):
+    targets = re.findall(r"\]\((?!http)([^)#]+)", text_of(page))
+    assert targets
+    assert [target for target in targets if not ((REPOSITORY / page).parent / target).exists()] == []
+
+
+@pytest.mark.parametrize("language", ["python", "bash"])
+def test_both_readmes_have_the_same_code(language):
+    english, chinese = (
+        [re.sub(r" +# .*", "", block) for block in code_blocks(page, language)]
+        for page in ("README.md", "README.zh-CN.md")
+    )
+    assert english == chinese != []
