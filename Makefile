@@ -58,7 +58,8 @@ bench: $(PEERS)/.ready
 	$(PEERS)/bin/python -m benchmarks.page --measure $(ONLY:%=--only %)
 
 chaos: $(READY)
-	$(BIN)/python -m pytest -q -m chaos
+	$(BIN)/python -m pytest -q -m chaos $(PARALLEL) tests/adapters/torch
+	$(BIN)/python -m pytest -q -m chaos --ignore tests/adapters/torch
 	$(BIN)/python -m benchmarks.soak
 	$(BIN)/python -m fuzz.codec
 	$(BIN)/python -m fuzz.live

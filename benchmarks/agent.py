@@ -88,7 +88,7 @@ class Node:
                 [sys.executable, "-m", *LAUNCHERS[scenario.launcher], *flags, *script],
                 stdout=log,
                 stderr=log,
-                env=environment | (C10D_ENVIRONMENT if scenario.launcher == TORCHRUN else {}),
+                env={**environment, **(C10D_ENVIRONMENT if scenario.launcher == TORCHRUN else {})},
             )
 
     def freeze(self) -> list[psutil.Process]:

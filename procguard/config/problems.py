@@ -123,7 +123,7 @@ def model_at(model: type[BaseModel], path: KeyPath) -> type[BaseModel] | None:
     for part in path:
         if isinstance(part, int):
             found = next(iter(get_args(found)), None)
-        elif isinstance(found, type) and BaseModel in found.__mro__ and part in found.model_fields:
+        elif BaseModel in getattr(found, "__mro__", ()) and part in found.model_fields:
             found = found.model_fields[part].annotation
         else:
             return None

@@ -99,7 +99,7 @@ class _StrictLoader(yaml.SafeLoader):
         self._merged_count = 0
         self._merging: set[int] = set()
 
-    def compose_node(self, parent: yaml.Node | None, index: Any) -> yaml.Node | None:
+    def compose_node(self, parent: yaml.Node | None, index: Any) -> Any:
         """Called by PyYAML for each node. Rejects an oversized collection without parsing the rest."""
         if parent is not None and len(parent.value) >= ITEMS_COUNT_MAX:
             raise _at(parent, f"more than {ITEMS_COUNT_MAX} entries; check that this is a configuration file")
