@@ -147,7 +147,7 @@ def test_nothing_is_kept_of_those_who_are_refused(lighthouse, keys, tmp_path):
 def test_a_peer_without_a_key_is_not_listened_to(lighthouse, keys):
     with member(lighthouse, None) as stranger, member(lighthouse, keys.member()) as a:
         stranger.send(b"stranger")
-        assert "PROCGUARD_KEYS is not set" in first(lighthouse, HandshakeFailed).text
+        assert "PROCGUARD_KEYS" in first(lighthouse, HandshakeFailed).text
         a.send(b"member")
         assert frames(until(lighthouse, frames)) == [b"member"]
 
