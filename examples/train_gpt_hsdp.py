@@ -20,6 +20,7 @@ import argparse
 import os
 import shutil
 import zlib
+from datetime import timedelta
 from pathlib import Path
 from pydoc_data.topics import topics
 from typing import Any
@@ -107,10 +108,11 @@ def connect_ranks() -> torch.device:
         torch.cuda.set_device(device)
     # torchrun keeps its store across restarts. The prefix hides the addresses of the previous attempt.
     store, rank, ranks = next(dist.rendezvous("env://"))
-    store = dist.PrefixStore(f"attempt-{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}", store)
-    dist.init_process_group(
-        "nccl" if device.type == "cuda" else "gloo", store=store, rank=rank, world_size=ranks
-    )
+    if os.environ.get("GROUP_WORLD_SIZE") == "1":  # each node counts restarts separately
+        store = dist.PrefixStore(f"attempt-{os.environ.get('TORCHELASTIC_RESTART_COUNT', '0')}", store)
+    backend = "nccl" if device.type == "cuda" else "gloo"
+    timeout = timedelta(minutes=30)  # longer than the Manager's
+    dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
     return device
 
 

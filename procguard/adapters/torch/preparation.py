@@ -17,7 +17,7 @@ from procguard.adapters.torch.elastic_loader import COPIED, ElasticLoader
 from procguard.adapters.torch.optimizer import Optimizer, Schedule
 from procguard.adapters.torch.parallelism import Parallelism, fsdp_modules, parallelism_of
 from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, foreign_parameter
-from procguard.adapters.torch.trainer_manager import join_for_trainer, process_group_for
+from procguard.adapters.torch.trainer_manager import PATIENCE, join_for_trainer, process_group_for
 from procguard.client.checkpoint.shards import is_dtensor, local
 from procguard.client.manager import Manager
 from procguard.errors import UsageError
@@ -135,7 +135,13 @@ def _join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int,
         if str(ranks or os.environ.get("WORLD_SIZE") or 1) == "1":
             return 0, 1
         backend = "nccl" if device.type == "cuda" else "gloo"
-        dist.init_process_group(backend, rank=-1 if rank is None else rank, world_size=ranks or -1)
+        store, rank, ranks = next(dist.rendezvous("env://", -1 if rank is None else rank, ranks or -1))
+        # torchrun keeps its store, with the previous attempt's addresses, across restarts. Each node counts
+        # restarts separately, so the count identifies the attempt only in a single-node replica.
+        if os.environ.get("GROUP_WORLD_SIZE") == "1":
+            store = dist.PrefixStore(f"attempt-{os.environ.get('TORCHELASTIC_RESTART_COUNT')}", store)
+        timeout = 3 * PATIENCE  # longer than the Manager's default, or a hung peer could kill this rank
+        dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
     actual = dist.get_rank(), dist.get_world_size()
     if rank not in (None, actual[0]) or ranks not in (None, actual[1]):
         raise UsageError(

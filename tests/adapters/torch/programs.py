@@ -180,16 +180,25 @@ def resumable(steps, with_loader):
     return result
 
 
-def sometimes_unused():
+def sometimes_unused(replicas=2):
     """Of three parameters, all ranks use the first, one rank the second, and no rank the third."""
     model = torch.nn.ParameterList([torch.ones(1) for _ in range(3)])
     sgd = torch.optim.SGD(model.parameters(), lr=1.0, weight_decay=0.5)
-    manager, _, optimizer, _ = prepare(model, sgd, None, min_replica_size=2)
+    manager, _, optimizer, _ = prepare(model, sgd, None, min_replica_size=replicas)
     optimizer.zero_grad()
     (model[0] + (model[1] if replica() and dist.get_rank() else 0)).backward()
     assert optimizer.step()
     manager.shutdown()
     return weights(model)
+
+
+def uninitialized(port, attempt):
+    """Let prepare() create the process group in a store that outlives the attempt, as torchrun's does."""
+    dist.barrier()
+    dist.destroy_process_group()
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT=str(port), GROUP_WORLD_SIZE="1")
+    os.environ.update(TORCHELASTIC_USE_AGENT_STORE="True", TORCHELASTIC_RESTART_COUNT=str(attempt))
+    return sometimes_unused(replicas=1)
 
 
 def extra_backward():

@@ -94,6 +94,12 @@ def test_a_step_with_an_extra_backward_on_one_replica_commits_on_none(job):
         assert_weights(weights, in_order(2))
 
 
+def test_prepare_initializes_torch_distributed_in_each_attempt(job):
+    store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    for attempt in range(2):
+        assert job.run("uninitialized", ranks=2, port=store.port, attempt=attempt) == [[-0.5, 1.0, 1.0]] * 2
+
+
 def test_manager_heals_and_reduces_uneven_dtensors(job):
     assert job.run("raw_dtensors", 2, 2, dims=[0, 0]) == [[list(range(15)), list(range(1, 16))]] * 4
 
