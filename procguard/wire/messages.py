@@ -461,7 +461,7 @@ class Reason(IntEnum):
 
 _WAITS_FOR = {
     Reason.NOBODY_ASKED: "no replica has requested a quorum",
-    Reason.TOO_FEW_REPLICAS: "too few replicas have requested a quorum",
+    Reason.TOO_FEW_REPLICAS: "too few replicas are ready",
     Reason.NO_MAJORITY: "the requesting replicas are not a majority",
     Reason.PREVIOUS_MEMBERS_MISSING: "members of the last quorum have not sent a request yet",
     Reason.MEMBERS_MISSING: "live replicas have not sent a request yet",

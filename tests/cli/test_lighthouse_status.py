@@ -94,7 +94,7 @@ def test_people_see_members_quorum_and_notices() -> None:
         "",
         "Job train: 1 of 3 replicas alive, a quorum needs 2",
         "  Quorum 7.3, 1 h 1 min old: a, b",
-        "  Waiting: too few replicas have requested a quorum, 1 of 2; missing: replica long-name",
+        "  Waiting: too few replicas are ready, 1 of 2; missing: replica long-name",
         "  Diverged 1 min 1 s ago: the state of b differs from that of a and long-name after step 1200",
         "",
         "  REPLICA    STATE           FOR  HEARTBEAT  STEP  PHASE       INCARNATION  PROCESS",

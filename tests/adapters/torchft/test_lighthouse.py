@@ -89,7 +89,7 @@ def test_too_few_replicas_is_a_timeout_that_says_so(pool: ThreadPoolExecutor) ->
     server = LighthouseServer("127.0.0.1:0", 2, join_timeout_ms=50)
     try:
         client = LighthouseClient(server.address(), LONG)
-        with pytest.raises(TimeoutError, match="too few replicas have requested a quorum, 1 of 2"):
+        with pytest.raises(TimeoutError, match="too few replicas are ready, 1 of 2"):
             client.quorum("a", timedelta(seconds=1))  # it says twice a second what it waits for
         other = pool.submit(client.quorum, "b", LONG)
         both = client.quorum("a", LONG)

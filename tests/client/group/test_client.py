@@ -147,7 +147,7 @@ def test_what_was_missing_is_said(stage: Stage) -> None:
     stage.rank_0 = lambda group: group.receive_from_rank(
         b"rank 0", RankAsks(0, 9.0, EPOCH, asks(1), None, None), stage.clock.now
     )
-    with pytest.raises(QuorumTimeout, match="too few replicas have requested a quorum, 1 of 2"):
+    with pytest.raises(QuorumTimeout, match="too few replicas are ready, 1 of 2"):
         stage.ask(1.0)
 
 

@@ -161,7 +161,7 @@ def test_a_quorum_is_asked_for_until_it_comes(stage: Stage) -> None:
 def test_a_quorum_that_does_not_come_says_what_it_waited_for(stage: Stage) -> None:
     stage.joined()
     stage.replies[QuorumRequest] = lambda message: [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]
-    with pytest.raises(QuorumTimeout, match="too few replicas have requested a quorum, 1 of 2"):
+    with pytest.raises(QuorumTimeout, match="too few replicas are ready, 1 of 2"):
         stage.ask()
     stage.replies[QuorumRequest] = lambda message: [formed(message)]
     assert stage.ask(asked=2), "the next one may come"
