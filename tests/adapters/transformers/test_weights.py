@@ -54,7 +54,7 @@ def test_all_but_quantized_weights_are_taken_over(bits: int) -> None:
 
 def test_another_model_is_refused() -> None:
     state = Weights(model(4)).state_dict()
-    with pytest.raises(UsageError, match=r"adapter\.bias, more: 2 weights"):
+    with pytest.raises(UsageError, match=r"2 keys.*adapter\.bias, more"):
         Weights(model(4)).load_state_dict(
             {name: part for name, part in state.items() if name != "adapter.bias"} | {"more": torch.ones(1)}
         )
