@@ -29,7 +29,7 @@ import click
 import psutil
 
 from benchmarks.report import Case, Report, Target, median, new_report
-from procguard.guard.process.manager import ProcessManager, WorkerEnded, WorkerEvent
+from procguard.process.manager import ProcessManager, WorkerEnded, WorkerEvent
 
 FIRST_LINE = """
 import time; at = time.monotonic()

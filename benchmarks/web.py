@@ -35,9 +35,10 @@ import psutil
 from benchmarks.ingest import cpu_percent
 from benchmarks.report import Case, Report, Target, new_report, quantile
 from benchmarks.restart import FirstLines
-from procguard.guard.health.events import HealthStatus
-from procguard.guard.process.exits import WorkerState
-from procguard.guard.remote.messages import (
+from procguard.launcher.guard_link import GuardLink, parse_url
+from procguard.process.exits import WorkerState
+from procguard.process.health.events import HealthStatus
+from procguard.process.remote_messages import (
     Heartbeat,
     HeartbeatAnswer,
     LogEnd,
@@ -45,7 +46,6 @@ from procguard.guard.remote.messages import (
     Registration,
     WorkerReport,
 )
-from procguard.launcher.guard_link import GuardLink, parse_url
 
 CONFIG = """
 workers: [WORKERS]

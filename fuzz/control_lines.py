@@ -24,7 +24,7 @@ from procguard.guard.control.protocol import (
     result_line,
 )
 from procguard.guard.control.snapshot import GuardSnapshot, GuardState, GuardStatus
-from procguard.guard.process.log_offsets import LogPart
+from procguard.process.log_offsets import LogPart
 
 LINE_BYTES_MAX = 4096
 ERROR_CHARACTERS_MAX = 5_000

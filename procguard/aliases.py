@@ -13,21 +13,23 @@ from importlib.util import find_spec, spec_from_file_location
 from pathlib import Path
 from types import ModuleType
 
-_MANAGER = ("guard.process.manager", "guard.process.events", "guard.process.exits")
-_MONITOR = ("guard.health.monitor", "guard.health.events")
+_MANAGER = ("process.manager", "process.events", "process.exits")
+_MONITOR = ("process.health.monitor", "process.health.events")
 _RECOVERY = ("guard.recovery.handler", "guard.recovery.failures", "guard.recovery.chain")
 _STATE = ("guard.recovery.state",)
 
 ALIASES: dict[str, tuple[str, ...]] = {
     # Release b3093b4
     "messages": ("wire.messages", "wire.snapshot_messages", "wire.protocol"),
-    "status": ("cli.lighthouse_status",),
+    "status": ("cli.lighthouse_status", "admin.query"),
     "supervisor": (),
     "supervisor.guard": ("guard.guard",),
     "supervisor.manager": _MANAGER,
     "supervisor.monitor": _MONITOR,
     "supervisor.recovery": _RECOVERY,
     "supervisor.state": _STATE,
+    # Release 25e89d7. Its installed console scripts import ctrl_c.
+    "ctrl_c": ("entrypoints", "system.ctrl_c"),
     # ProcGuard 0.x
     "adapters.base": ("adapters.communication.base", "transport.base"),
     "adapters.mock_adapter": ("adapters.communication.mock",),
@@ -42,13 +44,26 @@ ALIASES: dict[str, tuple[str, ...]] = {
 }
 """Old module to current modules, relative to ``procguard``. The first module that has a name provides it."""
 
+MOVED = {
+    # Release 25e89d7
+    "guard.health": "process.health",
+    "guard.process": "process",
+    "guard.recovery.restart_policy": "process.restart_policy",
+    "guard.remote.messages": "process.remote_messages",
+    "guard.stop_signals": "process.stop_signals",
+}
+"""Old to current path of a module, or of a package and all its modules."""
+
 RENAMED = {"messages": {"Killed": "OperatorAnswer", "KillResult": "OperatorResult"}}
 
 
 class _AliasLoader(Loader):
+    def __init__(self, targets: tuple[str, ...]) -> None:
+        self._targets = targets
+
     def exec_module(self, module: ModuleType) -> None:
         alias = module.__name__.removeprefix("procguard.")
-        for target in reversed(ALIASES[alias]):
+        for target in reversed(self._targets):
             contents = vars(import_module(f"procguard.{target}"))
             vars(module).update({name: value for name, value in contents.items() if name[0] != "_"})
         for old, new in RENAMED.get(alias, {}).items():
@@ -60,9 +75,14 @@ def find_alias(name: str) -> ModuleSpec | None:
     alias = name.removeprefix("procguard.")
     if alias == "sim":
         return _find_simulator(name)
-    if alias not in ALIASES:
-        return None
-    return ModuleSpec(name, _AliasLoader(), is_package=not ALIASES[alias])
+    if alias in ALIASES:
+        return ModuleSpec(name, _AliasLoader(ALIASES[alias]), is_package=not ALIASES[alias])
+    for old, new in MOVED.items():
+        target = new + alias.removeprefix(old)
+        if f"{alias}.".startswith(f"{old}.") and (found := find_spec(f"procguard.{target}")):
+            is_package = found.submodule_search_locations is not None
+            return ModuleSpec(name, _AliasLoader((target,)), is_package=is_package)
+    return None
 
 
 def _find_simulator(name: str) -> ModuleSpec | None:

@@ -9,7 +9,7 @@ asked for, 1 otherwise.
 
 from __future__ import annotations
 
-from procguard import ctrl_c
+from procguard.system import ctrl_c
 
 if __name__ == "__main__":
     ctrl_c.quiet_start()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from procguard import ctrl_c
+from procguard import entrypoints
 
 if __name__ == "__main__":
-    ctrl_c.worker()
+    entrypoints.worker()

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard import ctrl_c
+from procguard.system import ctrl_c
 
 REPOSITORY = Path(__file__).parent.parent
 _SCRIPTS = (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from procguard.ctrl_c import run
+from procguard.entrypoints import run
 
 if __name__ == "__main__":
     run()

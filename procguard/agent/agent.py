@@ -41,9 +41,9 @@ from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.workers import OnAgentDeath, Workers, local_rank_of
 from procguard.client.rendezvous.rounds import Round
 from procguard.errors import NodeUnfit, SignalException, UsageError
-from procguard.guard.process.events import WorkerEnded, WorkerEvent, WorkerStarted
-from procguard.guard.process.exits import ExitKind, Stop, StopReason
-from procguard.guard.stop_signals import stop_signals
+from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted
+from procguard.process.exits import ExitKind, Stop, StopReason
+from procguard.process.stop_signals import stop_signals
 from procguard.system.signals import signal_name, signal_number
 
 _log = logging.getLogger(__name__)

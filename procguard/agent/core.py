@@ -23,7 +23,7 @@ from enum import Enum, auto
 from procguard.agent.spec import WorkerState
 from procguard.client.rendezvous.rounds import Round
 from procguard.exit_codes import DO_NOT_RETRY, UNFIT_NODE, USAGE
-from procguard.guard.process.exits import Exit, ExitKind
+from procguard.process.exits import Exit, ExitKind
 
 
 class Phase(Enum):

@@ -12,8 +12,8 @@ import time
 from contextlib import closing, suppress
 
 from procguard.errors import ProtocolError, SignalException, UsageError
-from procguard.guard.process.exits import WorkerState
-from procguard.guard.process.manager import ProcessManager
+from procguard.process.exits import WorkerState
+from procguard.process.manager import ProcessManager
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.wire.codec import decode, encode
 from procguard.wire.rendezvous_messages import RunEnd

@@ -15,7 +15,7 @@ from datetime import datetime
 
 from procguard.agent.spec import ProcessFailure
 from procguard.exit_codes import FAILED, SIGNAL_BASE
-from procguard.guard.process.exits import Exit
+from procguard.process.exits import Exit
 from procguard.system.signals import signal_number
 
 OTHERS_SHOWN_MAX = 8

@@ -17,7 +17,7 @@ from procguard.agent.spec import Worker, WorkerSpec
 from procguard.agent.torch_compat.plugins import bind_numa
 from procguard.agent.workers import WorkerStart
 from procguard.client.rendezvous.rounds import Round
-from procguard.guard.process.manager import Output
+from procguard.process.manager import Output
 
 
 class Preparation:

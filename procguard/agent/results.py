@@ -15,7 +15,7 @@ from procguard.agent.files.logs import WorkerFiles
 from procguard.agent.spec import ProcessFailure, RunResult, Worker, WorkerState
 from procguard.client.rendezvous.rounds import Round
 from procguard.exit_codes import DO_NOT_RETRY, UNFIT_NODE
-from procguard.guard.process.exits import FAILURES, Exit, ExitKind
+from procguard.process.exits import FAILURES, Exit, ExitKind
 
 STACKS = "stacks.txt"
 _MEANINGS = {

@@ -15,10 +15,10 @@ from typing import Literal
 
 from procguard.config.worker import LogRotation, WorkerConfig, parse_worker
 from procguard.errors import NodeUnfit, UsageError
-from procguard.guard.process.events import WorkerEvent
-from procguard.guard.process.exits import Stop, StopReason
-from procguard.guard.process.manager import Output, ProcessManager
-from procguard.guard.process.spawn import NO_ROOM
+from procguard.process.events import WorkerEvent
+from procguard.process.exits import Stop, StopReason
+from procguard.process.manager import Output, ProcessManager
+from procguard.process.spawn import NO_ROOM
 from procguard.system.signals import signal_name
 
 OnAgentDeath = Literal["keep", "kill"]

@@ -16,14 +16,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+from procguard.admin.query import Target, ask, find, parsed, timeout_of
 from procguard.cli.find_guard import find_guard, named_guard, only_guard, state_file_in
-from procguard.cli.lighthouse_status import Target, ask, find, parsed, timeout_of
 from procguard.cli.status_and_kill import NO_GUARD, lighthouse_is_named
 from procguard.env import parse_name, parse_path
 from procguard.errors import GuardUnreachable, LighthouseUnreachable, ProcGuardError, UsageError
 from procguard.guard.control.client import ControlClient
-from procguard.guard.health.reports import DIRECTORY_NAME, FailureReports
 from procguard.guard.recovery.workers import FOLDER_SUFFIX
+from procguard.process.health.reports import DIRECTORY_NAME, FailureReports
 from procguard.wire.snapshot_messages import JobView
 
 REPORTS_MAX = 100

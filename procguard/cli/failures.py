@@ -12,11 +12,11 @@ from typing import Any
 
 import click
 
+from procguard.admin.query import as_json
 from procguard.cli import incidents, worker_failures
 from procguard.cli.failure_sources import REPORTS_MAX, Known, KnowsFailures, ask_all, find_sources
 from procguard.cli.find_guard import guard_flags, not_empty
 from procguard.cli.guard_verbs import width_of_terminal
-from procguard.cli.lighthouse_status import as_json
 from procguard.cli.report import report_page
 from procguard.cli.status_and_kill import guard_option, keys_option, lighthouse_option, timeout_option
 from procguard.errors import UsageError

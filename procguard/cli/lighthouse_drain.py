@@ -15,8 +15,7 @@ from typing import NamedTuple
 
 import click
 
-from procguard.cli.find_guard import not_empty
-from procguard.cli.lighthouse_kill import (
+from procguard.admin.commands import (
     KEYS_NEEDED,
     LOOK_INTERVAL_S,
     RETURN_TIMEOUTS,
@@ -24,7 +23,8 @@ from procguard.cli.lighthouse_kill import (
     idle_s,
     look_up,
 )
-from procguard.cli.lighthouse_status import ask, find, parsed, timeout_of
+from procguard.admin.query import ask, find, parsed, timeout_of
+from procguard.cli.find_guard import not_empty
 from procguard.cli.status_and_kill import keys_option, lighthouse_option, timeout_option
 from procguard.env import parse_name
 from procguard.errors import LighthouseError, LighthouseUnreachable, UsageError

@@ -149,7 +149,7 @@ def _played(setting: Setting, *, silent: bool) -> Result:
 
 def _facts(result: Result) -> dict[str, Any]:
     """All of them as JSON, with what the lighthouse says."""
-    from procguard.cli.lighthouse_status import as_json as message_as_json
+    from procguard.admin.query import as_json as message_as_json
     from procguard.demo.report import as_json
 
     job = result.look.job if result.look else None

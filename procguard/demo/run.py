@@ -8,7 +8,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple, Protocol
 
-from procguard.cli.lighthouse_status import Target, ask
+from procguard.admin.query import Target, ask
 from procguard.demo.agreement import LastLook
 from procguard.demo.faults import Fault, Kind, draw
 from procguard.demo.processes import STEP_TIME_MS, Processes, free_port

@@ -1,8 +1,7 @@
-"""The guard: worker processes, their health, and what is done when one fails.
+"""The guard: supervises the workers of a configuration file with ``procguard.process``.
 
-``guard`` puts it together from a configuration file; open it first. ``process`` holds the processes,
-``health`` judges them, ``recovery`` acts on failures, ``control`` answers ``procguard status`` and the
-other verbs.
+``guard`` is the entry point. ``recovery`` acts on failures, ``remote`` tracks workers on other machines, and
+``control`` answers ``procguard status`` and the other subcommands.
 """
 
 from __future__ import annotations

@@ -10,14 +10,14 @@ from collections.abc import Callable, Mapping
 from typing import Protocol
 
 from procguard.config.worker import WorkerConfig
-from procguard.guard.health.events import HealthStatus
-from procguard.guard.health.monitor import ProcessMonitor
-from procguard.guard.health.watched_worker import WorkerUsage
-from procguard.guard.process.events import WorkerEvent, WorkerStatus
-from procguard.guard.process.exits import Stop
-from procguard.guard.process.log_offsets import LogPart
-from procguard.guard.process.manager import ProcessManager
 from procguard.guard.remote.workers import RemoteWorkers
+from procguard.process.events import WorkerEvent, WorkerStatus
+from procguard.process.exits import Stop
+from procguard.process.health.events import HealthStatus
+from procguard.process.health.monitor import ProcessMonitor
+from procguard.process.health.watched_worker import WorkerUsage
+from procguard.process.log_offsets import LogPart
+from procguard.process.manager import ProcessManager
 
 
 class WatchesWorkers(Protocol):

@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from procguard.guard.health.events import HealthStatus
-from procguard.guard.process.events import WorkerEnded, WorkerEvent, WorkerStarted
 from procguard.guard.recovery.failures import OutcomeKind, RecoveryOutcome
+from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted
+from procguard.process.health.events import HealthStatus
 
 EVENTS_KEPT_MAX = 1_000
 UNKILLABLE_TEXT = (

@@ -13,13 +13,13 @@ from procguard.adapters.communication.base import CommunicationAdapter, WorkerFa
 from procguard.errors import ProcGuardError, UsageError
 from procguard.guard.all_workers import AllWorkers
 from procguard.guard.event_log import UNKILLABLE_TEXT, EventLog
-from procguard.guard.health.failure_delivery import FailureDetails
-from procguard.guard.health.monitor import ProcessMonitor
-from procguard.guard.process.events import WorkerEnded, WorkerEvent, WorkerStarted, WorkerUnkillable
-from procguard.guard.process.exits import ExitKind
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.remote.session import HasFailed
 from procguard.guard.remote.workers import RemoteWorkers
+from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted, WorkerUnkillable
+from procguard.process.exits import ExitKind
+from procguard.process.health.failure_delivery import FailureDetails
+from procguard.process.health.monitor import ProcessMonitor
 
 _log = logging.getLogger(__name__)
 

@@ -36,18 +36,18 @@ from procguard.guard.control.server import ControlServer
 from procguard.guard.control.snapshot import GuardState, GuardStatus
 from procguard.guard.event_log import EventLog
 from procguard.guard.event_router import EventRouter
-from procguard.guard.health.monitor import ProcessMonitor
-from procguard.guard.process.events import WorkerEnded, WorkerEvent
-from procguard.guard.process.exits import StopReason
-from procguard.guard.process.manager import ProcessManager
 from procguard.guard.recovery.desired_state import DesiredState
 from procguard.guard.recovery.handler import FailureHandler, OutcomeKind, RecoveryOutcome
 from procguard.guard.recovery.reload import Reload, ReloadResult
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.workers import FOLDER_SUFFIX
 from procguard.guard.remote.workers import RemoteWorkers
-from procguard.guard.stop_signals import Terminal, stop_signals
 from procguard.guard.systemd import ServiceManager
+from procguard.process.events import WorkerEnded, WorkerEvent
+from procguard.process.exits import StopReason
+from procguard.process.health.monitor import ProcessMonitor
+from procguard.process.manager import ProcessManager
+from procguard.process.stop_signals import Terminal, stop_signals
 from procguard.system.files import is_disk_full
 from procguard.system.logs import log_file, written_log
 from procguard.system.open_files import raise_limit

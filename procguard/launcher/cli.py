@@ -13,7 +13,6 @@ from typing import Any
 
 import click
 
-from procguard import ctrl_c
 from procguard.config.worker import WorkerConfig, parse_worker
 from procguard.config.worker_requirements import missing_places
 from procguard.errors import Conflict, ProcGuardError, UsageError
@@ -21,6 +20,7 @@ from procguard.exit_codes import USAGE
 from procguard.launcher.guard_link import TOKEN_VARIABLE, parse_url
 from procguard.launcher.launcher import Launcher
 from procguard.launcher.obituary import Obituaries
+from procguard.system import ctrl_c
 from procguard.system.logs import log_file, written_log
 
 LOGS = "logs"

@@ -18,9 +18,9 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, TypeAlias
 
-from procguard.guard.process.exits import ExitKind, StopReason
-from procguard.guard.recovery.restart_policy import RestartHistory, RestartPolicy, decide_restart
-from procguard.guard.remote.messages import (
+from procguard.launcher.record import LauncherRecord
+from procguard.process.exits import ExitKind, StopReason
+from procguard.process.remote_messages import (
     EVENTS_COUNT_MAX,
     RESULTS_COUNT_MAX,
     TEXT_CHARS_MAX,
@@ -34,7 +34,7 @@ from procguard.guard.remote.messages import (
     RemoteEvent,
     WorkerReport,
 )
-from procguard.launcher.record import LauncherRecord
+from procguard.process.restart_policy import RestartHistory, RestartPolicy, decide_restart
 
 EVENTS_WAITING_MAX = 1_000
 """While the guard is away; beyond that the oldest are dropped."""

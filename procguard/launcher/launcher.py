@@ -28,13 +28,18 @@ from urllib.parse import quote
 from procguard.config.worker import WorkerConfig
 from procguard.errors import Conflict, GuardUnreachable, NotRegistered, ProcGuardError
 from procguard.exit_codes import USAGE
-from procguard.guard.health.failure_delivery import FailureDetails
-from procguard.guard.health.monitor import ProcessMonitor
-from procguard.guard.process.events import WorkerEnded, WorkerEvent, WorkerStarted
-from procguard.guard.process.exits import Exit, Stop
-from procguard.guard.process.manager import ProcessManager
-from procguard.guard.recovery.restart_policy import RestartPolicy
-from procguard.guard.remote.messages import (
+from procguard.launcher import core
+from procguard.launcher.core import LauncherCore
+from procguard.launcher.guard_link import ANSWER_TIMEOUT_S, GuardLink, ManagerUrl
+from procguard.launcher.log_sender import LogSender
+from procguard.launcher.obituary import Obituaries
+from procguard.launcher.record_file import RecordFile
+from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted
+from procguard.process.exits import Exit, Stop
+from procguard.process.health.failure_delivery import FailureDetails
+from procguard.process.health.monitor import ProcessMonitor
+from procguard.process.manager import ProcessManager
+from procguard.process.remote_messages import (
     REMOTE_VARIABLES,
     REPORT_BYTES_MAX,
     EventKind,
@@ -45,14 +50,9 @@ from procguard.guard.remote.messages import (
     RemoteEvent,
     WorkerReport,
 )
-from procguard.guard.stop_signals import Terminal, stop_signals
-from procguard.launcher import core
-from procguard.launcher.core import LauncherCore
-from procguard.launcher.guard_link import ANSWER_TIMEOUT_S, GuardLink, ManagerUrl
-from procguard.launcher.log_sender import LogSender
-from procguard.launcher.obituary import Obituaries
-from procguard.launcher.record_file import RecordFile
-from procguard.launcher.tasks_file import tasks_environment
+from procguard.process.restart_policy import RestartPolicy
+from procguard.process.stop_signals import Terminal, stop_signals
+from procguard.process.tasks_file import tasks_environment
 from procguard.system.threads import JobThread
 
 _log = logging.getLogger(__name__)

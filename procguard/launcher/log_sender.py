@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from math import inf
 from urllib.parse import quote, urlencode
 
-from procguard.guard.process.manager import ProcessManager
-from procguard.guard.remote.messages import LogEnd
 from procguard.launcher.guard_link import GuardLink
+from procguard.process.manager import ProcessManager
+from procguard.process.remote_messages import LogEnd
 
 _log = logging.getLogger(__name__)
 

@@ -15,7 +15,7 @@ from functools import partial
 
 from procguard.env import Address, TrainerSettings
 from procguard.errors import ProcGuardError, ProtocolError
-from procguard.guard.process.exits import Exit
+from procguard.process.exits import Exit
 from procguard.system import proc
 from procguard.system.signals import signal_number
 from procguard.system.threads import JobThread

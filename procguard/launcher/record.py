@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pydantic import BaseModel, ConfigDict
 
-from procguard.guard.remote.messages import CommandResult, RemoteCommand
+from procguard.process.remote_messages import CommandResult, RemoteCommand
 
 
 class LauncherRecord(BaseModel):

@@ -9,7 +9,7 @@ contain the port, and torchft's two polling intervals are accepted and ignored, 
 
 from __future__ import annotations
 
-from procguard import ctrl_c
+from procguard.system import ctrl_c
 
 if __name__ == "__main__":
     ctrl_c.quiet_start()

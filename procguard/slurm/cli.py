@@ -7,13 +7,13 @@ from pathlib import Path
 
 import click
 
-from procguard import ctrl_c
 from procguard.env import TrainerSettings, parse_address
 from procguard.errors import UsageError
-from procguard.guard.recovery.restart_policy import RestartPolicy
+from procguard.process.restart_policy import RestartPolicy
 from procguard.slurm.commands import Slurm
 from procguard.slurm.core import Options
 from procguard.slurm.runner import Runner
+from procguard.system import ctrl_c
 from procguard.system.logs import written_log
 from procguard.system.text import table
 

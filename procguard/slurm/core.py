@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from procguard.exit_codes import DO_NOT_RETRY, DONE, FAILED, LOST_PEERS, SIGNAL_BASE, UNFIT_NODE, USAGE
-from procguard.guard.recovery.restart_policy import RestartHistory, RestartPolicy, decide_restart
+from procguard.process.restart_policy import RestartHistory, RestartPolicy, decide_restart
 
 SUBMIT_AGAIN_S = 60.0
 """After ``sbatch`` was refused, say because Slurm's controller is away."""

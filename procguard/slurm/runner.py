@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from queue import Empty, SimpleQueue
 from random import Random
 
-from procguard.guard.stop_signals import stop_signals
+from procguard.process.stop_signals import stop_signals
 from procguard.slurm import core
 from procguard.slurm.commands import Slurm, SlurmError
 from procguard.slurm.core import Options, RunnerCore

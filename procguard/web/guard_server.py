@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from procguard.cli.lighthouse_status import VARIABLE, Target, find
+from procguard.admin.query import VARIABLE, Target, find
 from procguard.config.guard import GuardConfig
 from procguard.env import LIGHTHOUSE_PORT, Address, Variable, parse_address
 from procguard.guard.control.api import GuardApi

@@ -41,7 +41,7 @@ def _serve(options: dict[str, Any]) -> int:
     import socket
     from pathlib import Path
 
-    from procguard.cli.lighthouse_status import find
+    from procguard.admin.query import find
     from procguard.config.guard import WebConfig
     from procguard.env import Address
     from procguard.errors import ProcGuardError

@@ -9,7 +9,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from procguard.guard.control.snapshot import GuardSnapshot, GuardState, WorkerSnapshot
-from procguard.guard.process.exits import WorkerState
+from procguard.process.exits import WorkerState
 from procguard.wire.snapshot_messages import JobView, MemberState, Snapshot
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import uvicorn
 
-from procguard.cli.lighthouse_status import Target
+from procguard.admin.query import Target
 from procguard.config.guard import WebConfig
 from procguard.guard.control.api import GuardApi
 from procguard.guard.remote.api import RemoteApi

@@ -37,7 +37,7 @@ from procguard.agent.core import (
 from procguard.agent.spec import WorkerState
 from procguard.client.rendezvous.rounds import Node, Round
 from procguard.exit_codes import DO_NOT_RETRY, UNFIT_NODE, USAGE
-from procguard.guard.process.exits import Exit, ExitKind
+from procguard.process.exits import Exit, ExitKind
 
 WELL = Exit(ExitKind.CLEAN, 0)
 BADLY = Exit(ExitKind.ERROR, 1, text="exit code 1")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from procguard.agent.failures import exit_code_of, report, root_cause, status_of
 from procguard.agent.spec import ProcessFailure
-from procguard.guard.process.exits import Exit, ExitKind
+from procguard.process.exits import Exit, ExitKind
 
 
 def failure(rank: int, at: float, exitcode: int = 1, **more: object) -> ProcessFailure:

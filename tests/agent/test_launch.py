@@ -79,7 +79,7 @@ def test_the_agent_by_itself_tells_the_groups_state(tmp_path: Path) -> None:
         ("procguard.agent.files.logs.tempfile", SimpleNamespace(mkdtemp=no_room)),
         ("procguard.agent.preparation.Preparation.starts", no_room),
         (
-            "procguard.guard.process.spawn.subprocess",
+            "procguard.process.spawn.subprocess",
             SimpleNamespace(Popen=no_room, DEVNULL=subprocess.DEVNULL),
         ),
     ],

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from procguard.cli import lighthouse_kill
-from procguard.cli.lighthouse_kill import choose, command
-from procguard.cli.lighthouse_status import Target
+from procguard.admin import commands
+from procguard.admin.commands import choose, command
+from procguard.admin.query import Target
 from procguard.env import Address
 from procguard.errors import LighthouseUnreachable, UsageError
 from procguard.main import main
@@ -36,11 +36,11 @@ def test_after_a_restart_a_replica_is_given_a_moment_to_come_back(monkeypatch: p
     whole = snapshot("a")
     empty = whole._replace(jobs=(), uptime_s=0.1)
     answers = [empty, empty, whole, empty, empty._replace(uptime_s=60.0)]
-    monkeypatch.setattr(lighthouse_kill, "ask", lambda *asked: answers.pop(0))
+    monkeypatch.setattr(commands, "ask", lambda *asked: answers.pop(0))
     nowhere = Target(Address("localhost", 1), "")
-    assert lighthouse_kill.look_up(nowhere, "a", "", 1.0, lambda seconds: None)[2].replica_id == "a"
+    assert commands.look_up(nowhere, "a", "", 1.0, lambda seconds: None)[2].replica_id == "a"
     with pytest.raises(UsageError, match="no replica a"):
-        lighthouse_kill.look_up(nowhere, "a", "", 1.0, lambda seconds: None)
+        commands.look_up(nowhere, "a", "", 1.0, lambda seconds: None)
     assert answers == []
 
 

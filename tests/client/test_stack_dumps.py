@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from procguard.client.stack_dumps import STACK_SIGNAL, write_stacks_when_asked
-from procguard.guard.health.notify_socket import Datagram, NotifySocket
+from procguard.process.health.notify_socket import Datagram, NotifySocket
 from procguard.system.proc import catches
 from tests.guard.programs import process, until
 

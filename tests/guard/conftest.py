@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.guard.process.manager import ProcessManager
+from procguard.process.manager import ProcessManager
 from tests.guard.processes import MARK, Heard, carriers_of, kill
 
 GRACE_S = 2.0

@@ -12,8 +12,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
-from procguard.guard.process.manager import Exit, ProcessManager, WorkerEnded, WorkerEvent, WorkerStarted
-from procguard.guard.process.orphans import find_by_token, tokens_of
+from procguard.process.manager import Exit, ProcessManager, WorkerEnded, WorkerEvent, WorkerStarted
+from procguard.process.orphans import find_by_token, tokens_of
 from procguard.system import proc
 from procguard.wire.guard_messages import START_VARIABLE
 

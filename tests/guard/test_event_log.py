@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from procguard.guard.event_log import EVENTS_KEPT_MAX, EventLog
-from procguard.guard.health.events import HealthStatus
-from procguard.guard.process.events import WorkerEnded, WorkerStarted
-from procguard.guard.process.exits import Exit, ExitKind
+from procguard.process.events import WorkerEnded, WorkerStarted
+from procguard.process.exits import Exit, ExitKind
+from procguard.process.health.events import HealthStatus
 
 
 def test_events_are_numbered_and_timed() -> None:

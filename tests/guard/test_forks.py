@@ -21,11 +21,11 @@ import pytest
 
 from procguard.guard.control.server import ControlServer
 from procguard.guard.control.socket_file import claim
-from procguard.guard.health import notify_socket, stacks
-from procguard.guard.health.monitor import ProcessMonitor
-from procguard.guard.health.notify_socket import NotifySocket
-from procguard.guard.process.manager import ProcessManager
 from procguard.guard.recovery.state_file import StateFile
+from procguard.process.health import notify_socket, stacks
+from procguard.process.health.monitor import ProcessMonitor
+from procguard.process.health.notify_socket import NotifySocket
+from procguard.process.manager import ProcessManager
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
 from tests.guard.programs import DEADLINE_S, WAIT, forked_child, process, until
 

@@ -13,10 +13,10 @@ import pytest
 from procguard import ProcGuard
 from procguard.adapters import CheckpointAdapter, MockCommunicationAdapter
 from procguard.adapters.communication.base import WorkerFailure
-from procguard.guard.health.events import HealthStatus
-from procguard.guard.process.exits import ExitKind, WorkerState
 from procguard.guard.recovery.state import StateManager
-from procguard.guard.stop_signals import Terminal
+from procguard.process.exits import ExitKind, WorkerState
+from procguard.process.health.events import HealthStatus
+from procguard.process.stop_signals import Terminal
 from tests.guard.programs import until
 
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.guard.health.notify_socket import socket_path
+from procguard.process.health.notify_socket import socket_path
 from tests.guard.conftest import nothing_left
 from tests.launcher.fake_manager import FakeManager
 

@@ -6,19 +6,6 @@ from typing import Any
 
 import pytest
 
-from procguard.guard.process.exits import ExitKind, StopReason, WorkerState
-from procguard.guard.recovery.restart_policy import RestartPolicy
-from procguard.guard.remote.messages import (
-    CommandResult,
-    CommandVerb,
-    EventKind,
-    ExitReport,
-    HeartbeatAnswer,
-    Registered,
-    RemoteCommand,
-    RemoteEvent,
-    WorkerReport,
-)
 from procguard.launcher.core import (
     GUARD_DECIDES_S,
     INTERRUPTED,
@@ -40,6 +27,19 @@ from procguard.launcher.core import (
     Tick,
 )
 from procguard.launcher.record import LauncherRecord
+from procguard.process.exits import ExitKind, StopReason, WorkerState
+from procguard.process.remote_messages import (
+    CommandResult,
+    CommandVerb,
+    EventKind,
+    ExitReport,
+    HeartbeatAnswer,
+    Registered,
+    RemoteCommand,
+    RemoteEvent,
+    WorkerReport,
+)
+from procguard.process.restart_policy import RestartPolicy
 
 RUNNING = WorkerReport(state=WorkerState.RUNNING)
 TIMEOUT_S = 10.0

@@ -10,8 +10,8 @@ from contextlib import contextmanager
 import pytest
 
 from procguard.errors import GuardUnreachable, ProcGuardError, UsageError
-from procguard.guard.remote.messages import LogEnd
 from procguard.launcher.guard_link import GuardLink, ManagerUrl
+from procguard.process.remote_messages import LogEnd
 
 
 @contextmanager

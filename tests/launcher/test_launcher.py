@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from procguard.guard.process.exits import ExitKind, StopReason, WorkerState
-from procguard.guard.remote.messages import CommandVerb, EventKind
+from procguard.process.exits import ExitKind, StopReason, WorkerState
+from procguard.process.remote_messages import CommandVerb, EventKind
 from tests.guard.processes import kill, lives, until
 from tests.launcher.conftest import Launch
 from tests.launcher.fake_manager import FakeManager

@@ -8,9 +8,9 @@ from contextlib import closing
 
 import pytest
 
-from procguard.guard.process.exits import Exit, ExitKind
 from procguard.launcher import obituary
 from procguard.launcher.obituary import Obituaries, cause_of
+from procguard.process.exits import Exit, ExitKind
 from procguard.system import proc
 from procguard.transport.base import Frame
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport

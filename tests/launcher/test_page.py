@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.guard.process.exits import WorkerState
+from procguard.process.exits import WorkerState
 from tests.guard.processes import MARK, carriers_of, kill, lives, until
 from tests.lighthouse.running import free_ports
 

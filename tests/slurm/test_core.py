@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.guard.recovery.restart_policy import RestartPolicy
+from procguard.process.restart_policy import RestartPolicy
 from procguard.slurm.core import (
     Cancel,
     Effect,

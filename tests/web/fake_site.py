@@ -15,10 +15,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from procguard.cli.lighthouse_status import Target
+from procguard.admin.query import Target
 from procguard.config.guard import WebConfig
 from procguard.guard.control.snapshot import GuardSnapshot
-from procguard.guard.process.log_offsets import LogPart
+from procguard.process.log_offsets import LogPart
 from procguard.web.server import WebServer
 from tests.guard.fake_guard import FakeCommands, worker
 from tests.web.fake_remote import FakeRemote

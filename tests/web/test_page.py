@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from procguard.cli.lighthouse_status import as_json
+from procguard.admin.query import as_json
 from procguard.wire.messages import Incarnation, Phase, Process
 from procguard.wire.snapshot_messages import MemberState, MemberView, RankView, Snapshot
 from tests.cli.guards import Guard, python, worker

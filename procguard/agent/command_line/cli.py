@@ -8,7 +8,6 @@ import time
 from collections.abc import Mapping, Sequence
 from math import inf
 
-from procguard import ctrl_c
 from procguard.agent.command_line import devices, slurm
 from procguard.agent.command_line.options import CommandLine, parse
 from procguard.agent.failures import status_of
@@ -23,6 +22,7 @@ from procguard.errors import (
     UsageError,
 )
 from procguard.exit_codes import DONE, SIGNAL_BASE, code_for
+from procguard.system import ctrl_c
 from procguard.system.logs import written_log
 
 LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from procguard.agent.files.logs import DefaultLogsSpecs, folder_name
 from procguard.client.rendezvous.rounds import Node, Round
-from procguard.guard.process.records import FOLDER
+from procguard.process.records import FOLDER
 from procguard.system import proc
 from procguard.system.files import Locked, lock_file, replace_file
 

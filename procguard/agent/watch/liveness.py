@@ -21,7 +21,7 @@ from procguard.agent.watch.stuck_workers import StuckWorkers
 from procguard.agent.watch.timer_pipe import TimerPipe
 from procguard.agent.watch.timers import Timer
 from procguard.errors import UsageError
-from procguard.guard.health.stacks import take_stacks, threads
+from procguard.process.health.stacks import take_stacks, threads
 from procguard.system import proc
 
 _log = logging.getLogger(__name__)

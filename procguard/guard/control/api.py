@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Protocol
 from procguard.errors import UsageError
 from procguard.guard.control.protocol import Request
 from procguard.guard.control.snapshot import GuardSnapshot
-from procguard.guard.process.log_offsets import LogPart
+from procguard.process.log_offsets import LogPart
 from procguard.system.signals import signal_number
 
 NAMES_SHOWN_MAX = 20

@@ -21,15 +21,15 @@ from procguard.guard.control.snapshot import (
     WorkerSnapshot,
 )
 from procguard.guard.event_log import EventLog
-from procguard.guard.health.events import HealthStatus
-from procguard.guard.health.reports import FailureReports
-from procguard.guard.process.events import WorkerStatus
-from procguard.guard.process.exits import ExitKind, WorkerState
-from procguard.guard.process.log_offsets import LogPart
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.plan import Journal, Step
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.state_file import LEFT_OUT_FINISHED, WorkerRecord
+from procguard.process.events import WorkerStatus
+from procguard.process.exits import ExitKind, WorkerState
+from procguard.process.health.events import HealthStatus
+from procguard.process.health.reports import FailureReports
+from procguard.process.log_offsets import LogPart
 from procguard.system.signals import signal_name
 
 OUTDATED_TEXT = "configuration is outdated; run `procguard reload` to restart it with the current one"

@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from procguard.guard.health.events import HealthStatus
-from procguard.guard.process.exits import ExitKind, WorkerState
+from procguard.process.exits import ExitKind, WorkerState
+from procguard.process.health.events import HealthStatus
 
 
 class GuardState(str, Enum):

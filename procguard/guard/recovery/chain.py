@@ -21,16 +21,16 @@ from dataclasses import replace
 
 from procguard.config.guard import RecoveryConfig
 from procguard.errors import StateError
-from procguard.guard.process.exits import Stop, StopReason, WorkerState
 from procguard.guard.recovery import plan, tasks
 from procguard.guard.recovery.desired_state import DesiredState
 from procguard.guard.recovery.failures import FailureQueue, FailureReport, OutcomeKind, RecoveryOutcome
 from procguard.guard.recovery.hooks import Hooks
 from procguard.guard.recovery.plan import Decision, Journal, Rules, Step
-from procguard.guard.recovery.restart_policy import backoff_delay
 from procguard.guard.recovery.state import StateManager, task_table, with_task_table, with_workers
 from procguard.guard.recovery.state_file import Document, PermanentFailure, WorkerRecord
 from procguard.guard.recovery.workers import Clock, Workers
+from procguard.process.exits import Stop, StopReason, WorkerState
+from procguard.process.restart_policy import backoff_delay
 
 _log = logging.getLogger(__name__)
 

@@ -19,13 +19,13 @@ from typing import NamedTuple
 
 from procguard.config.worker import WorkerConfig
 from procguard.errors import StateError
-from procguard.guard.process.exits import StopReason, WorkerState
 from procguard.guard.recovery import plan, tasks
-from procguard.guard.recovery.restart_policy import RestartHistory
 from procguard.guard.recovery.start_queue import OnError, StartQueue
 from procguard.guard.recovery.state import StateManager, task_table, with_task_table, with_workers
 from procguard.guard.recovery.state_file import LEFT_OUT_FINISHED, Document, WorkerRecord
 from procguard.guard.recovery.workers import POLL_S, Clock, Workers
+from procguard.process.exits import StopReason, WorkerState
+from procguard.process.restart_policy import RestartHistory
 
 _log = logging.getLogger(__name__)
 

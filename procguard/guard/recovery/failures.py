@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import NamedTuple
 
-from procguard.guard.process.exits import Stop, StopReason, WorkerState
 from procguard.guard.recovery.start_queue import StartQueue
 from procguard.guard.recovery.tasks import Move
 from procguard.guard.recovery.workers import Workers
+from procguard.process.exits import Stop, StopReason, WorkerState
 from procguard.system.text import span
 
 

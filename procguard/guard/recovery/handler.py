@@ -31,7 +31,6 @@ from pydantic import ValidationError
 
 from procguard.config.guard import RecoveryConfig
 from procguard.errors import GuardError, StateError, UsageError
-from procguard.guard.process.exits import StopReason
 from procguard.guard.recovery.chain import EXIT_GAVE_UP, Chain
 from procguard.guard.recovery.desired_state import Completion, DesiredState
 from procguard.guard.recovery.failures import FailureQueue, FailureReport, OutcomeKind, RecoveryOutcome
@@ -47,6 +46,7 @@ from procguard.guard.recovery.workers import (
     ManagesProcesses,
     Workers,
 )
+from procguard.process.exits import StopReason
 
 __all__ = ["EXIT_GAVE_UP", "FailureHandler", "OutcomeKind", "RecoveryOutcome"]
 

@@ -17,14 +17,14 @@ from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Any, NamedTuple
 
-from procguard.guard.process.exits import WorkerState
-from procguard.guard.recovery.restart_policy import (
+from procguard.guard.recovery.tasks import Move, TaskTable, plan_moves
+from procguard.process.exits import WorkerState
+from procguard.process.restart_policy import (
     RestartDecision,
     RestartHistory,
     RestartPolicy,
     decide_restart,
 )
-from procguard.guard.recovery.tasks import Move, TaskTable, plan_moves
 
 LIVING = frozenset(
     {

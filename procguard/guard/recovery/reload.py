@@ -26,15 +26,15 @@ from procguard.adapters.communication.base import CommunicationAdapter
 from procguard.config.guard import GuardConfig, replica_id_of
 from procguard.config.worker import WorkerConfig
 from procguard.errors import StateError, UsageError
-from procguard.guard.health.monitor import ProcessMonitor
-from procguard.guard.process.manager import ProcessManager
-from procguard.guard.process.orphans import find_by_token
-from procguard.guard.process.records import RecordBook
 from procguard.guard.recovery.config_diff import Change, change_between, keys_that_differ
 from procguard.guard.recovery.desired_state import DesiredState
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.plan import LIVING
 from procguard.guard.recovery.state import StateManager
+from procguard.process.health.monitor import ProcessMonitor
+from procguard.process.manager import ProcessManager
+from procguard.process.orphans import find_by_token
+from procguard.process.records import RecordBook
 from procguard.system import proc
 
 _log = logging.getLogger(__name__)

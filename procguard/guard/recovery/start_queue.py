@@ -10,9 +10,9 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 
-from procguard.guard.process.exits import WorkerState
 from procguard.guard.recovery import plan
 from procguard.guard.recovery.workers import Clock, Workers
+from procguard.process.exits import WorkerState
 
 _log = logging.getLogger(__name__)
 

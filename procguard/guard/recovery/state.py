@@ -27,9 +27,9 @@ from pydantic_core import from_json
 
 from procguard.errors import StateError, UsageError
 from procguard.guard.recovery import tasks
-from procguard.guard.recovery.restart_policy import RestartHistory
 from procguard.guard.recovery.state_file import Document, StateFile, WorkerRecord, encoded
 from procguard.guard.recovery.tasks import TaskTable
+from procguard.process.restart_policy import RestartHistory
 from procguard.system import proc
 
 _log = logging.getLogger(__name__)

@@ -28,8 +28,8 @@ from pydantic import TypeAdapter, ValidationError
 from procguard.errors import StateError
 from procguard.guard.recovery import tasks
 from procguard.guard.recovery.plan import Journal, Step
-from procguard.guard.recovery.restart_policy import RestartHistory
 from procguard.guard.recovery.tasks import Task
+from procguard.process.restart_policy import RestartHistory
 from procguard.system.after_fork import own
 from procguard.system.files import Locked, lock_file, replace_file
 

@@ -24,21 +24,18 @@ from typing import Any, Protocol
 from urllib.parse import quote
 
 from procguard.config.worker import WorkerConfig
-from procguard.guard.health.events import HealthStatus
-from procguard.guard.process.events import WorkerStatus
-from procguard.guard.process.exits import Stop, StopReason, WorkerState
 from procguard.guard.recovery.plan import LIVING, WorkerView, start_order
-from procguard.guard.recovery.restart_policy import RestartPolicy
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.state_file import Document, WorkerRecord
+from procguard.process.events import WorkerStatus
+from procguard.process.exits import Stop, StopReason, WorkerState
+from procguard.process.health.events import HealthStatus
+from procguard.process.restart_policy import RestartPolicy
+from procguard.process.tasks_file import TASKS_FILE_VARIABLE, TASKS_VARIABLE, TASKS_VARIABLE_BYTES_MAX
 from procguard.system.files import replace_file
 
 _log = logging.getLogger(__name__)
 
-TASKS_VARIABLE = "PROCGUARD_TASKS"
-TASKS_FILE_VARIABLE = "PROCGUARD_TASKS_FILE"
-TASKS_VARIABLE_BYTES_MAX = 100_000
-"""Linux takes 128 KiB for one variable; a worker with longer a list has the file alone."""
 FOLDER_SUFFIX = ".d"
 """Of the guard's folder beside its state file."""
 POLL_S = 0.02

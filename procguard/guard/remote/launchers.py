@@ -18,19 +18,19 @@ from pathlib import Path
 
 from procguard.config.worker import WorkerConfig, error_file_of
 from procguard.errors import Conflict, NotRegistered, UsageError
-from procguard.guard.process.log_offsets import LogPart
 from procguard.guard.remote.api import RemoteWorkerView
 from procguard.guard.remote.launcher_list import KnownLauncher, LauncherList
 from procguard.guard.remote.log_copy import LogCopy
-from procguard.guard.remote.messages import (
+from procguard.guard.remote.session import CommandDone, Effect, Forgotten, LauncherBack, RemoteSession
+from procguard.guard.remote.settings import settings_of
+from procguard.process.log_offsets import LogPart
+from procguard.process.remote_messages import (
     Heartbeat,
     HeartbeatAnswer,
     Registered,
     Registration,
     RemoteCommand,
 )
-from procguard.guard.remote.session import CommandDone, Effect, Forgotten, LauncherBack, RemoteSession
-from procguard.guard.remote.settings import settings_of
 from procguard.system.event_loop import EventLoop
 
 _log = logging.getLogger(__name__)

@@ -13,8 +13,8 @@ import time
 from math import inf
 from pathlib import Path
 
-from procguard.guard.process.log_offsets import LogPart
-from procguard.guard.process.log_position import (
+from procguard.process.log_offsets import LogPart
+from procguard.process.log_position import (
     Position,
     Stage,
     keep_as_backup,

@@ -16,16 +16,16 @@ from math import inf
 from typing import Any, TypeAlias
 
 from procguard.errors import Conflict, NotRegistered
-from procguard.guard.health.events import HealthStatus
-from procguard.guard.process.events import (
+from procguard.process.events import (
     WorkerEnded,
     WorkerEvent,
     WorkerStarted,
     WorkerStatus,
     WorkerUnkillable,
 )
-from procguard.guard.process.exits import Exit, ExitKind, WorkerState
-from procguard.guard.remote.messages import (
+from procguard.process.exits import Exit, ExitKind, WorkerState
+from procguard.process.health.events import HealthStatus
+from procguard.process.remote_messages import (
     CommandVerb,
     EventKind,
     ExitReport,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from procguard.config.worker import WorkerConfig, parse_worker
-from procguard.guard.remote.messages import Registration
+from procguard.process.remote_messages import Registration
 
 KEYS = frozenset(
     {

@@ -13,13 +13,7 @@ from typing import Any
 
 from procguard.config.worker import WorkerConfig
 from procguard.errors import UsageError
-from procguard.guard.health.events import HealthStatus
-from procguard.guard.health.reports import FailureReports
-from procguard.guard.health.watched_worker import WorkerUsage
-from procguard.guard.process.events import WorkerEvent, WorkerStatus
-from procguard.guard.process.exits import Stop
 from procguard.guard.remote.launchers import Launchers
-from procguard.guard.remote.messages import CommandVerb, RemoteCommand
 from procguard.guard.remote.session import (
     CommandDone,
     Effect,
@@ -29,6 +23,12 @@ from procguard.guard.remote.session import (
     LauncherBack,
     Publish,
 )
+from procguard.process.events import WorkerEvent, WorkerStatus
+from procguard.process.exits import Stop
+from procguard.process.health.events import HealthStatus
+from procguard.process.health.reports import FailureReports
+from procguard.process.health.watched_worker import WorkerUsage
+from procguard.process.remote_messages import CommandVerb, RemoteCommand
 from procguard.system.signals import signal_number
 
 _log = logging.getLogger(__name__)

@@ -16,7 +16,7 @@ from pydantic import BaseModel
 from procguard.errors import UsageError
 from procguard.guard.control.snapshot import WorkerSnapshot
 from procguard.guard.remote.api import RemoteApi, RemoteWorkerView
-from procguard.guard.remote.messages import (
+from procguard.process.remote_messages import (
     LOG_PART_BYTES_MAX,
     Heartbeat,
     HeartbeatAnswer,

@@ -8,8 +8,8 @@ from typing import Annotated, Any, NamedTuple
 from fastapi import APIRouter, Response
 from pydantic import BaseModel, ConfigDict, Field
 
-from procguard.cli.lighthouse_kill import KEYS_NEEDED, kill_replica
-from procguard.cli.lighthouse_status import Target, as_json, ask
+from procguard.admin.commands import KEYS_NEEDED, kill_replica
+from procguard.admin.query import Target, as_json, ask
 from procguard.env import parse_name
 from procguard.errors import LighthouseError, LighthouseRejected, UsageError
 from procguard.web.api_errors import ApiError, as_api_error

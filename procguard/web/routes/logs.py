@@ -11,7 +11,7 @@ from fastapi import APIRouter, Header, Query, Response
 from pydantic import BaseModel
 
 from procguard.guard.control.api import GuardApi
-from procguard.guard.process.log_offsets import LogPart
+from procguard.process.log_offsets import LogPart
 from procguard.web.api_errors import ApiError
 from procguard.web.guard_api import check_workers
 from procguard.web.json_answer import json_answer

@@ -15,7 +15,7 @@ import pytest
 from procguard.adapters import CommunicationAdapter, MockCommunicationAdapter, ZMQCommunicationAdapter
 from procguard.client import Heart
 from procguard.errors import UsageError
-from procguard.guard.remote.messages import REMOTE_VARIABLES
+from procguard.process.remote_messages import REMOTE_VARIABLES
 
 DEADLINE_S = 20.0
 Do = Callable[[str, Mapping[str, Any]], Any]

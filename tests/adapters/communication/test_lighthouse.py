@@ -19,8 +19,8 @@ from procguard.adapters import LighthouseAdapter, WorkerFailure
 from procguard.adapters.communication.lighthouse import living_here
 from procguard.client.membership.membership import this_process
 from procguard.errors import UsageError
-from procguard.guard.health.monitor import ProcessMonitor
-from procguard.guard.remote.messages import REMOTE_VARIABLES
+from procguard.process.health.monitor import ProcessMonitor
+from procguard.process.remote_messages import REMOTE_VARIABLES
 from procguard.wire.codec import decode, encode
 from procguard.wire.messages import (
     Cause,

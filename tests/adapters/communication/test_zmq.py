@@ -13,7 +13,7 @@ import pytest
 from procguard.adapters import ZMQCommunicationAdapter
 from procguard.client import Heart
 from procguard.errors import UsageError
-from procguard.guard.health.monitor import ProcessMonitor
+from procguard.process.health.monitor import ProcessMonitor
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
 from procguard.wire.guard_messages import GUARD, Answer, GuardMessage
 from procguard.wire.messages import Rejected

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from procguard.config.worker import WorkerConfig
-from procguard.guard.process.exits import WorkerState
 from procguard.guard.recovery.desired_state import Completion, completion_of
 from procguard.guard.recovery.state_file import LEFT_OUT_FINISHED, WorkerRecord
+from procguard.process.exits import WorkerState
 
 FINISHED, FAILED = WorkerState.FINISHED, WorkerState.FAILED
 OVER = (FINISHED, FAILED)

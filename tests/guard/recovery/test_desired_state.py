@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from procguard.guard.process.exits import StopReason
+from procguard.process.exits import StopReason
 from tests.guard.recovery.world import Guard, Killed, Scissors, World, by_id, worker
 
 CHAIN = by_id(

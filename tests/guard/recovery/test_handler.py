@@ -13,13 +13,13 @@ import pytest
 
 from procguard.config.worker import WorkerConfig
 from procguard.errors import GuardError, UsageError
-from procguard.guard.process.exits import Stop, StopReason, WorkerState
 from procguard.guard.recovery.chain import EXIT_GAVE_UP
 from procguard.guard.recovery.failures import OutcomeKind
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.hooks import call_with_timeout
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.workers import tasks_path
+from procguard.process.exits import Stop, StopReason, WorkerState
 from tests.guard.recovery.world import FakeManager, Guard, World, by_id, named, worker
 
 ALONE = {"stop_all_on_failure": False}

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from procguard.config.worker import WorkerConfig
-from procguard.guard.process.manager import ProcessManager
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.state import StateManager
+from procguard.process.manager import ProcessManager
 
 DEADLINE_S = 60.0
 CONFIGS = {
@@ -26,7 +26,7 @@ CONFIGS = {
 FIRST_GUARD = """
 import os, signal, sys
 from pathlib import Path
-from procguard.guard.process.manager import ProcessManager
+from procguard.process.manager import ProcessManager
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.state import StateManager
 from tests.guard.recovery.test_handler_processes import CONFIGS, SETTINGS

@@ -19,8 +19,8 @@ from unittest import mock
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from procguard.guard.process.exits import WorkerState
 from procguard.guard.recovery.hooks import call_with_timeout
+from procguard.process.exits import WorkerState
 from tests.guard.recovery.world import Guard, Killed, Scissors, World, by_id, worker
 
 NAMES = "abcd"

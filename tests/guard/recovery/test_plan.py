@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from procguard.guard.process.exits import WorkerState
 from procguard.guard.recovery import plan
 from procguard.guard.recovery.plan import Journal, Rules, Step, WorkerView, start_order
 from procguard.guard.recovery.tasks import Task, TaskTable
+from procguard.process.exits import WorkerState
 
 RUNS = WorkerView(WorkerState.RUNNING, wanted=True)
 DEAD = WorkerView(WorkerState.FAILED, wanted=True)

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from procguard.guard.process.records import Record, RecordBook
 from procguard.guard.recovery.reload import forget_removed_workers
 from procguard.guard.recovery.state import StateManager
+from procguard.process.records import Record, RecordBook
 from procguard.system import proc as kernel
 
 

@@ -8,9 +8,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from procguard.guard.health.events import HealthStatus
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.state import StateManager
+from procguard.process.health.events import HealthStatus
 from tests.guard.programs import until
 from tests.guard.recovery.world import FakeManager, World, by_id, worker
 

@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from procguard.errors import StateError, UsageError
-from procguard.guard.recovery.restart_policy import RestartHistory
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.state_file import Document
+from procguard.process.restart_policy import RestartHistory
 
 
 @pytest.fixture

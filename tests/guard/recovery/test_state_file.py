@@ -14,7 +14,6 @@ import pytest
 
 from procguard.errors import StateError
 from procguard.guard.recovery.plan import Journal, Step
-from procguard.guard.recovery.restart_policy import RestartHistory
 from procguard.guard.recovery.state_file import (
     FILE_BYTES_MAX,
     Document,
@@ -24,6 +23,7 @@ from procguard.guard.recovery.state_file import (
     encoded,
 )
 from procguard.guard.recovery.tasks import Move, Task
+from procguard.process.restart_policy import RestartHistory
 
 FULL = Document(
     boot_id="boot",

@@ -6,11 +6,11 @@ from typing import Any
 
 import pytest
 
-from procguard.guard.health.events import HealthStatus
-from procguard.guard.process.events import WorkerStatus
-from procguard.guard.process.exits import WorkerState
 from procguard.guard.recovery.plan import LIVING
 from procguard.guard.recovery.workers import Workers
+from procguard.process.events import WorkerStatus
+from procguard.process.exits import WorkerState
+from procguard.process.health.events import HealthStatus
 
 
 def seen(state: WorkerState, health: HealthStatus) -> WorkerState:

@@ -15,10 +15,10 @@ from typing import Any, NamedTuple
 
 from procguard.config.worker import WorkerConfig
 from procguard.errors import StateError
-from procguard.guard.process.events import WorkerStatus
-from procguard.guard.process.exits import Stop, WorkerState
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.state import StateManager
+from procguard.process.events import WorkerStatus
+from procguard.process.exits import Stop, WorkerState
 
 
 class Killed(BaseException):

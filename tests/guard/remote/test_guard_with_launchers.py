@@ -12,10 +12,10 @@ import pytest
 from procguard import ProcGuard
 from procguard.errors import Conflict, NotRegistered, UsageError
 from procguard.guard.control.client import ControlClient
-from procguard.guard.health.events import HealthStatus
-from procguard.guard.process.exits import ExitKind, StopReason, WorkerState
 from procguard.guard.remote.launchers import Launchers
-from procguard.guard.remote.messages import (
+from procguard.process.exits import ExitKind, StopReason, WorkerState
+from procguard.process.health.events import HealthStatus
+from procguard.process.remote_messages import (
     CommandResult,
     CommandVerb,
     EventKind,

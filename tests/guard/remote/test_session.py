@@ -8,10 +8,18 @@ from typing import Any
 import pytest
 
 from procguard.errors import Conflict, NotRegistered
-from procguard.guard.health.events import HealthStatus
-from procguard.guard.process.events import WorkerEnded, WorkerStarted
-from procguard.guard.process.exits import Exit, ExitKind, WorkerState
-from procguard.guard.remote.messages import (
+from procguard.guard.remote.session import (
+    CommandDone,
+    HasFailed,
+    HealthChanged,
+    LauncherBack,
+    Publish,
+    RemoteSession,
+)
+from procguard.process.events import WorkerEnded, WorkerStarted
+from procguard.process.exits import Exit, ExitKind, WorkerState
+from procguard.process.health.events import HealthStatus
+from procguard.process.remote_messages import (
     CommandResult,
     CommandVerb,
     EventKind,
@@ -21,14 +29,6 @@ from procguard.guard.remote.messages import (
     RemoteCommand,
     RemoteEvent,
     WorkerReport,
-)
-from procguard.guard.remote.session import (
-    CommandDone,
-    HasFailed,
-    HealthChanged,
-    LauncherBack,
-    Publish,
-    RemoteSession,
 )
 
 TIMEOUT_S = 10.0

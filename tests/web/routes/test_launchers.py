@@ -10,7 +10,7 @@ from typing import Any
 import httpx
 import pytest
 
-from procguard.guard.remote.messages import CommandVerb
+from procguard.process.remote_messages import CommandVerb
 from tests.web.fake_remote import FakeRemote
 from tests.web.fake_site import fake_site
 

@@ -1,0 +1,145 @@
+"""Operator commands for a lighthouse, which authorizes them by the key of the connection.
+
+A command names the incarnation that was looked up, so a repeated request never affects a later one.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from procguard.admin.query import Target, ask, exchange
+from procguard.errors import LighthouseRejected, LighthouseUnreachable, ProtocolError, UsageError
+from procguard.transport.zmq.keys import VARIABLE
+from procguard.wire.codec import decode
+from procguard.wire.messages import Drain, Kill, OperatorAnswer, OperatorResult
+from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, Snapshot
+
+LOOK_INTERVAL_S = 0.5
+RETURN_TIMEOUTS = 2
+"""So many heartbeat timeouts a lighthouse waits for those who were there before its start: from then on, and
+anew whenever one of them has come back."""
+NAMES_SHOWN_MAX = 20
+KEYS_NEEDED = (
+    "requires an operator key: create one with `procguard keys add DIR NAME --operator`, where DIR "
+    f"is the lighthouse's --keys directory, and pass its file with --keys or {VARIABLE}"
+)
+
+
+def choose(snapshot: Snapshot, replica_id: str, job_id: str) -> tuple[str, MemberView]:
+    """The living member that is meant, and its job.
+
+    Raises:
+        UsageError: there is none of that name, or one in several jobs.
+    """
+    found = [
+        (job.job_id, member)
+        for job in snapshot.jobs
+        for member in job.members
+        if member.replica_id == replica_id and job_id in ("", job.job_id)
+    ]
+    living = [(job, member) for job, member in found if member.state <= MemberState.SUSPECT]
+    if len(living) == 1:
+        return living[0]
+    if living:
+        jobs = ", ".join(job for job, _ in living)
+        raise UsageError(f"replica {replica_id} is in several jobs ({jobs}): select one with --job")
+    if found:
+        job, member = found[0]
+        state = member.state.name.lower()
+        raise UsageError(f"replica {replica_id} of job {job} has already {state}: {member.cause}")
+    where = f"in job {job_id}" if job_id else "in any job"
+    raise UsageError(f"no replica {replica_id} {where}; known replicas: {_names(snapshot.jobs, job_id)}")
+
+
+def look_up(
+    target: Target,
+    replica_id: str,
+    job_id: str,
+    timeout_s: float,
+    pause: Callable[[float], None] = time.sleep,
+) -> tuple[Snapshot, str, MemberView]:
+    """What a lighthouse knows, and ``choose`` of it. One that has just been started again is given a moment,
+    in which its replicas come back."""
+    while True:
+        snapshot = ask(target, job_id, timeout_s)
+        all_are_back = idle_s(snapshot) > RETURN_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
+        try:
+            job, member = choose(snapshot, replica_id, job_id)
+        except UsageError:
+            if all_are_back:
+                raise
+        else:
+            if member.ranks or all_are_back:  # of one without ranks only others have told
+                return snapshot, job, member
+        pause(LOOK_INTERVAL_S)
+
+
+def idle_s(snapshot: Snapshot) -> float:
+    """How long ago the last one from before its restart came back to the lighthouse, or else that restart."""
+    members = [member for job in snapshot.jobs for member in job.members]
+    back = [each for each in members if each.ranks and each.incarnation.epoch < snapshot.epoch]
+    return min([each.in_state_s for each in back], default=snapshot.uptime_s)
+
+
+def _names(jobs: tuple[JobView, ...], job_id: str) -> str:
+    names = [
+        f"{member.replica_id} (job {job.job_id})"
+        for job in jobs
+        for member in job.members
+        if job_id in ("", job.job_id) and member.state <= MemberState.SUSPECT
+    ]
+    more = f" and {len(names) - NAMES_SHOWN_MAX} more" if len(names) > NAMES_SHOWN_MAX else ""
+    return ", ".join(names[:NAMES_SHOWN_MAX]) + more if names else "none"
+
+
+def command(target: Target, asks: Kill | Drain, timeout_s: float) -> None:
+    """Say it until it is answered.
+
+    Raises:
+        LighthouseRejected: the key is no operator's, or the replica is not known any more.
+        LighthouseUnreachable: no answer in time.
+    """
+    try:
+        result = exchange(target, asks, _result_in, timeout_s)
+    except LighthouseUnreachable as error:
+        text = f"The outcome is unknown; check `procguard status` or retry. {error}"
+        raise LighthouseUnreachable(text) from None
+    if result is OperatorResult.NOT_ALLOWED:
+        assert target.keys is not None
+        raise LighthouseRejected(
+            f"the lighthouse at {target.address} rejected the request: {target.keys.role} "
+            f"{target.keys.name} ({target.keys.origin}) is not an operator. {_verb(asks)} "
+            f"{KEYS_NEEDED}"
+        )
+    if result is OperatorResult.UNKNOWN:
+        raise LighthouseRejected(
+            f"replica {asks.replica_id} is no longer registered with the lighthouse at {target.address}"
+        )
+
+
+def _verb(asks: Kill | Drain) -> str:
+    return f"procguard {type(asks).__name__.lower()}"
+
+
+def _result_in(frame: bytes) -> OperatorResult | None:
+    try:
+        answer = decode(frame)
+    except ProtocolError:
+        return None
+    return answer.result if isinstance(answer, OperatorAnswer) else None
+
+
+def kill_replica(target: Target, name: str, job: str, timeout_s: float) -> tuple[str, MemberView]:
+    """End the present life of a replica; its job, and what it was.
+
+    Raises:
+        UsageError: there is none to end, or no key to ask with.
+        LighthouseRejected: the key is no operator's.
+        LighthouseUnreachable: no answer in time.
+    """
+    if target.keys is None:
+        raise UsageError(f"procguard kill {KEYS_NEEDED}")
+    job_id, member = choose(ask(target, job, timeout_s), name, job)
+    command(target, Kill(job_id, name, member.incarnation), timeout_s)
+    return job_id, member

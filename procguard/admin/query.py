@@ -1,0 +1,154 @@
+"""Locates a lighthouse and queries it as an observer, over a separate connection."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Callable
+from contextlib import closing
+from enum import IntEnum
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple, TypeVar
+
+from procguard.env import (
+    LIGHTHOUSE_PORT,
+    Address,
+    Variable,
+    found_in,
+    parse_address,
+    parse_path,
+    parse_seconds,
+)
+from procguard.errors import ConfigError, LighthouseError, LighthouseUnreachable, ProtocolError, UsageError
+from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.transport.zmq.key_files import find_person, read_member
+from procguard.transport.zmq.keys import VARIABLE as KEYS_VARIABLE
+from procguard.transport.zmq.keys import MemberKeys
+from procguard.wire.codec import decode, encode
+from procguard.wire.messages import Cause, Divergence, Incarnation, QuorumId
+from procguard.wire.protocol import Message
+from procguard.wire.snapshot_messages import (
+    Snapshot,
+    SnapshotRequest,
+)
+
+T = TypeVar("T")
+VARIABLE = "PROCGUARD_LIGHTHOUSE"
+PATIENCE_S = 1.0
+"""How long one connection is given to answer."""
+
+
+class Target(NamedTuple):
+    """The lighthouse that is asked, who said so, and the key to ask with."""
+
+    address: Address
+    origin: str
+    keys: MemberKeys | None = None
+
+
+def find(flag: str | None, keys: str | None = None) -> Target:
+    """The address by ``--lighthouse``, or else by variable, or else the default; the key by ``--keys`` or by
+    variable. Raises ``UsageError``."""
+    person = _keys(keys)
+    if flag:
+        return Target(parsed("--lighthouse", parse_address, flag), "from --lighthouse", person)
+    named = Variable(VARIABLE, parse_address).read(os.environ)
+    if isinstance(named, Address):
+        return Target(named, f"from {found_in(VARIABLE)}", person)
+    default = Address("localhost", LIGHTHOUSE_PORT)
+    return Target(default, f"the default, as {VARIABLE} is not set", person)
+
+
+def _keys(flag: str | None) -> MemberKeys | None:
+    origin = "--keys" if flag else KEYS_VARIABLE
+    path = parsed(origin, parse_path, flag) if flag else Variable(KEYS_VARIABLE, parse_path).read(os.environ)
+    if not isinstance(path, Path):
+        return None
+    try:
+        return read_member(find_person(path))
+    except ConfigError as error:
+        raise ConfigError(f"{origin}: {error}") from None
+
+
+def ask(target: Target, job_id: str, timeout_s: float) -> Snapshot:
+    """The state of one job, or of all when ``job_id`` is empty.
+
+    Raises:
+        LighthouseUnreachable: no answer in time.
+        LighthouseError: an answer, but none that this version understands.
+    """
+    return exchange(target, SnapshotRequest(job_id), partial(_snapshot_in, target.address), timeout_s)
+
+
+def exchange(target: Target, question: Message, read: Callable[[bytes], T | None], timeout_s: float) -> T:
+    """Ask until ``read`` makes something of what is answered.
+
+    Raises:
+        LighthouseUnreachable: it did not, in time.
+    """
+    address = target.address
+    with closing(ZmqMemberTransport(address.host, address.port, target.keys)) as transport:
+        until = time.monotonic() + timeout_s
+        while (left_s := until - time.monotonic()) > 0:
+            transport.send(encode(question))
+            transport.wait(min(left_s, PATIENCE_S))
+            for frame in transport.receive(count_max=1):
+                answer = read(frame)
+                if answer is not None:
+                    return answer
+            transport.reconnect()  # the other of a name's addresses, perhaps
+        refused = transport.explain()
+    if refused:
+        raise LighthouseUnreachable(f"No response from {address} ({target.origin}): {refused}")
+    raise LighthouseUnreachable(
+        f"No lighthouse responded at {address} ({target.origin}) within {timeout_s:g} s. Check that "
+        "procguard-lighthouse is running on that port and, if it is remote, that it was started "
+        f"with --bind. To use another address, set --lighthouse or {VARIABLE}"
+    )
+
+
+def _snapshot_in(address: Address, frame: bytes) -> Snapshot:
+    try:
+        answer = decode(frame)
+    except ProtocolError as error:
+        raise LighthouseError(
+            f"{address} sent a response that this version of procguard cannot decode: {error}"
+        ) from None
+    if not isinstance(answer, Snapshot):
+        raise LighthouseError(f"{address} responded with {type(answer).__name__} instead of Snapshot")
+    return answer
+
+
+def as_json(value: Any) -> Any:
+    """A message as what ``json`` can write: records by field name, enums as words, ids as text."""
+    if isinstance(value, (Incarnation, QuorumId)):
+        return str(value)
+    if isinstance(value, IntEnum):
+        return value.name.lower()
+    if isinstance(value, (Cause, Divergence)):
+        return {**_fields(value), "words": str(value)}
+    if isinstance(value, Snapshot):
+        return {**_fields(value), "counters": {counter.name: counter.value for counter in value.counters}}
+    if hasattr(value, "_fields"):
+        return _fields(value)
+    if isinstance(value, tuple):
+        return [as_json(item) for item in value]
+    return value
+
+
+def _fields(record: Any) -> dict[str, Any]:
+    return {name: as_json(item) for name, item in zip(record._fields, record, strict=True)}
+
+
+def timeout_of(text: str) -> float:
+    """Seconds. Raises ``UsageError``."""
+    return parsed("--timeout", parse_seconds, text).total_seconds()
+
+
+def parsed(flag: str, parse: Callable[[str], T], text: str) -> T:
+    """What a flag says; ``UsageError`` names the flag."""
+    try:
+        return parse(text)
+    except UsageError as error:
+        raise UsageError(f"{flag}: {error}") from None

@@ -1,0 +1,68 @@
+"""Starts and exits of a worker's process, as the rules of health need them: by its own fault or not.
+
+From the process manager's events, or, for a process that is known by its pid alone, from what the kernel
+still knows. Reaps nobody: that is for the parent to do.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from dataclasses import dataclass
+
+from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted
+from procguard.process.exits import FAILURES, Exit, ExitKind, classify
+from procguard.process.health.events import Ended
+from procguard.system import proc
+
+OWN_FAULTS = FAILURES - {ExitKind.WATCHDOG}
+"""Kinds of exit that are a new failure: a watchdog's kill was one already, when the worker hung."""
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessStart:
+    """A process of the worker runs, since ``at`` (Unix seconds), if that is known."""
+
+    pid: int
+    at: float | None = None
+    adopted: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessExit:
+    """The event for the rules, and the whole exit for the report."""
+
+    event: Ended
+    exit: Exit
+
+
+def from_worker_event(event: WorkerEvent) -> ProcessStart | ProcessExit | None:
+    """What an event of the process manager says; None for one that is neither a start nor an end."""
+    match event:
+        case WorkerStarted():
+            return ProcessStart(event.pid, event.at, event.adopted)
+        case WorkerEnded():
+            return _process_exit(event.exit)
+    return None
+
+
+def from_pid(pid: int, pidfd: int | None = None) -> ProcessExit:
+    """The exit of the process of this pid, which has ended."""
+    status, stat = None, None
+    with contextlib.suppress(OSError):  # no descriptor is left
+        stat = proc.find_stat(pid)
+    is_zombie = stat is not None and stat.letter in "ZX"
+    with contextlib.suppress(OSError):  # not our child
+        found = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
+        status = proc.wait_status(found) if found is not None else None
+    if status is None and stat is not None and is_zombie:
+        status = stat.exit_status
+    if status is None and pidfd is not None:
+        status = proc.reaped_exit_status(pidfd)
+    return _process_exit(classify(status), defunct=is_zombie)
+
+
+def _process_exit(exit_: Exit, *, defunct: bool = False) -> ProcessExit:
+    never_started = exit_.kind is ExitKind.ERROR and exit_.code is None
+    text = exit_.text or exit_.kind.value
+    return ProcessExit(Ended(exit_.kind in OWN_FAULTS, text, defunct, never_started), exit_)

@@ -1,0 +1,137 @@
+"""What a worker's process tree uses: CPU, memory, output; and to which worker a process belongs.
+
+Each worker is sampled again and again, so /proc is read by hand: measured, 5 us for an open ``stat`` against
+64 us for psutil's ``oneshot``, and 20 us for a process tree against 1.8 ms for psutil's ``children`` (which
+reads every process of the machine).
+
+Only looks: sends no signal, reaps nobody. What has gone or cannot be seen is None, never an error.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import stat
+from collections.abc import Mapping
+
+from procguard.process.health.events import Usage
+from procguard.process.orphans import tokens_of
+from procguard.system import proc
+
+PROCESSES_COUNT_MAX = 1_000
+"""Processes of one worker that are looked at."""
+ANCESTORS_COUNT_MAX = 64
+_STAT_BYTES_MAX = 1024
+
+
+class ProcessTree:
+    """A process and its descendants. Holds the ``stat`` of the root open, so that it never sees a later
+    process of this pid."""
+
+    def __init__(self, pid: int) -> None:
+        self.pid = pid
+        self._fd: int | None = None
+        with contextlib.suppress(OSError):
+            self._fd = os.open(f"/proc/{pid}/stat", os.O_RDONLY | os.O_CLOEXEC)
+
+    def close(self) -> None:
+        """Close ``stat``."""
+        if self._fd is not None:
+            os.close(self._fd)
+            self._fd = None
+
+    def root_usage(self) -> Usage | None:
+        """What the root alone has used, with its children that have ended."""
+        if self._fd is None:
+            return None
+        try:
+            return Usage(*proc.parse_usage(os.pread(self._fd, _STAT_BYTES_MAX, 0)))
+        except (OSError, ValueError):
+            return None
+
+    def usage(self) -> Usage | None:
+        """What the root and all its living descendants have used, and how far its output is."""
+        root = self.root_usage()
+        if root is None:
+            return None
+        cpu_s, memory_bytes = root.cpu_s, root.memory_bytes
+        children = descendants(self.pid)
+        for pid in children:
+            if content := _read(f"{pid}/stat"):
+                more_cpu_s, more_bytes = proc.parse_usage(content)
+                cpu_s, memory_bytes = cpu_s + more_cpu_s, memory_bytes + more_bytes
+        return Usage(cpu_s, memory_bytes, _output(self.pid, children))
+
+
+def descendants(pid: int) -> list[int]:
+    """The living descendants of a process, parents first; bounded."""
+    found = [pid]
+    for parent in found:  # grows while it is read
+        with contextlib.suppress(OSError):
+            found += [child for child in proc.children_of(parent) or () if child not in found]
+        if len(found) >= PROCESSES_COUNT_MAX:
+            break
+    return found[1:PROCESSES_COUNT_MAX]
+
+
+def owner_of(pid: int, workers: Mapping[int, str]) -> str | None:
+    """The worker to whose process tree ``pid`` belongs: by its ancestors, its session or its start token.
+
+    A descendant that left the tree (a daemon whose parent has gone) still has the session, which is the
+    worker's own, or at least the token that its environment was born with.
+    """
+    for relative in ancestors(pid):
+        if relative in workers:
+            return workers[relative]
+    tokens = _tokens(pid)
+    return next((name for root, name in workers.items() if tokens and _tokens(root) == tokens), None)
+
+
+def ancestors(pid: int) -> tuple[int, ...]:
+    """The process itself, its ancestors and the leader of its session, as far as they can be seen."""
+    found: list[int] = []
+    session: list[int] = []
+    with contextlib.suppress(OSError):
+        while pid > 1 and len(found) < ANCESTORS_COUNT_MAX:
+            found.append(pid)
+            if (seen := proc.find_stat(pid)) is None:
+                break
+            session = session or [seen.session]
+            pid = seen.parent
+    return (*found, *session)
+
+
+def _output(root: int, children: list[int]) -> tuple[int, ...]:
+    """Numbers that change when a process of the tree writes output.
+
+    Files count with their modification time, because rotation can restore an earlier size. If the root
+    writes to a pipe or device, all bytes that it has written count too.
+    """
+    root_files = _output_files(root)
+    files = {*root_files, *(file for pid in children for file in _output_files(pid))}
+    numbers = [number for file in sorted(files) for number in file]
+    if len(root_files) < 2:
+        numbers += [int(line[6:]) for line in _read(f"{root}/io").splitlines() if line.startswith(b"wchar:")]
+    return tuple(numbers)
+
+
+def _output_files(pid: int) -> list[tuple[int, int, int]]:
+    files = []
+    for fd in (1, 2):
+        with contextlib.suppress(OSError):
+            status = os.stat(f"/proc/{pid}/fd/{fd}")
+            if stat.S_ISREG(status.st_mode):
+                files.append((status.st_ino, status.st_size, status.st_mtime_ns))
+    return files
+
+
+def _tokens(pid: int) -> tuple[str, ...]:
+    with contextlib.suppress(OSError):  # no descriptor is left: then it is not known whose it is
+        return tokens_of(pid) or ()
+    return ()
+
+
+def _read(path: str) -> bytes:
+    with contextlib.suppress(OSError):
+        return proc.read_entry(path) or b""
+    return b""

@@ -1,0 +1,408 @@
+"""When a worker counts as healthy, and when as failed: one ``WorkerHealth`` for each worker. Pure.
+
+``step(event, now) -> effects``. The monitor turns what it hears and measures into events, and performs the
+effects: measure, request the health URL, report a failure. ``due`` says when the next ``Tick`` is wanted. All
+times are seconds of one monotonic clock.
+
+=========================================  ===========================================================
+what is seen                               what it means
+=========================================  ===========================================================
+the process ended, by its own fault        DEAD, or ZOMBIE while nobody has reaped it: at once
+it ended cleanly, or because we stopped it STOPPED, no failure
+no heartbeat, after there was one          UNRESPONSIVE after ``heartbeat_timeout_s``
+``WATCHDOG=trigger``                       UNRESPONSIVE at once: it says so itself
+the URL fails, so many times in a row      UNHEALTHY; failures of the start period do not count until
+                                           an answer was good
+CPU and memory below both thresholds, and  UNRESPONSIVE when that lasted for ``heartbeat_timeout_s``; only
+neither heartbeat, output nor good answer  with ``idle_fails``, never in the start period
+not ready at the end of the start period   UNRESPONSIVE, only for a worker that promised ``READY=1``
+``STOPPING=1``, and still there            UNRESPONSIVE after ``stop_timeout_s``
+=========================================  ===========================================================
+
+A process fails once: it fails a second time only after it has recovered. A worker that has never sent a
+heartbeat is not failed for want of them. The monitor's own stall (``MonitorStalled``) fails nobody: every
+deadline starts anew.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from procguard.process.health.active_checks import IdleCheck, UrlCheck
+from procguard.process.health.events import (
+    Cause,
+    CheckUrl,
+    Effect,
+    Ended,
+    Event,
+    Failed,
+    HealthStatus,
+    Heartbeat,
+    HeartbeatTimeoutSet,
+    MonitorStalled,
+    Notified,
+    Ready,
+    Recovered,
+    Rules,
+    Sample,
+    Sampled,
+    Started,
+    Stopping,
+    Tick,
+    TimeoutExtended,
+    UrlCheckDone,
+    UrlCheckStarted,
+    WatchdogTriggered,
+)
+from procguard.system.deadlines import Deadlines
+
+SAMPLES_PER_TIMEOUT = 4
+"""An idle time is made of so many samples at most: more would cost CPU and see nothing else."""
+
+_STATUS = {
+    Cause.DIED: HealthStatus.DEAD,
+    Cause.DEFUNCT: HealthStatus.ZOMBIE,
+    Cause.NO_HEARTBEAT: HealthStatus.UNRESPONSIVE,
+    Cause.WATCHDOG_TRIGGERED: HealthStatus.UNRESPONSIVE,
+    Cause.URL_FAILS: HealthStatus.UNHEALTHY,
+    Cause.IDLE: HealthStatus.UNRESPONSIVE,
+    Cause.NOT_READY: HealthStatus.UNRESPONSIVE,
+    Cause.NOT_STOPPING: HealthStatus.UNRESPONSIVE,
+}
+
+
+class WorkerHealth:
+    """The health of one worker."""
+
+    def __init__(self, rules: Rules) -> None:
+        self.rules = rules
+        self.pid: int | None = None
+        self.started_at: float | None = None
+        self.failure: Failed | None = None
+        self._stopping_since: float | None = None
+        self._heartbeat_at: float | None = None
+        self._sample_due: float | None = None
+        self._url: UrlCheck | None = None
+        self._extended_until = -math.inf
+        self._begin(None)
+
+    # --- queries ---
+
+    def status(self, now: float) -> HealthStatus:
+        """Its status at this moment."""
+        if self.failure is not None:
+            return self.failure.status
+        if self._stopped:
+            return HealthStatus.STOPPED
+        if not self._alive:
+            return HealthStatus.UNKNOWN
+        return HealthStatus.STARTING if self._is_starting(now) else HealthStatus.HEALTHY
+
+    def reasons(self) -> tuple[str, ...]:
+        """Why it is not, or soon will not be, healthy; for people."""
+        if self.failure is not None:
+            return (self.failure.text,)
+        if self._url is not None and self._url.failures:
+            return (f"{self._url.failures} recent health checks failed: {self._url.text}",)
+        return ()
+
+    def due(self) -> float | None:
+        """When the next ``Tick`` is wanted; None while nothing is."""
+        if not self._alive:
+            return None
+        url_due = self._url.due() if self._url is not None else None
+        times = (self._heartbeat_due(), self._ready_due(), self._stop_due(), self._start_due(), url_due)
+        return min((time for time in (*times, self._sample_due) if time is not None), default=None)
+
+    # --- events ---
+
+    def step(self, event: Event, now: float) -> tuple[Effect, ...]:
+        """Take in one event; returns what should be done."""
+        match event:
+            case Started():
+                self.pid = event.pid
+                self._begin(now)
+                self._ready = event.adopted
+                return ()
+            case Ended():
+                return self._end(event, now)
+            case Heartbeat():
+                return self._heartbeat(now)
+        return self._step_alive(event, now) if self._alive else ()  # else of a process that has ended
+
+    def _step_alive(self, event: Event, now: float) -> tuple[Effect, ...]:
+        match event:
+            case Ready():
+                self._ready = True
+                return self._sign_of_life(Cause.NOT_READY)
+            case Notified():
+                self._notifies = True
+                return self._sign_of_life()
+            case Stopping():
+                self._stopping_since = now
+                self._sample_due = None
+            case WatchdogTriggered():
+                return self._fail(Cause.WATCHDOG_TRIGGERED, "the worker sent WATCHDOG=trigger")
+            case HeartbeatTimeoutSet():
+                self._heartbeat_timeout_s = event.timeout_s
+                return self._heartbeat(now)
+            case TimeoutExtended():
+                self._notifies, self._start_over = True, False
+                self._extended_until = max(self._extended_until, now + event.extra_s)
+            case Sampled():
+                return self._sampled(event, now)
+            case UrlCheckStarted() | UrlCheckDone():
+                return self._url_event(event, now)
+            case Tick():
+                return self._tick(now)
+            case MonitorStalled():
+                self._restart_deadlines(now)
+        return ()
+
+    def _begin(self, now: float | None) -> None:
+        """Start anew, with a new process."""
+        rules = self.rules
+        self.started_at = now
+        self.failure = None
+        self._alive = now is not None
+        self._stopped = False
+        self._ready = False
+        self._notifies = False
+        self._stopping_since = self._heartbeat_at = None
+        self._heartbeat_timeout_s = rules.heartbeat_timeout_s
+        self._start_until = (now or 0.0) + rules.start_period_s
+        self._start_over = False
+        """Nothing waits for the end of the start period any more."""
+        self._extended_until = -math.inf
+        self._idle = IdleCheck(rules)
+        asked = self._url.number if self._url is not None else 0
+        self._url = UrlCheck(rules.url, now, asked) if rules.url and now is not None else None
+        samples = rules.idle_fails and self._alive and self.pid is not None
+        self._sample_due = self._next_sample(self._start_until) if samples else None
+
+    def _end(self, event: Ended, now: float) -> tuple[Effect, ...]:
+        if event.never_started:  # a failure of its own, though the one before was reported
+            self.failure = None
+        elif not self._alive and self.started_at is not None:
+            return ()
+        self._alive = False
+        if self.started_at is None:
+            self.started_at = now  # before we came
+        if not event.failed:
+            self._stopped, self.failure = True, None
+            return ()
+        cause = Cause.DEFUNCT if event.defunct else Cause.DIED
+        if self.failure is not None:  # reported already; that it hung says more than that it is dead now
+            self.failure = replace(self.failure, status=_STATUS[cause])
+            return ()
+        return self._fail(cause, event.text)
+
+    def _heartbeat(self, now: float) -> tuple[Effect, ...]:
+        if not self._alive:
+            if self.started_at is not None:
+                return ()  # sent before the process ended
+            self._begin(now)  # not on this machine
+        self._heartbeat_at = now if self._heartbeat_at is None else max(now, self._heartbeat_at)
+        self._sample_due = None  # from here on its heartbeats say more than its CPU time
+        return self._sign_of_life(Cause.NO_HEARTBEAT, Cause.IDLE)
+
+    def _sign_of_life(self, *cures: Cause) -> tuple[Effect, ...]:
+        self._idle.restart()
+        if self.failure is None or self.failure.cause not in cures:
+            return ()
+        self.failure = None
+        return (Recovered(),)
+
+    def _fail(self, cause: Cause, text: str) -> tuple[Effect, ...]:
+        if self.failure is not None:
+            return ()
+        self.failure = Failed(_STATUS[cause], cause, text)
+        return (self.failure,)
+
+    def _restart_deadlines(self, now: float) -> None:
+        if self._heartbeat_at is not None:
+            self._heartbeat_at = now
+        if self._stopping_since is not None:
+            self._stopping_since = now
+        if not self._start_over and not self._ready:
+            self._start_until = max(self._start_until, now + self.rules.start_period_s)
+            if self._sample_due is not None:
+                self._sample_due = self._next_sample(self._start_until)
+        self._idle.restart()
+        if self._url is not None:
+            self._url.restart(now)
+
+    # --- time ---
+
+    def _tick(self, now: float) -> tuple[Effect, ...]:
+        effects: tuple[Effect, ...] = ()
+        self._start_over |= now >= self._start_ends_at()
+        if _over(self._heartbeat_due(), now):
+            text = f"no heartbeat for {self._heartbeat_timeout_s:.1f} s"
+            effects += self._fail(Cause.NO_HEARTBEAT, text)
+        if _over(self._ready_due(), now):
+            text = f"not ready within {self.rules.start_period_s:.1f} s (start_period)"
+            effects += self._fail(Cause.NOT_READY, text)
+        if _over(self._stop_due(), now):
+            text = f"still running {self.rules.stop_timeout_s:.1f} s after sending STOPPING=1"
+            effects += self._fail(Cause.NOT_STOPPING, text)
+        if _over(self._sample_due, now):
+            self._sample_due = self._next_sample(now)
+            effects += (Sample(),)
+        if self._url is not None and self._url.due() <= now:
+            effects += self._url_tick(self._url, now)
+        return effects
+
+    def _heartbeat_due(self) -> float | None:
+        if self._heartbeat_at is None or self._stopping_since is not None or self.failure is not None:
+            return None
+        return max(self._heartbeat_at + self._heartbeat_timeout_s, self._extended_until)
+
+    def _ready_due(self) -> float | None:
+        if not self.rules.ready_expected or self._ready or self.failure is not None:
+            return None
+        return self._start_ends_at()
+
+    def _stop_due(self) -> float | None:
+        if self._stopping_since is None or self.failure is not None:
+            return None
+        return max(self._stopping_since + self.rules.stop_timeout_s, self._extended_until)
+
+    def _start_ends_at(self) -> float:
+        return max(self._start_until, self._extended_until)
+
+    def _start_due(self) -> float | None:
+        """When it counts as started, if that changes its status."""
+        if self._start_over or not (self.rules.ready_expected or self._notifies or self._url is not None):
+            return None
+        return self._start_ends_at()
+
+    def _is_starting(self, now: float) -> bool:
+        """It tells, or promised to tell, when it is ready, and has not yet."""
+        if now >= self._start_ends_at() or self._ready or self._heartbeat_at is not None:
+            return False
+        url_missing = self._url is not None and not self._url.ever_succeeded
+        return url_missing or self.rules.ready_expected or self._notifies
+
+    def _next_sample(self, now: float) -> float:
+        """The next time for a sample: alike for all workers, so that one wake serves them all."""
+        interval = max(
+            self.rules.sample_interval_s, self.rules.heartbeat_timeout_s / SAMPLES_PER_TIMEOUT, 0.001
+        )
+        due = (math.floor(now / interval) + 1) * interval
+        return due if due > now else due + interval
+
+    # --- idleness ---
+
+    def _sampled(self, event: Sampled, now: float) -> tuple[Effect, ...]:
+        if self._sample_due is None:
+            return ()
+        if not event.whole_tree:
+            look_closer = self._idle.sample_root(event.usage, now)
+            recovered = self._sign_of_life(Cause.IDLE) if self._idle.busy else ()
+            return (Sample(whole_tree=True),) if look_closer else recovered
+        idle_s = self._idle.sample_tree(event.usage, now)
+        if idle_s is None or now < self._extended_until:
+            return ()
+        return self._fail(
+            Cause.IDLE,
+            f"no heartbeat or output for {idle_s:.1f} s, CPU below {self.rules.cpu_threshold_percent:g} %, "
+            f"memory below {self.rules.memory_threshold_bytes / (1 << 20):.0f} MiB",
+        )
+
+    # --- the health URL ---
+
+    def _url_event(self, event: UrlCheckStarted | UrlCheckDone, now: float) -> tuple[Effect, ...]:
+        if self._url is None:
+            return ()
+        if isinstance(event, UrlCheckStarted):
+            self._url.started(event.number, now)
+            return ()
+        return self._url_checked(self._url.done(event, counts=self._url_counts(now)))
+
+    def _url_tick(self, url: UrlCheck, now: float) -> tuple[Effect, ...]:
+        if url.overdue(now):
+            url.skip(now)
+            return self._url_checked(url.give_up(counts=self._url_counts(now)))
+        number = url.next(now)
+        if number is not None:
+            return (CheckUrl(number),)
+        return self._url_checked(url.give_up(counts=self._url_counts(now))) if url.stuck else ()
+
+    def _url_counts(self, now: float) -> bool:
+        started = now >= self._start_ends_at()
+        return started or (self._url is not None and self._url.ever_succeeded)
+
+    def _url_checked(self, ok: bool | None) -> tuple[Effect, ...]:
+        if ok is None or self._url is None or self._stopping_since is not None:
+            return ()
+        if ok:
+            return self._sign_of_life(Cause.URL_FAILS, Cause.IDLE)
+        if self._url.failures < self._url.rule.failures_max:
+            return ()
+        text = f"{self._url.failures} consecutive health checks failed; last error: {self._url.text}"
+        return self._fail(Cause.URL_FAILS, text)
+
+
+class HealthTable:
+    """The health of all workers by id, and whose deadline comes next.
+
+    A heartbeat, which moves a deadline further away, costs no heap operation: see ``system.deadlines``.
+    """
+
+    def __init__(self) -> None:
+        self._workers: dict[str, WorkerHealth] = {}
+        self._deadlines: Deadlines[str] = Deadlines()
+
+    def __contains__(self, worker_id: str) -> bool:
+        return worker_id in self._workers
+
+    def __getitem__(self, worker_id: str) -> WorkerHealth:
+        return self._workers[worker_id]
+
+    def add(self, worker_id: str, rules: Rules) -> None:
+        """Add a worker of which nothing is known yet, in place of one of this id."""
+        self.remove(worker_id)
+        self._workers[worker_id] = WorkerHealth(rules)
+
+    def remove(self, worker_id: str) -> None:
+        """Forget the worker, if it is here."""
+        self._workers.pop(worker_id, None)
+        self._deadlines.remove(worker_id)
+
+    def due(self) -> float | None:
+        """When ``tick`` is wanted next; at times too early, never too late."""
+        due = self._deadlines.next()
+        return None if due == math.inf else due
+
+    def step(self, worker_id: str, event: Event, now: float) -> tuple[Effect, ...]:
+        """Pass an event to one worker's health; an event of an unknown worker is dropped."""
+        health = self._workers.get(worker_id)
+        if health is None:
+            return ()
+        effects = health.step(event, now)
+        due = health.due()
+        if due is None:
+            self._deadlines.remove(worker_id)
+        else:
+            self._deadlines.set(worker_id, due)
+        return effects
+
+    def tick(self, now: float) -> list[tuple[str, Effect]]:
+        """What is due by now, of all workers."""
+        effects: list[tuple[str, Effect]] = []
+        for worker_id in self._deadlines.due(now):
+            effects += [(worker_id, effect) for effect in self.step(worker_id, Tick(), now)]
+            due = self._workers[worker_id].due()
+            assert due is None or due > now, f"{worker_id} is due again at the moment it was served"
+        return effects
+
+    def restart_deadlines(self, now: float) -> None:
+        """The monitor was held up: every deadline starts anew."""
+        for worker_id in self._workers:
+            self.step(worker_id, MonitorStalled(), now)
+
+
+def _over(due: float | None, now: float) -> bool:
+    return due is not None and due <= now

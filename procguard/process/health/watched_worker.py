@@ -1,0 +1,141 @@
+"""What the monitor knows of one worker beside its health: its process, earlier ones, what it said of
+itself."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from procguard.config.worker import WorkerConfig
+from procguard.process.exits import Exit
+from procguard.process.health.events import Failed, Usage
+from procguard.process.health.failure_delivery import FailureDetails
+from procguard.process.health.notify_socket import Datagram
+from procguard.process.health.process_exits import ProcessExit, ProcessStart
+from procguard.process.health.process_tree import ProcessTree
+
+HISTORY_COUNT_MAX = 20
+"""Processes of a worker that its failure report lists."""
+STACK_SIGNALS_MAX = 16
+"""Processes of one worker that may ask for the stack signal."""
+CPU_WINDOW_S_MIN = 1.0
+"""CPU is measured over at least so long, however many ask."""
+
+
+class WorkerUsage(NamedTuple):
+    """Of all processes of a worker: percent of one CPU, None in its first second, and resident memory."""
+
+    cpu_percent: float | None
+    rss_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class _Measurement:
+    at: float
+    usage: Usage
+
+
+class WatchedWorker:
+    """One worker. Not thread-safe: the monitor's lock guards it."""
+
+    def __init__(self, config: WorkerConfig) -> None:
+        self.config = config
+        self.pid: int | None = None
+        self.alive = False
+        self.tree: ProcessTree | None = None
+        self.pidfd: int | None = None
+        self.status_text: str | None = None
+        """What it last said of itself (``STATUS=``)."""
+        self.published_status: object = None
+        """The status that was last published."""
+        self._exit: Exit | None = None
+        self._history: deque[dict[str, Any]] = deque(maxlen=HISTORY_COUNT_MAX)
+        self._stack_signals: dict[int, int] = {}
+        self._unsupported: set[str] = set()
+        self._measurements: deque[_Measurement] = deque(maxlen=2)
+        """The last ones, at least ``CPU_WINDOW_S_MIN`` apart: no question shortens the window of another."""
+
+    def process_started(self, pid: int | None, at: float) -> None:
+        """It has a new process."""
+        self.pid, self.alive, self.status_text, self._exit = pid, True, None, None
+        self._measurements.clear()
+        self._stack_signals.clear()
+        self._history.append({"pid": pid, "started_at": at, "ended_at": None, "text": None})
+
+    @property
+    def running_pid(self) -> int | None:
+        """``pid`` while that process runs."""
+        return self.pid if self.alive else None
+
+    def process(self) -> ProcessStart | None:
+        """The process that runs, and since when."""
+        return None if self.running_pid is None else ProcessStart(self.running_pid, self._started_at())
+
+    def process_ended(self, ended: ProcessExit, at: float) -> None:
+        """Its process has ended."""
+        self.alive, self._exit = False, ended.exit
+        if self._history:
+            self._history[-1].update(ended_at=at, text=ended.event.text)
+
+    def release(self) -> None:
+        """Close what is open of the process: it has ended, or nobody watches any more."""
+        if self.tree is not None:
+            self.tree.close()
+        if self.pidfd is not None:
+            os.close(self.pidfd)
+        self.tree = self.pidfd = None
+
+    def sample(self, whole_tree: bool) -> Usage | None:
+        """What it has used so far; None where that cannot be seen."""
+        if self.tree is None:
+            return None
+        return self.tree.usage() if whole_tree else self.tree.root_usage()
+
+    def usage(self, now: float) -> WorkerUsage | None:
+        """CPU since the last measurement that is long enough ago, and memory."""
+        usage = self.sample(whole_tree=True)
+        if usage is None:
+            return None
+        before = next(
+            (each for each in reversed(self._measurements) if now - each.at >= CPU_WINDOW_S_MIN), None
+        )
+        if not self._measurements or before is self._measurements[-1]:
+            self._measurements.append(_Measurement(now, usage))
+        if before is None:
+            return WorkerUsage(None, usage.memory_bytes)
+        cpu_s = max(usage.cpu_s - before.usage.cpu_s, 0.0)  # less when a child has ended unseen
+        return WorkerUsage(cpu_s * 100.0 / (now - before.at), usage.memory_bytes)
+
+    def notified(self, datagram: Datagram) -> bool:
+        """Keep what it says besides its health; returns whether it says something unsupported for the first
+        time."""
+        if datagram.status is not None:
+            self.status_text = datagram.status
+        if datagram.stack_signal is not None and len(self._stack_signals) < STACK_SIGNALS_MAX:
+            self._stack_signals[datagram.pid] = datagram.stack_signal
+        new = set(datagram.unsupported) - self._unsupported
+        self._unsupported |= new
+        return bool(new)
+
+    def is_same_process(self, failure: FailureDetails) -> bool:
+        """Whether no other process has been started since this failure."""
+        return failure.pid == self.pid and failure.started_at == self._started_at()
+
+    def _started_at(self) -> float | None:
+        return self._history[-1]["started_at"] if self._history else None
+
+    def failure(self, reason: Failed, at: float) -> FailureDetails:
+        """Its failure, with what is known at this moment."""
+        return FailureDetails(
+            worker_id=self.config.worker_id,
+            reason=reason,
+            at=at,
+            pid=self.pid,
+            started_at=self._started_at(),
+            exit=self._exit,
+            history=[dict(process) for process in self._history],
+            stack_signals=list(self._stack_signals.items()),
+            status_text=self.status_text,
+        )

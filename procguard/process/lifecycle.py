@@ -1,0 +1,364 @@
+"""The lifecycle of one worker: from requests and from what happens to its processes to what is to be done.
+
+Commands are queued and taken in the order in which they came, each when the one before it is done; none is
+refused as busy, and none is done twice (a start of what runs and a stop of what does not are done at once).
+
+==========  =========================================  ====================================================
+stage       what lives                                 leaves it on
+==========  =========================================  ====================================================
+IDLE        nothing                                    a start
+WAITING     nothing; a start is due                    the time; a start; a stop (cancels it)
+RUNNING     the main process                           its exit; a stop
+STOPPING    the main process, told to end              its exit; the deadline (SIGKILL; then UNKILLABLE)
+CLEANUP     perhaps orphans of the main process        none is left; the deadline (SIGKILL; then UNKILLABLE)
+UNKILLABLE  something that SIGKILL does not end        its end
+==========  =========================================  ====================================================
+
+A stop signals the main process alone: it knows best how to end its own children, and a signal to all at once
+looks to it as if they had crashed. Its orphans get the same signal, and have until the same deadline (a main
+process may be no more than a shell around the program). The orphans of a *crash* are killed at once: they
+hold the memory of a GPU, or a port, that the replacement needs. No start happens before all of them are gone.
+
+Pure: events and ``now`` (monotonic seconds) come in, effects go out. Never a process, a clock or a file.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+from math import inf
+
+from procguard.process.exits import (
+    Exit,
+    ExitKind,
+    Stop,
+    WorkerState,
+    classify,
+    killed_late,
+    not_started,
+    state_after,
+)
+
+KILL_WAIT_S = 5.0
+"""How long something may outlive SIGKILL before it is called unkillable."""
+
+
+class Stage(Enum):
+    """See the module's table."""
+
+    IDLE = auto()
+    WAITING = auto()
+    RUNNING = auto()
+    STOPPING = auto()
+    CLEANUP = auto()
+    UNKILLABLE = auto()
+
+
+# --- what happens ---
+
+
+@dataclass(frozen=True, slots=True)
+class StartRequested:
+    """``command`` is the caller's number for it, given back by ``CommandDone``."""
+
+    command: int
+    delay_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class StopRequested:
+    """``force``: SIGKILL at once, also for a stop that is going on."""
+
+    command: int
+    stop: Stop
+    force: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Spawned:
+    """The answer to ``Spawn``; also said of a living worker of an earlier guard."""
+
+
+@dataclass(frozen=True, slots=True)
+class SpawnFailed:
+    """The other answer to ``Spawn``."""
+
+    why: str
+
+
+@dataclass(frozen=True, slots=True)
+class MainProcessExited:
+    """The process has ended; ``status`` is its wait status, None where nobody can tell it."""
+
+    status: int | None
+    oom: bool = False
+    message: str = ""
+    """The reason that it wrote to stderr."""
+
+
+@dataclass(frozen=True, slots=True)
+class OrphansFound:
+    """The answer to ``EndOrphans``, given again whenever an orphan has ended."""
+
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
+class Tick:
+    """Look at the deadlines."""
+
+
+Event = StartRequested | StopRequested | Spawned | SpawnFailed | MainProcessExited | OrphansFound | Tick
+
+
+# --- what is to be done ---
+
+
+@dataclass(frozen=True, slots=True)
+class Spawn:
+    """Start the process; answer with ``Spawned`` or ``SpawnFailed``."""
+
+
+@dataclass(frozen=True, slots=True)
+class SendStopSignal:
+    """Send the stop signal to the main process."""
+
+
+@dataclass(frozen=True, slots=True)
+class KillProcessGroup:
+    """Send SIGKILL to the main process and all of its process group."""
+
+
+@dataclass(frozen=True, slots=True)
+class EndOrphans:
+    """Look for orphans of the main process and send them SIGKILL, or the stop signal (once); answer
+    ``OrphansFound``."""
+
+    kill: bool
+
+
+@dataclass(frozen=True, slots=True)
+class PublishStarted:
+    """Tell subscribers that the process runs."""
+
+
+@dataclass(frozen=True, slots=True)
+class PublishExit:
+    """Tell subscribers how it has ended."""
+
+    exit: Exit
+
+
+@dataclass(frozen=True, slots=True)
+class PublishUnkillable:
+    """Tell subscribers that something outlives SIGKILL."""
+
+
+@dataclass(frozen=True, slots=True)
+class CleanUp:
+    """Nothing lives any longer: reap the main process, remove its records."""
+
+
+@dataclass(frozen=True, slots=True)
+class CommandDone:
+    """A command is done. ``error``: why a start failed, for its caller to raise."""
+
+    command: int
+    ok: bool
+    error: str = ""
+
+
+Effect = (
+    Spawn
+    | SendStopSignal
+    | KillProcessGroup
+    | EndOrphans
+    | PublishStarted
+    | PublishExit
+    | PublishUnkillable
+    | CleanUp
+    | CommandDone
+)
+
+
+class Lifecycle:
+    """One worker's; ``stop_timeout_s`` is between the stop signal and SIGKILL."""
+
+    def __init__(self, stop_timeout_s: float) -> None:
+        self.stop_timeout_s = stop_timeout_s
+        self.stage = Stage.IDLE
+        self.last_exit: Exit | None = None
+        self.start_at = inf
+        """When a delayed start is due (monotonic seconds)."""
+        self._state_at_rest = WorkerState.STOPPED
+        """The state while nothing lives and nothing is due."""
+        self._queue: deque[StartRequested | StopRequested] = deque()
+        self._spawning: StartRequested | None = None
+        self._stopping: list[int] = []
+        """Commands that wait for the end of everything."""
+        self._stop: Stop | None = None
+        self._killed = False
+        self._main_process_lives = False
+        self._deadline = inf
+
+    @property
+    def state(self) -> WorkerState:
+        """As others see it."""
+        if self.stage is Stage.IDLE:
+            return WorkerState.STARTING if self._spawning else self._state_at_rest
+        if self.stage is Stage.CLEANUP:
+            return self._state_at_rest if self._stop is None else WorkerState.STOPPING
+        return {
+            Stage.WAITING: WorkerState.WAITING,
+            Stage.RUNNING: WorkerState.RUNNING,
+            Stage.STOPPING: WorkerState.STOPPING,
+            Stage.UNKILLABLE: WorkerState.UNKILLABLE,
+        }[self.stage]
+
+    @property
+    def stoppable(self) -> bool:
+        """Whether a stop has something to do: a process, what it left, or a start that is due."""
+        return self.stage is not Stage.IDLE or bool(self._queue)
+
+    def next_deadline(self) -> float:
+        """When ``Tick`` is due."""
+        return self.start_at if self.stage is Stage.WAITING else self._deadline
+
+    def step(self, event: Event, now: float) -> tuple[Effect, ...]:
+        """Take in what has happened; the effects are to be performed in their order."""
+        return tuple(self._step(event, now))
+
+    def _step(self, event: Event, now: float) -> Iterator[Effect]:
+        if isinstance(event, StopRequested):
+            self._queue.append(event)
+            if event.force and self._stopping and not self._killed:
+                yield from self._kill(now)
+        elif isinstance(event, StartRequested):
+            self._queue.append(event)
+        elif isinstance(event, Spawned):
+            yield from self._spawned()
+        elif isinstance(event, SpawnFailed):
+            yield from self._spawn_failed(event.why)
+        elif isinstance(event, MainProcessExited):
+            yield from self._main_process_exited(event, now)
+        elif isinstance(event, OrphansFound):
+            yield from self._orphans_found(event.count)
+        elif now >= self.next_deadline():
+            yield from self._deadline_passed(now)
+        yield from self._take_commands(now)
+
+    # --- commands ---
+
+    def _take_commands(self, now: float) -> Iterator[Effect]:
+        while self._queue and not self._spawning:
+            command = self._queue[0]
+            if isinstance(command, StartRequested):
+                if self.stage in (Stage.STOPPING, Stage.CLEANUP):
+                    return
+                self._queue.popleft()
+                yield from self._start(command, now)
+            else:
+                self._queue.popleft()
+                yield from self._begin_stop(command, now)
+
+    def _start(self, command: StartRequested, now: float) -> Iterator[Effect]:
+        if self.stage is Stage.RUNNING:
+            yield CommandDone(command.command, True)
+        elif self.stage is Stage.UNKILLABLE:
+            yield CommandDone(command.command, False)
+        elif command.delay_s > 0:
+            self.stage, self.start_at = Stage.WAITING, now + command.delay_s
+            yield CommandDone(command.command, True)
+        else:
+            self.stage, self.start_at = Stage.IDLE, inf
+            self._spawning = command
+            yield Spawn()
+
+    def _begin_stop(self, command: StopRequested, now: float) -> Iterator[Effect]:
+        if self.stage in (Stage.IDLE, Stage.WAITING):
+            if self.stage is Stage.WAITING:
+                self._state_at_rest = WorkerState.STOPPED
+            self.stage, self.start_at = Stage.IDLE, inf
+            yield CommandDone(command.command, True)
+        elif self.stage is Stage.UNKILLABLE:
+            yield CommandDone(command.command, False)
+            yield self._kill_all()  # it may have become killable
+        else:
+            self._stopping.append(command.command)
+            if self.stage is Stage.RUNNING:
+                self._stop = command.stop
+                self.stage = Stage.STOPPING
+                self._deadline = now + self.stop_timeout_s
+                if not command.force:
+                    yield SendStopSignal()
+            if command.force and not self._killed:
+                yield from self._kill(now)
+
+    def _kill(self, now: float) -> Iterator[Effect]:
+        self._killed = True
+        self._deadline = now + KILL_WAIT_S
+        yield self._kill_all()
+
+    def _kill_all(self) -> Effect:
+        return KillProcessGroup() if self._main_process_lives else EndOrphans(kill=True)
+
+    # --- what happens to the process ---
+
+    def _spawned(self) -> Iterator[Effect]:
+        self.stage, self._state_at_rest = Stage.RUNNING, WorkerState.STOPPED
+        self._main_process_lives, self._stop, self._killed, self._deadline = True, None, False, inf
+        yield PublishStarted()
+        if self._spawning and self._spawning.command:
+            yield CommandDone(self._spawning.command, True)
+        self._spawning = None
+
+    def _spawn_failed(self, why: str) -> Iterator[Effect]:
+        assert self._spawning is not None, "nobody asked for a start"
+        self.last_exit = not_started(why)
+        self._state_at_rest = WorkerState.FAILED
+        command, self._spawning = self._spawning.command, None
+        # A start that was due has no caller who could be told: it is a failure like others.
+        yield CommandDone(command, False, why) if command else PublishExit(self.last_exit)
+
+    def _main_process_exited(self, event: MainProcessExited, now: float) -> Iterator[Effect]:
+        self._main_process_lives = False
+        self.last_exit = classify(event.status, stop=self._stop, oom=event.oom, message=event.message)
+        self._state_at_rest = state_after(self.last_exit)
+        yield PublishExit(self.last_exit)
+        graceful = self._stop is not None and not self._killed and now < self._deadline
+        self.stage = Stage.CLEANUP
+        if not graceful:
+            self._killed = True
+            self._deadline = now + KILL_WAIT_S
+        yield EndOrphans(kill=not graceful)
+
+    def _orphans_found(self, count: int) -> Iterator[Effect]:
+        if count or self._main_process_lives or self.stage not in (Stage.CLEANUP, Stage.UNKILLABLE):
+            return
+        self.stage, self._deadline = Stage.IDLE, inf
+        yield CleanUp()
+        yield from self._answer_stops(True)
+
+    def _answer_stops(self, ok: bool) -> Iterator[Effect]:
+        commands, self._stopping = self._stopping, []
+        for command in commands:
+            yield CommandDone(command, ok)
+
+    def _deadline_passed(self, now: float) -> Iterator[Effect]:
+        if self.stage is Stage.WAITING:
+            yield from self._start(StartRequested(command=0), now)
+        elif not self._killed:
+            if self._main_process_lives and self._stop is not None:
+                self._stop = killed_late(self._stop, self.stop_timeout_s)
+            yield from self._kill(now)
+        else:
+            self.stage, self._deadline = Stage.UNKILLABLE, inf
+            if self._main_process_lives:
+                self.last_exit = Exit(
+                    ExitKind.UNKILLABLE,
+                    text="still running after SIGKILL, in uninterruptible sleep (state D)",
+                )
+            yield PublishUnkillable()
+            yield from self._answer_stops(False)

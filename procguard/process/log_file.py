@@ -1,0 +1,304 @@
+"""``LogFile``: one file that a worker writes into, of which the front can be cut off and kept as a backup.
+
+Where the file system can take a range out of the front of a file (ext4, xfs), not a byte is lost; elsewhere
+the file is truncated, and what is written between the last copied byte and that is lost: microseconds' worth.
+
+A byte keeps its offset whatever happens. Nobody can see afterwards whether a file was cut: it may be full of
+the same line. So before the cut a mark is written over its front, which is copied by then, and the
+mark is gone when the front is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import secrets
+import threading
+from pathlib import Path
+
+from procguard.process.log_offsets import LogPart
+from procguard.process.log_position import (
+    Position,
+    Stage,
+    backup,
+    keep_as_backup,
+    opened,
+    read_part,
+    read_position,
+    size_of,
+    write_position,
+)
+from procguard.process.output.open_log import OpenLog
+from procguard.system.kernel_calls import collapse_range
+
+_log = logging.getLogger(__name__)
+
+BLOCK_BYTES = 4096
+COPY_BYTES = 8 << 20
+CATCH_UP_ROUNDS_MAX = 100
+
+
+class LogFile:
+    """Thread-safe; reading waits for a rotation that is going on.
+
+    ``bytes_max`` and ``backups`` may be changed; until they are set the file is not rotated.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.bytes_max: int | None = None
+        self.backups = 0
+        self.size_seen = 0
+        """For whoever looks how fast it grows."""
+        self._lock = threading.Lock()
+        """Held while the file is cut, so that nobody reads it meanwhile."""
+        self._run_lock = threading.Lock()
+        """Held for the moment of the cut."""
+        self._run_start = 0
+        """Where the present run's output begins, from the file's start; negative when that much of it is in
+        the first backup already."""
+        self._position: Position | None = None
+        self._size_known = 0
+        """When it is shorter, somebody else has cut it."""
+        self._open_log: OpenLog | None = None
+        """Set while a worker writes to the file. Guarded by ``_run_lock``."""
+
+    def begin_run(self, descriptor: int | None, writer: tuple[int, int] | None = None) -> None:
+        """What is in it by now is an earlier run's; without a descriptor it is the present one's.
+
+        Args:
+            writer: the PID of an adopted worker, and its descriptor for this file.
+        """
+        self.end_run()
+        with self._run_lock:
+            self._run_start = 0 if descriptor is None else os.fstat(descriptor).st_size
+            with contextlib.suppress(OSError):
+                self._open_log = (
+                    OpenLog.of_process(self.path, *writer) if writer else OpenLog(self.path, self.path)
+                )
+
+    def end_run(self) -> None:
+        """Release the worker's file. If it was deleted or renamed, move its remaining output first."""
+        with self._run_lock:
+            detached = self._open_log is not None and not self._open_log.is_attached
+        if detached:
+            with self._lock:
+                self._settled(is_final=True)
+        with self._run_lock:
+            if self._open_log is not None:
+                self._open_log.close()
+            self._open_log = None
+
+    def tail(self, bytes_max: int, *, wait: bool = True) -> bytes:
+        """The last bytes of the present run's output, as far as they are kept.
+
+        Args:
+            wait: for a rotation that is going on; otherwise there are none then.
+        """
+        if not self._lock.acquire(blocking=wait):
+            return b""
+        try:
+            self._settled()
+            size = size_of(self.path)
+            wanted = max(0, min(bytes_max, size - self._run_start))
+            last = _last_bytes(self.path, min(wanted, size))
+            return _last_bytes(backup(self.path, 1), wanted - len(last)) + last if wanted > size else last
+        finally:
+            self._lock.release()
+
+    def read(self, offset: int | None, bytes_max: int) -> LogPart:
+        """From ``offset`` on, or from the next one that is kept; None: the last ``bytes_max`` bytes."""
+        with self._lock:
+            return read_part(self.path, self._settled(), offset, bytes_max)
+
+    def advance(self, offset: int) -> None:
+        """What the file holds now counts from ``offset`` on, if it ends before: others know more of this log,
+        so the file was begun anew."""
+        with self._lock:
+            if self._settled().start + size_of(self.path) < offset:
+                self._note(Position(offset, offset))
+
+    def settle(self) -> None:
+        """Finish a rotation that was interrupted, and notice when somebody else has cut the file."""
+        with self._lock:
+            self._settled()
+
+    def cut_front(self, *, keep: bool) -> None:
+        """Cut all whole blocks but the last; what is cut off becomes the newest backup, or is given up.
+
+        Raises:
+            OSError: it was not cut.
+        """
+        with self._lock, opened(self.path, os.O_RDWR) as source:
+            self._settled()
+            size = os.fstat(source).st_size
+            whole = (size - 1) // BLOCK_BYTES * BLOCK_BYTES
+            if keep and whole > 0:
+                with opened(self._unfinished, os.O_WRONLY | os.O_CREAT | os.O_TRUNC) as target:
+                    copy(source, target, 0, whole)
+                self._mark(source)
+                self._cut_copied(source)
+                with contextlib.suppress(OSError):  # tried again at the next look
+                    self._name_backup()
+            elif not keep and size >= BLOCK_BYTES:
+                self._mark(source, size // BLOCK_BYTES * BLOCK_BYTES)
+                self._cut_uncopied(source)
+            self._size_known = 0
+            self._follow_external_changes()
+
+    def drop_unfinished_backup(self) -> None:
+        """The disk did not take it."""
+        with contextlib.suppress(OSError):
+            self._unfinished.unlink()
+
+    def drop_oldest_backup(self) -> None:
+        """To have room on a disk that is full."""
+        for number in range(self.backups, 0, -1):
+            if backup(self.path, number).exists():
+                with contextlib.suppress(OSError):
+                    backup(self.path, number).unlink()
+                return
+
+    # --- with the lock held
+
+    @property
+    def _unfinished(self) -> Path:
+        return self.path.with_name(f"{self.path.name}.tmp")
+
+    def _settled(self, *, is_final: bool = False) -> Position:
+        if self._position is None:
+            self._position = read_position(self.path)
+        if self._position.stage is not Stage.IDLE:
+            self._finish_rotation()
+        self._follow_external_changes(is_final=is_final)
+        return self._position
+
+    def _follow_external_changes(self, *, is_final: bool = False) -> None:
+        """Keep offsets valid and output flowing after the file was truncated, deleted, or renamed."""
+        assert self._position is not None
+        with self._run_lock:
+            size, log = size_of(self.path), self._open_log
+            detached = log if log is not None and not log.is_attached else None
+            if detached is not None:
+                size = size_of(self.path)  # the first reading may predate the change
+            elif log is not None:
+                log.mark_attached(size)
+            if size < self._size_known:
+                self._note(self._position.after_cut(self._size_known, kept=False))
+                self._run_start = 0
+            if detached is not None:
+                with contextlib.suppress(OSError):  # retried at the next check
+                    detached.move_output(0 if is_final else self.bytes_max or 0)
+                size = size_of(self.path)
+            self._size_known = size
+
+    def _finish_rotation(self) -> None:
+        assert self._position is not None
+        try:
+            if self._position.stage in (Stage.MARKING, Stage.MARKED):
+                with opened(self.path, os.O_RDWR) as source:
+                    self._finish_cut(source)
+            if self._position.stage is Stage.MOVING:
+                self._name_backup()
+        except OSError as error:
+            _log.warning("%s: could not finish log rotation (%s)", self.path, error.strerror)
+            self._note(Position(self._position.start, self._position.start))
+
+    def _finish_cut(self, source: int) -> None:
+        position = self._position
+        assert position is not None
+        mark = position.mark.encode()
+        if position.stage is Stage.MARKED and os.pread(source, len(mark), 0) != mark:
+            size = position.cut or size_of(self._unfinished)
+            self._note(position.after_cut(size, kept=not position.cut))
+            return
+        self._mark(source, position.cut)
+        if position.cut:
+            self._cut_uncopied(source)
+        else:
+            self._cut_copied(source)
+
+    def _mark(self, source: int, cut: int = 0) -> None:
+        """Only over what is given up, or copied."""
+        assert self._position is not None
+        mark = f"[{secrets.token_hex(16)}]\n"
+        marking = self._position._replace(stage=Stage.MARKING, mark=mark, cut=cut)
+        self._note(marking)
+        os.pwrite(source, mark.encode(), 0)
+        self._note(marking._replace(stage=Stage.MARKED))
+
+    def _cut_copied(self, source: int) -> None:
+        assert self._position is not None
+        size = size_of(self._unfinished)
+        if not self._collapse(source, size):
+            size = self._copy_rest_and_truncate(source, size)
+        self._note(self._position.after_cut(size, kept=True))
+
+    def _cut_uncopied(self, source: int) -> None:
+        assert self._position is not None
+        size = self._position.cut
+        if not self._collapse(source, size):
+            size = os.fstat(source).st_size
+            self._note(self._position._replace(cut=size))
+            with self._run_lock:
+                os.ftruncate(source, 0)
+                self._run_start -= size
+        self._note(self._position.after_cut(size, kept=False))
+        self._run_start = max(0, self._run_start)  # what was cut off is in no backup
+
+    def _copy_rest_and_truncate(self, source: int, copied: int) -> int:
+        with opened(self._unfinished, os.O_WRONLY) as target:
+            for _ in range(CATCH_UP_ROUNDS_MAX):
+                size = os.fstat(source).st_size
+                if size <= copied:
+                    break
+                copy(source, target, copied, size - copied)
+                copied = size
+        with self._run_lock:
+            os.ftruncate(source, 0)
+            self._run_start -= copied
+        return copied
+
+    def _collapse(self, source: int, size: int) -> bool:
+        with self._run_lock:
+            if not collapse_front(source, size):
+                return False
+            self._run_start -= size
+            return True
+
+    def _name_backup(self) -> None:
+        assert self._position is not None
+        keep_as_backup(self._unfinished, self.path, max(1, self.backups))
+        self._note(self._position._replace(stage=Stage.IDLE))
+
+    def _note(self, position: Position) -> None:
+        self._position = position
+        with contextlib.suppress(OSError):  # a full disk; it is right as long as this process lives
+            write_position(self.path, position)
+
+
+def copy(source: int, target: int, begin: int, size: int) -> None:
+    """So many bytes, to the same place."""
+    os.lseek(target, begin, os.SEEK_SET)
+    end = begin + size
+    while begin < end:
+        sent = os.sendfile(target, source, begin, min(COPY_BYTES, end - begin))
+        if not sent:  # somebody else has truncated it
+            return
+        begin += sent
+
+
+def collapse_front(descriptor: int, size: int) -> bool:
+    """Take whole blocks out of the front of a file; False where that cannot be done."""
+    return 0 < size < os.fstat(descriptor).st_size and collapse_range(descriptor, 0, size)
+
+
+def _last_bytes(path: Path, count: int) -> bytes:
+    if count <= 0:
+        return b""
+    try:
+        with opened(path, os.O_RDONLY) as descriptor:
+            return os.pread(descriptor, count, max(0, os.fstat(descriptor).st_size - count))
+    except OSError:
+        return b""

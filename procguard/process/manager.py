@@ -1,0 +1,555 @@
+"""``ProcessManager``: starts, watches, stops and adopts worker processes on this machine.
+
+    manager = ProcessManager()
+    manager.register_worker_config("w0", {"command": "python train.py"})
+    manager.start_worker("w0")
+
+Its methods may be called from any thread and wait until what they ask for is done; what is asked of one
+worker is done in the order of asking, and nothing is refused because something else is going on. All the work
+is done on one thread, started at first need, which waits for the workers' pidfds: a death is known when the
+kernel knows it.
+
+It restarts nothing by itself, and decides nothing about tasks or health. It installs no signal handlers and
+never waits for a child that is not its own.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import shutil
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Collection, Iterable, Mapping
+from concurrent.futures import Future
+from functools import partial
+from math import isfinite
+from pathlib import Path
+from types import TracebackType
+from typing import Any
+
+from procguard.config.worker import WorkerConfig, parse_worker
+from procguard.errors import StateError, UsageError
+from procguard.process import orphans
+from procguard.process.events import (
+    WorkerEnded,
+    WorkerEvent,
+    WorkerStarted,
+    WorkerStatus,
+    WorkerUnkillable,
+)
+from procguard.process.exits import Exit, ExitKind, Stop, StopReason, WorkerState
+from procguard.process.lifecycle import Stage
+from procguard.process.log_offsets import LogPart
+from procguard.process.log_rotation import LogFiles
+from procguard.process.oom import OomWatch
+from procguard.process.orphans import OrphanFinder, TokenCarriers
+from procguard.process.reaper import Reaper
+from procguard.process.records import Record, RecordBook
+from procguard.process.worker import Output, Worker, WorkerContext
+from procguard.system import proc
+from procguard.system.event_loop import EventLoop
+from procguard.system.signals import signal_number
+
+__all__ = [
+    "Exit",
+    "ExitKind",
+    "Output",
+    "ProcessManager",
+    "StopReason",
+    "WorkerEnded",
+    "WorkerEvent",
+    "WorkerStarted",
+    "WorkerState",
+    "WorkerStatus",
+    "WorkerUnkillable",
+]
+
+_log = logging.getLogger(__name__)
+
+ORPHANS_INTERVAL_S = 5.0
+INTENT_WAIT_S = 0.5
+INTENT_PAUSE_S = 0.02
+LOGS = "logs"
+TAIL_BYTES = 64 << 10
+LISTENERS_WAIT_S = 1.0
+"""For trainers' listeners to reach a lighthouse, which may not be there."""
+
+
+class ProcessManager:
+    """Starts, stops, and adopts local worker processes. Thread-safe.
+
+    Args:
+        state_dir: Directory for logs and for the process records that :meth:`adopt` uses. Defaults to a
+            temporary directory, which makes adoption impossible.
+
+    Raises:
+        StateError: The directory cannot be used.
+    """
+
+    def __init__(self, state_dir: Path | str | None = None) -> None:
+        self._temporary = state_dir is None
+        self._pid = os.getpid()
+        self._lock = threading.RLock()
+        self._workers: dict[str, Worker] = {}
+        self._subscribers: list[Callable[[WorkerEvent], None]] = []
+        self._orphan_searches: dict[Worker, bool] = {}
+        """Workers whose orphans are to be ended at the end of this turn, and whether by SIGKILL."""
+        self._closed = False
+        self._made_context: WorkerContext | None = None
+        try:
+            # A worker's working_dir may be another one, and ours may change.
+            self.state_dir = Path(state_dir or tempfile.mkdtemp(prefix="procguard-")).absolute()
+            self._book = RecordBook(self.state_dir)
+        except OSError as error:
+            raise StateError(
+                f"{state_dir}: cannot store process records ({error.strerror}); specify a writable directory"
+            ) from None
+
+    # --- workers ---
+
+    def register_worker_config(self, worker_id: str, config: WorkerConfig | Mapping[str, Any]) -> None:
+        """Register a worker or update its configuration. An update applies from the next start.
+
+        Args:
+            worker_id: Unique name of the worker.
+            config: Worker settings, with the keys of a ``workers`` entry. ``worker_id`` is optional.
+
+        Raises:
+            UsageError: A setting is invalid.
+        """
+        validated = parse_worker(worker_id, config)
+        with self._lock:
+            known = self._workers.get(worker_id)
+            if known is None:
+                self._workers[worker_id] = Worker(validated, self._context)
+                return
+        self._run_on_loop(lambda: known.configure(validated))
+
+    def __contains__(self, worker_id: object) -> bool:
+        return worker_id in self._workers
+
+    def unregister_worker(self, worker_id: str) -> None:
+        """Remove a stopped worker. Raises ``UsageError`` if it is still running."""
+        worker = self._worker(worker_id)
+
+        def unregister() -> None:
+            if worker.lifecycle.stoppable:
+                raise UsageError(
+                    f"{worker_id}: is {worker.status.state.value}; stop it before unregistering it"
+                )
+            with self._lock:
+                self._workers.pop(worker_id, None)
+            for path in (worker.log_file, worker.error_file):
+                self._context.log_files.remove(path)
+
+        self._run_on_loop(unregister)
+
+    def start_worker(
+        self, worker_id: str, *, delay_s: float = 0.0, environment: Mapping[str, str] | None = None
+    ) -> bool:
+        """Start a worker, after all processes from its previous run have exited.
+
+        Args:
+            worker_id: The worker to start.
+            delay_s: If positive, schedule the start this many seconds from now and return immediately.
+            environment: Environment variables that override the configured and inherited ones.
+
+        Returns:
+            True if the worker is running or scheduled. False if an earlier process cannot be killed.
+
+        Raises:
+            UsageError: The command cannot be started.
+        """
+        return self.begin_start(worker_id, delay_s, environment or {}).result()
+
+    def begin_start(
+        self,
+        worker_id: str,
+        delay_s: float,
+        environment: Mapping[str, str],
+        output: Output | None = None,
+    ) -> Future[bool]:
+        """Non-blocking version of :meth:`start_worker`. ``output`` overrides the configured log files."""
+        worker = self._worker(worker_id)
+        if not (isfinite(delay_s) and delay_s >= 0):
+            raise UsageError(f"delay_s: {delay_s!r} is not a valid duration; pass seconds, such as 0 or 2.5")
+        return self._submit(lambda future: worker.start(future, delay_s, dict(environment), output))
+
+    def stop_worker(
+        self,
+        worker_id: str,
+        force: bool = False,
+        *,
+        reason: StopReason = StopReason.OPERATOR,
+        because: str = "",
+    ) -> bool:
+        """Stop a worker and its descendants, and cancel any scheduled start.
+
+        The worker receives ``stop_signal``, followed by SIGKILL after ``stop_timeout`` seconds.
+
+        Args:
+            worker_id: The worker to stop.
+            force: Send SIGKILL immediately.
+            reason: Category recorded with the exit.
+            because: Human-readable detail, such as "no heartbeat for 10.0 s".
+
+        Returns:
+            True if no process of the worker is left.
+        """
+        return self.begin_stop(worker_id, Stop(reason, because), force).result()
+
+    def begin_stop(self, worker_id: str, stop: Stop, force: bool = False) -> Future[bool]:
+        """Non-blocking version of :meth:`stop_worker`."""
+        return self._begin_stop({self._worker(worker_id): stop}, force)[worker_id]
+
+    def stop_workers(self, stops: Mapping[str, Stop], force: bool = False) -> dict[str, bool]:
+        """Stop several workers concurrently, each with its own reason. Returns the results by worker ID."""
+        return self._stop({self._worker(worker_id): stop for worker_id, stop in stops.items()}, force)
+
+    def stop_all_workers(
+        self, force: bool = False, *, reason: StopReason = StopReason.OPERATOR, because: str = ""
+    ) -> dict[str, bool]:
+        """Stop all workers concurrently. Returns the results by worker ID."""
+        return self._stop_all(Stop(reason, because), force=force)
+
+    def restart_worker(self, worker_id: str) -> bool:
+        """Restart a worker, or start it if it is not running.
+
+        Returns False if it could not be stopped. Raises ``UsageError`` if it cannot be started.
+        """
+        return self._restart([self._worker(worker_id)])[worker_id].result()
+
+    def restart_healthy_workers(self, exclude_ids: Collection[str] = ()) -> dict[str, bool]:
+        """Restart running workers, and start those stopped by :meth:`stop_all_workers`.
+
+        Skips ``exclude_ids`` and workers that failed, finished, were stopped individually, or are scheduled.
+        """
+        with self._lock:
+            healthy = [
+                worker
+                for worker_id, worker in self._workers.items()
+                if worker_id not in exclude_ids
+                and (worker.status.state in _RUNNING or _was_stopped_with_all(worker))
+            ]
+        started = {}
+        for worker_id, future in self._restart(healthy).items():
+            try:
+                started[worker_id] = future.result()
+            except UsageError as error:
+                _log.error("%s was not restarted: %s", worker_id, error)
+                started[worker_id] = False
+        return started
+
+    def kill_worker(self, worker_id: str, signal: str | int) -> bool:
+        """Send a signal to a worker's main process. A resulting exit does not count as a requested stop.
+
+        Returns False if the worker is not running. Raises ``UsageError`` if the signal is invalid.
+        """
+        worker = self._worker(worker_id)
+        number = signal_number(signal, "signal")
+        return self._run(lambda future: future.set_result(worker.send_signal(number)))
+
+    # --- what is known ---
+
+    def get_worker_status(self, worker_id: str) -> WorkerStatus:
+        """Return a worker's status without blocking. Raises ``UsageError`` if it is not registered."""
+        return self._worker(worker_id).status
+
+    def statuses(self) -> dict[str, WorkerStatus]:
+        """Return the status of every worker in registration order, without blocking."""
+        with self._lock:
+            return {worker_id: worker.status for worker_id, worker in self._workers.items()}
+
+    def full_log_directories(self) -> tuple[Path, ...]:
+        """Return the worker log directories whose disk was full at the last check. Does not block."""
+        return self._made_context.log_files.full_directories if self._made_context else ()
+
+    def tail(self, worker_id: str, bytes_max: int = TAIL_BYTES, stream: str = "stderr") -> bytes:
+        """Return up to ``bytes_max`` bytes from the end of the output of the worker's latest run."""
+        return self._context.log_files.tail(self._log_path(worker_id, stream), bytes_max)
+
+    def read_log(
+        self, worker_id: str, stream: str, offset: int | None = None, bytes_max: int = TAIL_BYTES
+    ) -> LogPart:
+        """Read part of a worker's log, across restarts and rotations.
+
+        Args:
+            worker_id: The worker whose log to read.
+            stream: ``"stdout"`` or ``"stderr"``.
+            offset: Position counted from the first byte ever written. If it has been rotated out, reading
+                starts at the oldest retained byte. None reads the end of the log.
+            bytes_max: Maximum number of bytes to return.
+        """
+        return self._context.log_files.read(self._log_path(worker_id, stream), offset, bytes_max)
+
+    def advance_log(self, worker_id: str, stream: str, offset: int) -> None:
+        """Renumber a log to start at ``offset`` if it ends before that, because it was recreated."""
+        self._context.log_files.advance(self._log_path(worker_id, stream), offset)
+
+    def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:
+        """Register a callback for worker events.
+
+        The callback runs on the event loop thread. It must return quickly and must not start or stop
+        workers. Exceptions are logged.
+        """
+        with self._lock:
+            self._subscribers.append(callback)
+
+    # --- beginning and end ---
+
+    def adopt(self) -> list[str]:
+        """Adopt registered workers that a previous guard with the same ``state_dir`` left running.
+
+        If a worker's main process has exited, its orphans are killed and subscribers are notified.
+
+        Returns:
+            The IDs of the adopted workers.
+        """
+        return self._adopt_among(list(self._workers))
+
+    def adopt_strangers(self) -> dict[str, WorkerConfig]:
+        """Adopt unregistered workers that a previous guard with the same ``state_dir`` left running.
+
+        Returns:
+            Their recorded settings by worker ID, which are sufficient only for stopping them.
+        """
+        boot = proc.boot_id()
+        strangers = {
+            worker_id: _stop_settings(record)
+            for worker_id, record in self._book.read_all().items()
+            if worker_id not in self._workers and record.boot_id == boot
+        }
+        for worker_id, config in strangers.items():
+            self.register_worker_config(worker_id, config)
+        if strangers:
+            self._adopt_among(strangers)
+        return strangers
+
+    def close(self, stop: bool = True) -> None:
+        """Shut down. With ``stop=False``, workers keep running and can be adopted later. Idempotent."""
+        with self._lock:
+            if self._closed:
+                return
+        if stop and self._workers:
+            self._stop_all(Stop(StopReason.SHUTDOWN), force=False)
+            orphans.wait_for_listeners([worker.key for worker in self._workers.values()], LISTENERS_WAIT_S)
+        with self._lock:
+            self._closed = True
+        if (context := self._made_context) is not None:
+            context.loop.call_soon(partial(self._release_all, context))
+            context.loop.close()
+            context.log_files.close()
+        if self._temporary:
+            shutil.rmtree(self.state_dir, ignore_errors=True)
+
+    def __enter__(self) -> ProcessManager:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self.close()
+
+    # --- on the loop's thread ---
+
+    def _publish(self, event: WorkerEvent) -> None:
+        for callback in tuple(self._subscribers):
+            try:
+                callback(event)
+            except Exception:  # noqa: BLE001 - a subscriber's mistake: logged, the others hear of it
+                _log.exception("A worker event subscriber raised an exception for %s", event)
+
+    def _end_orphans_later(self, worker: Worker, kill: bool) -> None:
+        self._orphan_searches[worker] = kill or self._orphan_searches.get(worker, False)
+
+    def _end_orphans(self) -> None:
+        """At the end of a turn: one search for all workers of which something may be left."""
+        requested, self._orphan_searches = self._orphan_searches, {}
+        searches = {worker: search for worker in requested if (search := worker.orphan_search)}
+        if requested:
+            found = self._context.orphans.find(searches.values(), self._own_pids())
+            for worker, search in searches.items():
+                worker.end_orphans(found[search.key], kill=requested[worker])
+
+    def _reap_orphans(self) -> None:
+        context = self._context
+        context.orphans.reap(self._own_pids())
+        context.loop.call_at("orphans", context.clock() + ORPHANS_INTERVAL_S, self._reap_orphans)
+
+    def _own_pids(self) -> list[int]:
+        main_pids = [worker.main_pid for worker in list(self._workers.values())]
+        return [pid for pid in (*main_pids, self._context.reaper.pid) if pid is not None]
+
+    def _adopt(
+        self, worker_ids: Iterable[str], records: Mapping[str, Record], carriers: TokenCarriers
+    ) -> Iterable[str]:
+        for worker_id in worker_ids:
+            worker = self._workers[worker_id]
+            if worker.adopt(records.get(worker_id), carriers.get(worker.key, [])):
+                yield worker_id
+        for worker_id, record in records.items():
+            if worker_id not in self._workers and _lives(record.pid, record.start_ticks):
+                _log.warning(
+                    "%s is no longer in the configuration but is still running (pid %d); run `procguard "
+                    "reload` to stop it",
+                    record.worker_id, record.pid,
+                )  # fmt: skip
+
+    # --- from other threads to the loop ---
+
+    def _adopt_among(self, worker_ids: Collection[str]) -> list[str]:
+        adopted: list[str] = []
+        records, carriers = self._find_survivors()
+        self._run_on_loop(lambda: adopted.extend(self._adopt(worker_ids, records, carriers)))
+        return adopted
+
+    def _find_survivors(self) -> tuple[dict[str, Record], TokenCarriers]:
+        """The records of this boot, and what lives of the registered workers.
+
+        An intent without a process may be one whose guard was killed before exec, which is when it gets its
+        own environment: it is waited for, a moment.
+        """
+        boot = proc.boot_id()
+        records = self._book.read_all()
+        for worker_id in [worker_id for worker_id, record in records.items() if record.boot_id != boot]:
+            self._book.remove(worker_id)
+            del records[worker_id]
+        with self._lock:
+            keys = {worker_id: worker.key for worker_id, worker in self._workers.items()}
+        intents = {
+            keys[worker_id] for worker_id, one in records.items() if one.pid is None and worker_id in keys
+        }
+        deadline = time.monotonic() + INTENT_WAIT_S
+        while True:
+            carriers = orphans.find_by_token(set(keys.values()))
+            if intents <= carriers.keys() or time.monotonic() >= deadline:
+                return records, carriers
+            time.sleep(INTENT_PAUSE_S)
+
+    @property
+    def _context(self) -> WorkerContext:
+        """What the workers share, made at first need."""
+        with self._lock:
+            if self._made_context is None:
+                if self._closed:
+                    raise UsageError("this ProcessManager is closed; create a new one")
+                loop = EventLoop("procguard-processes", self._end_orphans)
+                self._made_context = WorkerContext(
+                    loop=loop,
+                    book=self._book,
+                    log_files=LogFiles(),
+                    reaper=Reaper(loop),
+                    oom=OomWatch(),
+                    logs=self.state_dir / LOGS,
+                    orphans=OrphanFinder(),
+                    end_orphans=self._end_orphans_later,
+                    publish=self._publish,
+                    clock=time.monotonic,
+                    wall_clock=time.time,
+                )
+                loop.call_soon(self._reap_orphans)
+            return self._made_context
+
+    def _worker(self, worker_id: str) -> Worker:
+        with self._lock:
+            worker = self._workers.get(worker_id)
+            known = ", ".join(self._workers) or "none"
+        if worker is None:
+            raise UsageError(f"worker_id: {worker_id!r} is not registered; registered workers: {known}")
+        return worker
+
+    def _log_path(self, worker_id: str, stream: str) -> Path:
+        worker = self._worker(worker_id)
+        files = {"stdout": worker.log_file, "stderr": worker.error_file}
+        if stream not in files:
+            raise UsageError(f"stream: {stream!r} is invalid; use stdout or stderr")
+        return files[stream]
+
+    def _submit(self, call: Callable[[Future[bool]], None]) -> Future[bool]:
+        if self._closed:
+            raise UsageError("this ProcessManager is closed; create a new one")
+        if self._pid != os.getpid():
+            raise UsageError("this ProcessManager cannot be used in a forked child; create a new one")
+        loop = self._context.loop
+        if loop.is_current_thread:
+            raise UsageError(
+                "a subscriber callback cannot start or stop workers; call this from another thread"
+            )
+        return loop.submit(call)
+
+    def _run(self, call: Callable[[Future[bool]], None]) -> bool:
+        return self._submit(call).result()
+
+    def _run_on_loop(self, call: Callable[[], None]) -> None:
+        """Wait for a call on the loop's thread, where nothing else happens meanwhile."""
+
+        def run(future: Future[bool]) -> None:
+            call()
+            future.set_result(True)
+
+        self._run(run)
+
+    def _stop_all(self, stop: Stop, *, force: bool) -> dict[str, bool]:
+        with self._lock:
+            workers = list(self._workers.values())
+        return self._stop(dict.fromkeys(workers, stop), force, with_all=True)
+
+    def _stop(self, stops: Mapping[Worker, Stop], force: bool, *, with_all: bool = False) -> dict[str, bool]:
+        futures = self._begin_stop(stops, force, with_all=with_all)
+        return {worker_id: future.result() for worker_id, future in futures.items()}
+
+    def _begin_stop(
+        self, stops: Mapping[Worker, Stop], force: bool, *, with_all: bool = False
+    ) -> dict[str, Future[bool]]:
+        def ask(worker: Worker, stop: Stop) -> Callable[[Future[bool]], None]:
+            def stop_one(future: Future[bool]) -> None:
+                runs = worker.lifecycle.state in (*_RUNNING, WorkerState.WAITING)
+                worker.stopped_with_all = with_all and (runs or worker.stopped_with_all)
+                worker.stop(future, stop, force=force)
+
+            return stop_one
+
+        return {worker.config.worker_id: self._submit(ask(worker, stop)) for worker, stop in stops.items()}
+
+    def _restart(self, workers: Iterable[Worker]) -> dict[str, Future[bool]]:
+        def ask(worker: Worker) -> Callable[[Future[bool]], None]:
+            def restart_one(future: Future[bool]) -> None:
+                worker.stop(Future(), Stop(StopReason.OPERATOR, "to be restarted"), force=False)
+                worker.start(future, 0.0, worker.environment, worker.output)
+
+            return restart_one
+
+        return {worker.config.worker_id: self._submit(ask(worker)) for worker in workers}
+
+    def _release_all(self, context: WorkerContext) -> None:
+        for worker in self._workers.values():
+            worker.release()
+        context.reaper.close()
+        context.oom.close()
+        context.orphans.close()
+
+
+_RUNNING = (WorkerState.RUNNING, WorkerState.STARTING)
+
+
+def _was_stopped_with_all(worker: Worker) -> bool:
+    return worker.stopped_with_all and worker.lifecycle.stage is Stage.IDLE
+
+
+def _stop_settings(record: Record) -> WorkerConfig:
+    """Settings for a worker that is only to be stopped; the defaults, where a record holds none that fit."""
+    nameless = {"command": ("-",)}
+    try:
+        return parse_worker(record.worker_id, {**nameless, **record.ending})
+    except UsageError:
+        return parse_worker(record.worker_id, nameless)
+
+
+def _lives(pid: int | None, start_ticks: int | None) -> bool:
+    stat = proc.find_stat(pid) if pid is not None else None
+    return stat is not None and stat.start_ticks == start_ticks and not stat.ended

@@ -1,0 +1,150 @@
+"""Copies worker logs to a stream: the guard's stdout or stderr, a named pipe, or a terminal.
+
+The log files act as the buffer, so a slow or missing reader delays only this thread. Each log's offset is
+saved next to it, and a restarted guard resumes from there.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import select
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+from procguard.process.log_offsets import LogPart
+from procguard.system.files import is_at_path, open_for_appending
+
+_log = logging.getLogger(__name__)
+
+POLL_INTERVAL_S = 0.1
+CHUNK_BYTES = 64 << 10
+PARTIAL_LINE_S = 1.0
+"""How long an unfinished line is held back, so that lines from different workers do not interleave."""
+STALL_S = 1.0
+"""On close, a reader that accepts nothing for this long is abandoned."""
+CLOSE_TIMEOUT_S = 10.0
+
+ReadLog = Callable[[int | None, int], LogPart]
+
+
+class _Source:
+    """One log and how much of it has been forwarded."""
+
+    def __init__(self, path: Path, read: ReadLog) -> None:
+        self.path = path
+        self.read = read
+        self.end: int | None = None
+        """Where forwarding stops, once the log has been removed from the forwarder."""
+        self.offset_file = path.with_name(f".{path.name}.forwarded")
+        self._flush_at: float | None = None
+        self.offset = read(None, 0).end
+        with contextlib.suppress(OSError, ValueError):
+            self.offset = min(self.offset, int(self.offset_file.read_text()))
+        self.advance(0)
+
+    def next_chunk(self, *, flush: bool) -> bytes:
+        limit = CHUNK_BYTES if self.end is None else min(CHUNK_BYTES, max(0, self.end - self.offset))
+        offset, content, _ = self.read(self.offset, limit)
+        if offset > self.offset:
+            _log.warning("%s: %d bytes were rotated out before forwarding", self.path, offset - self.offset)
+        self.offset = offset
+        lines = content[: content.rfind(b"\n") + 1]
+        if content and not lines and not flush and len(content) < limit:
+            self._flush_at = self._flush_at or time.monotonic() + PARTIAL_LINE_S
+            if time.monotonic() < self._flush_at:
+                return b""
+        self._flush_at = None
+        return lines or content
+
+    def advance(self, count: int) -> None:
+        self.offset += count
+        with (
+            contextlib.suppress(OSError),
+            open(os.open(self.offset_file, os.O_WRONLY | os.O_CREAT, 0o644), "w") as file,
+        ):
+            file.write(f"{self.offset:20d}")  # in place, which also works on a full disk
+
+
+class Forwarder:
+    """Forwards any number of logs to one destination from a background thread. Thread-safe."""
+
+    def __init__(self, destination: Path) -> None:
+        self._destination = destination
+        self._fd: int | None = None
+        self._failing = False
+        self._written = 0
+        self._lock = threading.Lock()
+        self._sources: dict[Path, _Source] = {}
+        self._closing = threading.Event()
+        self._thread = threading.Thread(target=self._run, name="procguard-forward", daemon=True)
+        self._thread.start()
+
+    def add(self, path: Path, read: ReadLog) -> None:
+        """Forward a log from its saved offset, or from its current end if it has none."""
+        with self._lock:
+            if source := self._sources.get(path):
+                source.read, source.end = read, None
+            else:
+                self._sources[path] = _Source(path, read)
+
+    def remove(self, path: Path) -> None:
+        """Forward what the log contains now, and nothing after that."""
+        with self._lock:
+            if (source := self._sources.get(path)) and source.end is None:
+                source.end = source.read(None, 0).end
+
+    def close(self) -> None:
+        """Forward the remaining output for as long as the reader accepts it, up to ``CLOSE_TIMEOUT_S``."""
+        self._closing.set()
+        written, deadline = -1, time.monotonic() + CLOSE_TIMEOUT_S
+        while written != self._written and time.monotonic() < deadline:
+            written = self._written
+            self._thread.join(STALL_S)
+
+    def _run(self) -> None:
+        while True:
+            closing, written = self._closing.is_set(), self._written
+            try:
+                for source in list(self._sources.values()):
+                    self._forward(source, flush=closing)
+            except OSError as error:
+                if not self._failing:
+                    _log.warning(
+                        "Cannot write to log_file %s (%s); retrying", self._destination, error.strerror
+                    )
+                self._failing = True
+                if self._fd is not None and not is_at_path(self._fd, self._destination):
+                    self._disconnect()  # the reader replaced its named pipe
+            if written == self._written:
+                if closing:
+                    break
+                self._closing.wait(POLL_INTERVAL_S)
+        self._disconnect()
+
+    def _forward(self, source: _Source, *, flush: bool) -> None:
+        chunk = source.next_chunk(flush=flush)
+        while chunk:
+            if self._fd is None:
+                self._fd = open_for_appending(self._destination, create=False)
+            try:
+                count = os.write(self._fd, chunk)
+            except BlockingIOError:  # another process made the shared descriptor non-blocking
+                poll = select.poll()
+                poll.register(self._fd, select.POLLOUT)
+                poll.poll()
+                continue
+            source.advance(count)
+            chunk, self._written, self._failing = chunk[count:], self._written + count, False
+        with self._lock:
+            if source.end is not None and source.offset >= source.end:
+                del self._sources[source.path]
+                source.offset_file.unlink(missing_ok=True)
+
+    def _disconnect(self) -> None:
+        fd, self._fd = self._fd, None
+        if fd is not None:
+            os.close(fd)

@@ -1,0 +1,123 @@
+"""Starts and feeds ``reaper_program``, which ends workers that must not outlive the guard.
+
+It is started with the first such worker. When it dies it is started again and gets all tokens anew; for the
+moment between, those workers would outlive the guard, which is said in the log.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+from procguard.process.reaper_program import KEY_LENGTH, QUIT
+from procguard.system import proc
+from procguard.system.event_loop import EventLoop
+from procguard.system.fork_lock import fork_lock
+from procguard.system.kernel_calls import pidfd_open
+
+_log = logging.getLogger(__name__)
+
+PROGRAM = Path(__file__).with_name("reaper_program.py")
+STARTS_MAX = 5
+"""A reaper that dies as often as this is given up."""
+QUIT_TIMEOUT_S = 2.0
+
+
+class Reaper:
+    """For the loop's thread."""
+
+    def __init__(self, loop: EventLoop) -> None:
+        self._loop = loop
+        self._process: subprocess.Popen[bytes] | None = None
+        self._pidfd = -1
+        self._tokens: dict[str, str] = {}
+        self._starts = 0
+
+    @property
+    def pid(self) -> int | None:
+        """The reaper process's, while there is one."""
+        return self._process.pid if self._process else None
+
+    def add(self, token: str) -> None:
+        """Have everything with this token end with us. To be said before the process is started."""
+        self._tokens[token[:KEY_LENGTH]] = token
+        if self._process is None:
+            self._start()
+        else:
+            self._send(token)
+
+    def close(self) -> None:
+        """The guard ends in good order: end the reaper, which then kills nobody."""
+        reaper, self._process = self._process, None
+        if reaper is None:
+            return
+        self._loop.remove_reader(self._pidfd)
+        os.close(self._pidfd)
+        assert reaper.stdin is not None
+        with contextlib.suppress(OSError):
+            os.write(reaper.stdin.fileno(), f"{QUIT}\n".encode())
+        try:
+            reaper.wait(QUIT_TIMEOUT_S)
+        except subprocess.TimeoutExpired:  # somebody has stopped it
+            reaper.kill()
+            reaper.wait()
+        _close_pipe(reaper)
+
+    def _start(self) -> None:
+        stat = proc.find_stat(os.getpid())
+        if self._starts >= STARTS_MAX or stat is None:
+            _log.error("The reaper process keeps exiting; on_supervisor_death: kill will have no effect")
+            return
+        self._starts += 1
+        command = [sys.executable, "-I", "-S", str(PROGRAM), str(os.getpid()), str(stat.start_ticks)]
+        try:
+            with fork_lock:
+                self._process = subprocess.Popen(
+                    command,
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.DEVNULL,
+                    stderr=subprocess.DEVNULL,
+                    start_new_session=True,
+                )
+            self._pidfd = pidfd_open(self._process.pid)
+        except OSError as error:
+            _log.error(
+                "Cannot start the reaper process (%s); on_supervisor_death: kill will have no effect", error
+            )
+            return
+        assert self._process.stdin is not None
+        os.set_blocking(self._process.stdin.fileno(), False)
+        self._loop.add_reader(self._pidfd, self._restart)
+        for token in self._tokens.values():
+            self._send(token)
+
+    def _send(self, token: str) -> None:
+        assert self._process is not None and self._process.stdin is not None
+        try:
+            os.write(self._process.stdin.fileno(), f"{token}\n".encode())
+        except BrokenPipeError:  # it has just died: _restart tells the next one
+            pass
+        except BlockingIOError:
+            _log.error("The reaper process (pid %d) is unresponsive; restarting it", self._process.pid)
+            self._process.send_signal(signal.SIGKILL)
+
+    def _restart(self) -> None:
+        self._loop.remove_reader(self._pidfd)
+        os.close(self._pidfd)
+        reaper, self._process = self._process, None
+        assert reaper is not None
+        reaper.wait()
+        _close_pipe(reaper)
+        _log.warning("The reaper process (pid %d) exited; restarting it", reaper.pid)
+        self._start()
+
+
+def _close_pipe(reaper: subprocess.Popen[bytes]) -> None:
+    assert reaper.stdin is not None
+    with contextlib.suppress(OSError):
+        reaper.stdin.close()

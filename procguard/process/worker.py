@@ -1,0 +1,528 @@
+"""One worker on the event loop: performs what its ``Lifecycle`` decides, and tells it what happened.
+
+Only the status may be read from other threads: it is one value, replaced as a whole before anybody hears of
+what has changed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import signal as signals
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import count
+from math import inf
+from pathlib import Path
+
+from procguard.config.worker import WorkerConfig, error_file_of
+from procguard.errors import UsageError
+from procguard.process import lifecycle
+from procguard.process.events import (
+    WorkerEnded,
+    WorkerEvent,
+    WorkerStarted,
+    WorkerStatus,
+    WorkerUnkillable,
+)
+from procguard.process.exits import ExitKind, Stop, WorkerState, may_have_message
+from procguard.process.lifecycle import Lifecycle, Stage
+from procguard.process.log_rotation import LogFiles
+from procguard.process.oom import OomWatch
+from procguard.process.orphans import OrphanFinder, OrphanSearch, ProcessId
+from procguard.process.pid_file import PidFile
+from procguard.process.reaper import Reaper
+from procguard.process.records import Record, RecordBook, config_hash
+from procguard.process.spawn import MainProcess, environment_of, spawn
+from procguard.process.termination_message import termination_message
+from procguard.system import proc
+from procguard.system.event_loop import EventLoop
+from procguard.system.files import is_stream
+from procguard.system.kernel_calls import pidfd_wait
+from procguard.system.signals import signal_number
+
+_log = logging.getLogger(__name__)
+
+ORPHAN_SEARCH_INTERVAL_S = 0.05
+"""Between two searches, as long as some of the orphans found live."""
+TAIL_BYTES = 64 << 10
+"""Of stderr, where the termination message is looked for."""
+NOWHERE = Path(os.devnull)
+_ENDING = {"stop_signal", "stop_timeout", "depends_on", "pid_file", "log_file", "log_rotation"}
+"""Settings that are needed to stop a worker, and to be done with it."""
+NO_PID = -1
+"""In place of the main process's pid where nobody knows it: no process has it, and no session."""
+
+Clock = Callable[[], float]
+
+
+@dataclass(frozen=True, slots=True)
+class Output:
+    """Where a worker writes, if not into the files that its settings name: files, which are appended to, or
+    descriptors of ours."""
+
+    stdout: Path | int
+    stderr: Path | int
+    foreground: bool = False
+    """Inherit stdin, and send the stop signal to the process group if the main process is a wrapper."""
+
+
+@dataclass
+class WorkerContext:
+    """What all workers of a manager share. ``end_orphans(worker, kill)`` has them looked for and ended,
+    soon."""
+
+    loop: EventLoop
+    book: RecordBook
+    log_files: LogFiles
+    orphans: OrphanFinder
+    reaper: Reaper
+    oom: OomWatch
+    logs: Path
+    end_orphans: Callable[[Worker, bool], None]
+    publish: Callable[[WorkerEvent], None]
+    clock: Clock = time.monotonic
+    wall_clock: Clock = time.time
+
+
+class Worker:
+    """``config`` may be replaced; it counts from the next start on."""
+
+    def __init__(self, config: WorkerConfig, context: WorkerContext) -> None:
+        self._context = context
+        self._numbers = count(1)  # 0 is the lifecycle's own
+        self._futures: dict[int, Future[bool]] = {}
+        self._process: MainProcess | None = None
+        self.orphan_search: OrphanSearch | None = None
+        """How its processes are found; None when nothing of it can live."""
+        self._token = ""
+        self._started_at: float | None = None
+        self._started_with = ""
+        """The hash of the settings with which its process was started."""
+        self._starts = 0
+        self.environment: Mapping[str, str] = {}
+        self.output: Output | None = None
+        self._orphans: dict[ProcessId, int] = {}
+        self._killing = False
+        self._orphan_count = 0
+        self._group_signaled = False
+        self._search_is_due = False
+        self._pid_file: PidFile | None = None
+        self.stopped_with_all = False
+        """It ran when all were stopped: it is among the healthy ones to be restarted."""
+        self.lifecycle = Lifecycle(config.stop_timeout)
+        self.configure(config)
+
+    def configure(self, config: WorkerConfig) -> None:
+        """Signal and timeout count at once, the rest from the next start on. Raises ``UsageError``."""
+        self.stop_signal = signal_number(config.stop_signal, f"{config.worker_id}: stop_signal")
+        self.config = config
+        # Without the defaults, so that a key which a later version knows changes nobody who does not use it.
+        self._config_hash = config_hash(config.model_dump(exclude_defaults=True))
+        # Records from before ``env_file`` existed hash every key, including the defaults.
+        self._legacy_hash = config_hash(config.model_dump(exclude=None if config.env_file else {"env_file"}))
+        self.lifecycle.stop_timeout_s = config.stop_timeout
+        if not self.lifecycle.stoppable:
+            self._set_log_paths()
+        self._refresh()
+
+    def _set_log_paths(self) -> None:
+        self._stream: Path | None = None
+        if self.output is not None:
+            stdout, stderr = self.output.stdout, self.output.stderr
+            self.log_file = stdout if isinstance(stdout, Path) else NOWHERE
+            self.error_file = stderr if isinstance(stderr, Path) else NOWHERE
+            return
+        name = self.config.log_file
+        if name and is_stream(name):
+            self._stream, name = Path(name), None
+        self.log_file = Path(name or self._context.logs / f"{self.config.worker_id}.log")
+        self.error_file = error_file_of(self.log_file)
+
+    # --- commands ---
+
+    def start(
+        self,
+        future: Future[bool],
+        delay_s: float,
+        environment: Mapping[str, str],
+        output: Output | None = None,
+    ) -> None:
+        """The future is done when the worker runs, or is going to."""
+        self._check_main_process()
+        self.environment, self.output = environment, output
+        self._step(lifecycle.StartRequested(self._command(future), delay_s))
+
+    def stop(self, future: Future[bool], stop: Stop, *, force: bool) -> None:
+        """The future is done when nothing of the worker lives, or when it cannot be killed."""
+        self._check_main_process()
+        self._step(lifecycle.StopRequested(self._command(future), stop, force))
+
+    def send_signal(self, number: int) -> bool:
+        """To the main process; False when there is none."""
+        if self._process is None or self.lifecycle.stage not in (
+            Stage.RUNNING,
+            Stage.STOPPING,
+            Stage.UNKILLABLE,
+        ):
+            return False
+        self._process.signal(number)
+        return True
+
+    @property
+    def key(self) -> str:
+        """What the tokens of its starts begin with."""
+        return self._context.book.key_of(self.config.worker_id)
+
+    def adopt(self, record: Record | None, carriers: list[tuple[str, ProcessId]]) -> bool:
+        """Take over what an earlier guard started: ``carriers`` are its living processes, oldest first.
+
+        A start of which the main process is gone has ended unseen; its orphans are ended.
+        """
+        if self.lifecycle.stage is not Stage.IDLE or (record is None and not carriers):
+            return False
+        process = self._find_main_process(record, carriers)
+        token = next((token for token, found in carriers if process and found.pid == process.pid), "")
+        token = token or (record.token if record else carriers[0][0])
+        self._process, self._token = process, token
+        self.orphan_search = _orphan_search(self.key, process, adopted=True)
+        self._started_at = record.started_at if record else None
+        self._starts += 1
+        self._forward_output()
+        if process is None:
+            self._step(lifecycle.Spawned())
+            self._step(lifecycle.MainProcessExited(None))
+            return False
+        self._watch(process, record)
+        return True
+
+    def release(self) -> None:
+        """Stop watching what runs, without ending it; pending commands get the result False."""
+        for future in self._futures.values():
+            future.set_result(False)
+        self._futures.clear()
+        for pidfd in self._orphans.values():
+            self._context.loop.remove_reader(pidfd)
+            os.close(pidfd)
+        self._orphans.clear()
+        if self._process is not None:
+            self._context.loop.remove_reader(self._process.pidfd)
+            self._process.release()
+            self._process = None
+
+    # --- orphans ---
+
+    @property
+    def main_pid(self) -> int | None:
+        """The main process's, be it alive or not reaped yet."""
+        return self._process.pid if self._process else None
+
+    def end_orphans(self, found: Iterable[ProcessId], *, kill: bool) -> None:
+        """Watch these living processes, and signal them."""
+        self._killing = kill
+        for orphan in found:
+            if orphan not in self._orphans:
+                pidfd = proc.open_pidfd(orphan.pid, orphan.start_ticks)
+                if pidfd is None:
+                    continue
+                self._orphans[orphan] = pidfd
+                self._orphan_count += 1
+                self._context.loop.add_reader(pidfd, partial(self._orphan_ended, orphan))
+                if not (kill or (self._group_signaled and self._process and self._process.leads(orphan.pid))):
+                    proc.send_signal(pidfd, self.stop_signal)
+                    proc.send_signal(pidfd, signals.SIGCONT)
+        if kill:
+            for pidfd in self._orphans.values():
+                proc.send_signal(pidfd, signals.SIGKILL)
+        self._step(lifecycle.OrphansFound(len(self._orphans)))
+
+    def _orphan_ended(self, orphan: ProcessId) -> None:
+        pidfd = self._orphans.pop(orphan)
+        self._context.loop.remove_reader(pidfd)
+        with contextlib.suppress(ChildProcessError):  # another's process
+            pidfd_wait(pidfd, os.WEXITED | os.WNOHANG)
+        os.close(pidfd)
+        # Its children may be ours now. Of very many, one look at all of them for each would not end.
+        if not self._orphans:
+            self._context.end_orphans(self, self._killing)
+        elif not self._search_is_due:
+            self._search_is_due = True
+            due = self._context.clock() + ORPHAN_SEARCH_INTERVAL_S
+            self._context.loop.call_at((self, "orphans"), due, self._search_again)
+
+    def _search_again(self) -> None:
+        self._search_is_due = False
+        if self._orphans:
+            self._context.end_orphans(self, self._killing)
+
+    # --- steps ---
+
+    def _step(self, event: lifecycle.Event) -> None:
+        effects = self.lifecycle.step(event, self._context.clock())
+        for effect in effects:
+            self._perform(effect)
+        self._context.loop.call_at(
+            self, self.lifecycle.next_deadline(), partial(self._step, lifecycle.Tick())
+        )
+        self._refresh()
+
+    def _perform(self, effect: lifecycle.Effect) -> None:
+        if isinstance(effect, lifecycle.Spawn):
+            self._spawn()
+        elif isinstance(effect, lifecycle.SendStopSignal):
+            assert self._process is not None
+            if self.output and self.output.foreground:
+                self._group_signaled = self._process.signal_wrapped(self.stop_signal)
+            if not self._group_signaled:
+                self._process.signal(self.stop_signal)
+            self._process.signal(signals.SIGCONT)  # one that is stopped hears nothing
+        elif isinstance(effect, lifecycle.KillProcessGroup):
+            if self._process is not None:
+                self._process.kill_group()
+        elif isinstance(effect, lifecycle.EndOrphans):
+            self._context.end_orphans(self, effect.kill)
+        elif isinstance(effect, lifecycle.CleanUp):
+            self._clean_up()
+        elif isinstance(effect, lifecycle.CommandDone):
+            self._command_done(effect)
+        else:
+            self._publish(effect)
+
+    def _publish(
+        self, effect: lifecycle.PublishStarted | lifecycle.PublishExit | lifecycle.PublishUnkillable
+    ) -> None:
+        self._refresh()
+        now = self._context.wall_clock()
+        if isinstance(effect, lifecycle.PublishExit):
+            self._context.publish(WorkerEnded(self._name, effect.exit, now))
+        elif isinstance(effect, lifecycle.PublishStarted):
+            if self._process is not None:  # it may have ended while there was no guard
+                self._context.publish(
+                    WorkerStarted(self._name, self._process.pid, now, self._process.is_adopted)
+                )
+        else:
+            self._context.publish(WorkerUnkillable(self._name, self.main_pid, now))
+
+    def _command_done(self, done: lifecycle.CommandDone) -> None:
+        self._refresh()
+        future = self._futures.pop(done.command)
+        if done.error:
+            future.set_exception(UsageError(done.error))
+        else:
+            future.set_result(done.ok)
+
+    def _command(self, future: Future[bool]) -> int:
+        number = next(self._numbers)
+        self._futures[number] = future
+        return number
+
+    # --- the process ---
+
+    def _spawn(self) -> None:
+        self._group_signaled = False
+        self._set_log_paths()
+        self._refresh()
+        try:
+            process, record = self._spawn_recorded()
+        except UsageError as error:
+            self._step(lifecycle.SpawnFailed(str(error)))
+            return
+        except Exception as error:  # noqa: BLE001 - a bug of ours: told, and whoever asked hears of it
+            _log.exception("Internal error while starting %s; please report this bug", self._name)
+            self._step(lifecycle.SpawnFailed(f"{self._name}: {error!r}"))
+            return
+        self._starts += 1
+        self._watch(process, record)
+
+    def _spawn_recorded(self) -> tuple[MainProcess, Record]:
+        """Start the process, with a record of it before and after. Raises ``UsageError``."""
+        config, book = self.config, self._context.book
+        pid_file = self._named_pid_file()
+        with contextlib.ExitStack() as opened, contextlib.ExitStack() as undo:
+            if pid_file:
+                pid_file.prepare()
+                undo.callback(pid_file.withdraw)
+            undo.callback(self._release_log_files)
+            stdout, stderr = opened.enter_context(self._opened_log_files())
+            self._forward_output()
+            token, now = book.new_token(self._name), self._context.wall_clock()
+            ending = config.model_dump(mode="json", include=_ENDING, exclude_defaults=True)
+            intent = Record(self._name, token, proc.boot_id(), self._config_hash, now, ending=ending)
+            book.write(intent)
+            undo.callback(book.remove, self._name)
+            if config.on_supervisor_death == "kill":
+                self._context.reaper.add(token)
+            process = spawn(
+                self._name,
+                config.command,
+                working_dir=config.working_dir,
+                environment=environment_of(os.environ, config.env, self.environment, token),
+                stdout=stdout,
+                stderr=stderr,
+                inherit_stdin=bool(self.output and self.output.foreground),
+            )
+            record = replace(intent, pid=process.pid, start_ticks=process.start_ticks)
+            book.write(record)
+            undo.pop_all()
+        self._token, self._started_at, self._pid_file = token, now, pid_file
+        self.orphan_search = _orphan_search(self.key, process)
+        if pid_file:
+            pid_file.write(process.pid)
+        return process, record
+
+    def _watch(self, process: MainProcess, record: Record | None) -> None:
+        """The process runs: watch it, and say so."""
+        self._process, self._orphan_count, self.stopped_with_all = process, 0, False
+        self._started_with = record.config_hash if record else self._config_hash
+        self._context.loop.add_reader(process.pidfd, self._main_process_exited)
+        if process.is_adopted:
+            self._rotate_log_files(process.pid)
+            self._pid_file = self._named_pid_file()
+            if self.config.on_supervisor_death == "kill":
+                self._context.reaper.add(self._token)
+            if record is None or record.pid is None:
+                self._context.book.write(self._record_of(process))
+        self._step(lifecycle.Spawned())
+
+    def _check_main_process(self) -> None:
+        """What has happened goes before what is asked: a crash that nobody has seen yet stays a crash."""
+        if self._process and self.lifecycle.stage is Stage.RUNNING and self._process.has_ended():
+            self._main_process_exited()
+
+    def _main_process_exited(self) -> None:
+        process = self._process
+        assert process is not None
+        self._context.loop.remove_reader(process.pidfd)
+        try:
+            status = process.status()
+        except OSError:  # out of descriptors, perhaps: the death is certain all the same
+            status = None
+        oom = status is not None and status & 0x7F == signals.SIGKILL and self._context.oom.has_risen()
+        # What stands in the file of an adopted one may be an earlier process's.
+        message = ""
+        if may_have_message(status) and not process.is_adopted:
+            stderr = self._context.log_files.tail(self.error_file, TAIL_BYTES, wait=False)
+            message = termination_message(stderr)
+        self._step(lifecycle.MainProcessExited(status, oom, message))
+
+    def _clean_up(self) -> None:
+        if self._process is not None:
+            if self._pid_file:
+                self._pid_file.remove(self._process.pid)
+            self._process.close()
+        if self._orphan_count:
+            daemon = self.lifecycle.last_exit is not None and self.lifecycle.last_exit.kind is ExitKind.CLEAN
+            remedy = " (a worker must run in the foreground)" if daemon else ""
+            level = logging.WARNING if daemon else logging.INFO
+            one = self._orphan_count == 1
+            what = "1 process behind; it was" if one else f"{self._orphan_count} processes behind; they were"
+            _log.log(level, "%s left %s terminated%s", self._name, what, remedy)
+        self._process = self.orphan_search = self._pid_file = None
+        self._release_log_files()
+        self._context.book.remove(self._name)
+        self._refresh()
+
+    def _find_main_process(
+        self, record: Record | None, carriers: list[tuple[str, ProcessId]]
+    ) -> MainProcess | None:
+        """The recorded one, or the oldest of a start that has none recorded, if it is the leader of its
+        session."""
+        if record is not None and record.pid is not None:
+            if process := MainProcess.adopted(record.pid, record.start_ticks or 0):
+                return process
+            carriers = [(token, found) for token, found in carriers if token != record.token]
+        for _, found in carriers[:1]:
+            stat = proc.find_stat(found.pid)
+            if stat and stat.session == found.pid:
+                return MainProcess.adopted(found.pid, found.start_ticks)
+        return None
+
+    def _record_of(self, process: MainProcess) -> Record:
+        return Record(
+            self._name,
+            self._token,
+            proc.boot_id(),
+            self._started_with,
+            self._started_at or self._context.wall_clock(),
+            process.pid,
+            process.start_ticks,
+            self.config.model_dump(mode="json", include=_ENDING, exclude_defaults=True),
+        )
+
+    @contextlib.contextmanager
+    def _opened_log_files(self) -> Iterator[list[int]]:
+        """The descriptors for stdout and stderr."""
+        rotation, log_files = self.config.log_rotation, self._context.log_files
+        wanted = (self.output.stdout, self.output.stderr) if self.output else (self.log_file, self.error_file)
+        opened: list[int] = []
+        try:
+            for path in wanted:
+                if isinstance(path, int):
+                    opened.append(os.dup(path))
+                    continue
+                try:
+                    opened.append(
+                        log_files.open(path, bytes_max=rotation.max_bytes, backups=rotation.backups)
+                    )
+                except UsageError as error:
+                    raise UsageError(f"{self._name}: {error}") from None
+            yield opened
+        finally:
+            for descriptor in opened:
+                os.close(descriptor)
+
+    def _named_pid_file(self) -> PidFile | None:
+        return PidFile(self._name, Path(self.config.pid_file)) if self.config.pid_file else None
+
+    def _rotate_log_files(self, pid: int) -> None:
+        rotation = self.config.log_rotation
+        for fd, path in enumerate((self.log_file, self.error_file), start=1):
+            if not is_stream(path):
+                self._context.log_files.add(
+                    path, bytes_max=rotation.max_bytes, backups=rotation.backups, writer=(pid, fd)
+                )
+
+    def _forward_output(self) -> None:
+        for path in (self.log_file, self.error_file):
+            self._context.log_files.forward(path, self._stream)
+
+    def _release_log_files(self) -> None:
+        for path in (self.log_file, self.error_file):
+            self._context.log_files.end_run(path)
+
+    # --- for others ---
+
+    @property
+    def _name(self) -> str:
+        return self.config.worker_id
+
+    def _refresh(self) -> None:
+        context, state = self._context, self.lifecycle.state
+        runs = self._process is not None and state in _WITH_PID
+        wait_s = self.lifecycle.start_at - context.clock()
+        self.status = WorkerStatus(
+            worker_id=self._name,
+            state=state,
+            pid=self._process.pid if self._process and runs else None,
+            started_at=self._started_at if runs else None,
+            restarts=max(0, self._starts - 1),
+            last_exit=self.lifecycle.last_exit,
+            log_file=str(self.log_file),
+            adopted=runs and self._process is not None and self._process.is_adopted,
+            next_start_at=context.wall_clock() + wait_s if wait_s < inf else None,
+            error_file=str(self.error_file),
+            outdated=runs and self._started_with not in (self._config_hash, self._legacy_hash),
+        )
+
+
+_WITH_PID = (WorkerState.RUNNING, WorkerState.STOPPING, WorkerState.UNKILLABLE)
+
+
+def _orphan_search(key: str, process: MainProcess | None, *, adopted: bool = False) -> OrphanSearch:
+    if process is None:
+        return OrphanSearch(key, NO_PID, 0, adopted)
+    return OrphanSearch(key, process.pid, process.start_ticks, adopted)

@@ -1,0 +1,117 @@
+"""One call for all that failed together, and a report for each, whatever becomes of the call."""
+
+from __future__ import annotations
+
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from procguard.process.health import failure_delivery as module
+from procguard.process.health.events import Cause, Failed, HealthStatus
+from procguard.process.health.failure_delivery import FailureDelivery, FailureDetails
+from procguard.process.health.reports import FailureReports
+from tests.guard.programs import DEADLINE_S, until
+
+
+def failure(worker_id: str, at: float = 1.0) -> FailureDetails:
+    reason = Failed(HealthStatus.DEAD, Cause.DIED, "exit code 3")
+    return FailureDetails(worker_id, reason, at, pid=None, started_at=0.5, exit=None, history=[])
+
+
+def always(_: FailureDetails) -> bool:
+    return True
+
+
+def test_what_is_no_failure_any_more_is_reported_and_not_called() -> None:
+    got: list[list[FailureDetails]] = []
+    reports = FailureReports(None)
+    delivery = FailureDelivery(reports, lambda *_: "", lambda each: each.worker_id == "b")
+    delivery.callback = got.append
+    delivery.deliver([failure("a"), failure("b")])
+    until(lambda: reports.newest("a") and reports.newest("b"))
+    assert got == [[failure("b")]]
+    delivery.deliver([failure("a")])
+    delivery.deliver([failure("c")])
+    until(lambda: reports.newest("c"))
+    assert got == [[failure("b")]]
+    delivery.close()
+
+
+def test_the_end_of_stderr_is_taken_before_the_call_and_the_report_is_written_after_it_has_begun() -> None:
+    reports, seen = FailureReports(None), []
+    stderr = ["of the old process"]
+
+    def recover(failures: list[FailureDetails]) -> None:
+        seen.append((failures, reports.newest("a")))
+        stderr[0] = "of the new process"
+
+    delivery = FailureDelivery(reports, lambda _, bytes_max: stderr[0][:bytes_max], always)
+    delivery.callback = recover
+    delivery.deliver([failure("a"), failure("b")])
+    until(lambda: reports.newest("a") and reports.newest("b"))
+    assert seen == [([failure("a"), failure("b")], None)]
+    assert (reports.newest("a") or {})["stderr"] == "of the old process"
+    delivery.close()
+
+
+def test_what_is_unwritten_at_the_end_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "WRITE_DELAY_S", DEADLINE_S)
+    reports, called = FailureReports(tmp_path), threading.Event()
+    delivery = FailureDelivery(reports, lambda *_: "", always)
+    delivery.callback = lambda _: called.set()
+    delivery.deliver([failure("a")])
+    assert called.wait(DEADLINE_S)
+    assert reports.newest("a") is None
+    delivery.close()
+    assert reports.newest("a") is not None
+
+
+def test_evidence_that_cannot_be_had_does_not_stop_the_recovery(caplog: pytest.LogCaptureFixture) -> None:
+    def broken(*_: object) -> str:
+        raise RuntimeError("no such luck")
+
+    got: list[list[FailureDetails]] = []
+    delivery = FailureDelivery(FailureReports(None), broken, always)
+    delivery.callback = got.append
+    delivery.deliver([failure("a")])
+    until(lambda: got == [[failure("a")]])
+    assert "failure report for a" in caplog.text
+    delivery.close()
+
+
+def test_a_report_that_cannot_be_made_does_not_stop_the_next(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    reports = FailureReports(None)
+    add = reports.add
+
+    def stumbling(worker_id: str, at: float, report: dict[str, Any]) -> Path | None:
+        if worker_id == "a":
+            raise RuntimeError("no such luck")
+        return add(worker_id, at, report)
+
+    monkeypatch.setattr(reports, "add", stumbling)
+    delivery = FailureDelivery(reports, lambda *_: "", always)
+    delivery.deliver([failure("a"), failure("b")])
+    until(lambda: reports.newest("b"))
+    assert "failure report for a" in caplog.text
+    delivery.close()
+
+
+def test_no_call_begins_after_the_end() -> None:
+    delivery = FailureDelivery(FailureReports(None), lambda *_: "", always)
+    got: list[list[FailureDetails]] = []
+    delivery.callback = got.append
+    delivery.close()
+    delivery.deliver([failure("a")])
+    assert not [each for each in delivery._threads if each.is_alive()]
+    assert got == []
+
+
+def test_a_call_may_close_what_calls_it() -> None:
+    delivery = FailureDelivery(FailureReports(None), lambda *_: "", always)
+    delivery.callback = lambda _: delivery.close()
+    delivery.deliver([failure("a")])
+    until(lambda: not [each for each in delivery._threads if each.is_alive()])

@@ -1,0 +1,116 @@
+"""The health of many workers: each is ticked when it is due, and a heartbeat costs no heap entry."""
+
+from __future__ import annotations
+
+import random
+
+from procguard.process.health.events import (
+    Failed,
+    Heartbeat,
+    HeartbeatTimeoutSet,
+    Rules,
+    Started,
+    TimeoutExtended,
+)
+from procguard.process.health.rules import HealthTable
+from procguard.system.deadlines import STALE_MAX
+
+RULES = Rules(idle_fails=False)
+
+
+def failed(table: HealthTable, now: float) -> list[str]:
+    return [worker_id for worker_id, effect in table.tick(now) if isinstance(effect, Failed)]
+
+
+def test_who_is_not_here_is_not_told() -> None:
+    table = HealthTable()
+    assert table.step("a", Heartbeat(), 0.0) == ()
+    assert table.due() is None
+    assert table.tick(1e9) == []
+
+
+def test_each_is_ticked_at_its_own_time() -> None:
+    table = HealthTable()
+    for at, worker_id in enumerate("abc"):
+        table.add(worker_id, RULES)
+        table.step(worker_id, Started(1), 0.0)
+        table.step(worker_id, Heartbeat(), float(at))
+    assert table.due() == 10.0
+    assert failed(table, 9.9) == []
+    assert failed(table, 11.5) == ["a", "b"]
+    assert failed(table, 100.0) == ["c"]
+    assert table.due() is None
+
+
+def test_a_removed_one_is_never_due_again() -> None:
+    table = HealthTable()
+    table.add("a", RULES)
+    table.step("a", Heartbeat(), 0.0)
+    table.remove("a")
+    table.remove("a")
+    assert failed(table, 100.0) == []
+    table.add("a", RULES)
+    assert failed(table, 200.0) == []
+
+
+def test_a_new_worker_does_not_inherit_a_deadline_with_the_name() -> None:
+    table = HealthTable()
+    table.add("a", RULES)
+    table.step("a", Heartbeat(), 0.0)
+    table.add("a", RULES)
+    assert failed(table, 100.0) == []
+
+
+def test_beats_move_a_deadline_without_another_entry() -> None:
+    table = HealthTable()
+    table.add("a", RULES)
+    for now in range(1000):
+        table.step("a", Heartbeat(), now / 128)
+    assert len(table._deadlines._heap) == 1
+    assert failed(table, 999 / 128 + 9.99) == []
+    assert failed(table, 999 / 128 + 10.0) == ["a"]
+
+
+def test_a_worker_that_changes_its_timeout_for_ever_does_not_fill_the_heap() -> None:
+    table = HealthTable()
+    table.add("a", RULES)
+    table.step("a", Started(1), 0.0)
+    for turn in range(3000):
+        table.step("a", HeartbeatTimeoutSet(5000.0 - turn), 0.0)
+    assert len(table._deadlines._heap) <= STALE_MAX + 2
+    assert failed(table, 2001.0) == ["a"]
+
+
+def test_a_stall_moves_all_deadlines() -> None:
+    table = HealthTable()
+    for worker_id in "ab":
+        table.add(worker_id, RULES)
+        table.step(worker_id, Heartbeat(), 0.0)
+    table.restart_deadlines(500.0)
+    assert failed(table, 509.9) == []
+    assert failed(table, 510.0) == ["a", "b"]
+
+
+def test_no_deadline_is_missed_in_random_order() -> None:
+    """Against a model that looks at every health all the time."""
+    seed = random.randrange(1 << 32)
+    chance = random.Random(seed)
+    table, ends = HealthTable(), {}
+    names = [f"w{number}" for number in range(20)]
+    for name in names:
+        table.add(name, RULES)
+    now = 0.0
+    for _ in range(3000):
+        now += chance.random()
+        expected = sorted(name for name, end in ends.items() if end <= now)
+        assert sorted(failed(table, now)) == expected, f"seed {seed}"
+        for name in expected:
+            del ends[name]
+        name = chance.choice(names)
+        if chance.random() < 0.3 and name in ends:
+            table.step(name, TimeoutExtended(extra := chance.random() * 40), now)
+            ends[name] = max(ends[name], now + extra)
+        elif name not in ends:
+            table.step(name, Started(1), now)
+            table.step(name, Heartbeat(), now)
+            ends[name] = now + 10.0

@@ -1,0 +1,84 @@
+"""How a worker ended: in the process manager's words, and in the kernel's."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from procguard.process.events import WorkerEnded, WorkerStarted, WorkerUnkillable
+from procguard.process.exits import Exit, ExitKind, not_started
+from procguard.process.health.events import Ended
+from procguard.process.health.process_exits import ProcessExit, ProcessStart, from_pid, from_worker_event
+from procguard.process.health.process_tree import descendants
+from tests.guard.programs import WAIT, letter_of, no_descriptor_left, process, until
+
+
+@pytest.mark.parametrize("kind", ExitKind)
+def test_only_what_is_its_own_fault_is_a_failure(kind: ExitKind) -> None:
+    exit_ = Exit(kind, 3, text="so it ended")
+    ending = from_worker_event(WorkerEnded("w", exit_, 1.5))
+    no_fault = kind in (ExitKind.CLEAN, ExitKind.OPERATOR, ExitKind.WATCHDOG, ExitKind.UNKILLABLE)
+    assert ending == ProcessExit(Ended(not no_fault, "so it ended"), exit_)
+
+
+def test_a_delayed_start_that_failed_is_no_second_end_of_the_process_before() -> None:
+    ending = from_worker_event(WorkerEnded("w", not_started("no such file"), 1.5))
+    assert isinstance(ending, ProcessExit) and ending.event.failed and ending.event.never_started
+
+
+def test_a_subclass_of_an_event_is_that_event() -> None:
+    class Killed(WorkerEnded):
+        """As somebody may write it who wants to say more."""
+
+    exit_ = Exit(ExitKind.ERROR, 3, text="exit code 3")
+    assert from_worker_event(Killed("w", exit_, 1.5)) == ProcessExit(Ended(True, "exit code 3"), exit_)
+
+
+def test_a_start_and_what_is_neither() -> None:
+    assert from_worker_event(WorkerStarted("w", 7, 1.5)) == ProcessStart(7, 1.5)
+    assert from_worker_event(WorkerUnkillable("w", 7, 1.5)) is None
+
+
+@pytest.mark.parametrize(
+    ("program", "failed", "text"),
+    [
+        ("pass", False, "exit code 0"),
+        ("import sys; sys.exit(3)", True, "exit code 3"),
+        ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", True, "killed by SIGKILL"),
+    ],
+)
+def test_the_end_of_our_own_child_is_read_and_not_reaped(program: str, failed: bool, text: str) -> None:
+    with process(program) as child:
+        until(lambda: letter_of(child.pid) == "Z")
+        assert from_pid(child.pid).event == Ended(failed, text, defunct=True)
+        assert child.wait() in (0, 3, -signal.SIGKILL)
+
+
+def test_the_end_of_somebody_elses_child() -> None:
+    with process("sh -c 'exit 5' & read x", python=False) as parent:
+        until(lambda: descendants(parent.pid) and letter_of(descendants(parent.pid)[0]) == "Z")
+        assert from_pid(descendants(parent.pid)[0]).event == Ended(True, "exit code 5", defunct=True)
+
+
+def test_what_is_reaped_already() -> None:
+    with process(WAIT) as child:
+        pidfd = os.pidfd_open(child.pid)
+        assert child.stdin is not None
+        child.stdin.close()
+        child.wait()
+        assert from_pid(child.pid).event == Ended(True, "exited with unknown status")
+        known = from_pid(child.pid, pidfd).event
+        assert known in (
+            Ended(False, "exit code 0"),
+            from_pid(child.pid).event,
+        )  # the latter before Linux 6.15
+        os.close(pidfd)
+
+
+def test_without_a_descriptor_nobody_can_tell_how_a_stranger_ended() -> None:
+    with process("import sys; sys.exit(3)") as ended:
+        ended.wait()
+        with no_descriptor_left():
+            assert from_pid(ended.pid).event == Ended(True, "exited with unknown status", False)

@@ -1,0 +1,143 @@
+"""Process trees of real workers: their use of CPU and memory, their output, their members."""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from pathlib import Path
+
+from procguard.process.health.monitor_settings import MEMORY_BYTES
+from procguard.process.health.process_tree import ProcessTree, descendants, owner_of
+from tests.guard.programs import SPIN, WAIT, letter_of, no_descriptor_left, process, until
+
+
+def cpu_s(tree: ProcessTree, *, whole: bool = False) -> float:
+    usage = tree.usage() if whole else tree.root_usage()
+    assert usage is not None
+    return usage.cpu_s
+
+
+def test_cpu_and_memory_of_one_process() -> None:
+    with process(SPIN) as busy, process(WAIT) as idle:
+        spinning, waiting = ProcessTree(busy.pid), ProcessTree(idle.pid)
+        until(lambda: cpu_s(spinning) > 0.1)
+        until(lambda: cpu_s(waiting) > 0.0 or letter_of(idle.pid) == "S")
+        before = cpu_s(waiting)
+        until(lambda: cpu_s(spinning) > 0.2)
+        assert cpu_s(waiting) <= before + 0.02
+        usage = waiting.root_usage()
+        assert usage is not None
+        assert 1 << 20 < usage.memory_bytes < MEMORY_BYTES
+        spinning.close()
+        waiting.close()
+        waiting.close()
+
+
+def test_the_tree_has_its_childrens_cpu_and_the_root_has_it_not() -> None:
+    with process(f"{sys.executable} -S -c '{SPIN}' & wait", python=False) as shell:
+        tree = ProcessTree(shell.pid)
+        until(lambda: cpu_s(tree, whole=True) > 0.2)
+        assert cpu_s(tree) < 0.1
+        tree.close()
+
+
+def test_the_cpu_of_children_that_have_ended_is_the_roots() -> None:
+    busy = "import time; end = time.process_time() + 0.3\nwhile time.process_time() < end: pass"
+    with process(f"{sys.executable} -S -c '{busy}'; read x", python=False) as shell:
+        tree = ProcessTree(shell.pid)
+        until(lambda: cpu_s(tree) >= 0.2)
+        tree.close()
+
+
+def test_a_process_that_has_gone_is_not_seen_and_no_later_one_for_it() -> None:
+    with process(WAIT) as gone:
+        tree = ProcessTree(gone.pid)
+        gone.kill()
+        gone.wait()
+        assert tree.root_usage() is None
+        assert tree.usage() is None
+        tree.close()
+    assert ProcessTree(gone.pid).usage() is None
+    assert letter_of(gone.pid) is None
+    assert descendants(gone.pid) == []
+
+
+def test_output_moves_with_the_files_it_is_written_to(tmp_path: Path) -> None:
+    program = "import sys\nfor line in sys.stdin: print(line, end='', flush=True)"
+    with process(program, output=tmp_path / "log") as echo:
+        tree = ProcessTree(echo.pid)
+        before = tree.usage()
+        assert echo.stdin is not None
+        echo.stdin.write(b"hello\n")
+        echo.stdin.flush()
+        until(lambda: (tmp_path / "log").stat().st_size == 6)
+        after = tree.usage()
+        assert before is not None
+        assert after is not None
+        assert before.output != after.output
+        tree.close()
+
+
+def test_output_that_goes_to_no_file_is_seen_in_the_bytes_written() -> None:
+    program = "import os, sys\nfor line in sys.stdin: os.write(1, line.encode())"
+    with process(program) as echo:
+        tree = ProcessTree(echo.pid)
+        before = tree.usage()
+        assert echo.stdin is not None
+        echo.stdin.write(b"hello\n")
+        echo.stdin.flush()
+
+        def moved() -> bool:
+            after = tree.usage()
+            return before is not None and after is not None and after.output != before.output
+
+        until(moved)
+        tree.close()
+
+
+def test_a_process_belongs_to_the_worker_among_its_ancestors() -> None:
+    with process("sleep 1000 & wait", python=False) as shell, process(WAIT) as stranger:
+        until(lambda: len(descendants(shell.pid)) == 1)
+        child = descendants(shell.pid)[0]
+        workers = {shell.pid: "w"}
+        assert owner_of(child, workers) == owner_of(shell.pid, workers) == "w"
+        assert owner_of(stranger.pid, workers) is None
+        assert owner_of(os.getpid(), workers) is None
+        assert owner_of(1, workers) is None
+        assert owner_of(shell.pid, {}) is None
+
+
+def test_without_a_descriptor_nothing_is_known_and_nothing_raised() -> None:
+    with process(WAIT) as worker, process(WAIT) as other, no_descriptor_left():
+        assert owner_of(other.pid, {worker.pid: "w"}) is None
+        assert descendants(worker.pid) == []
+        assert ProcessTree(worker.pid).usage() is None
+
+
+DAEMON = """
+import os, sys
+if os.fork() == 0:
+    os.setsid()
+    if os.fork() == 0:
+        print(os.getpid(), flush=True)
+        sys.stdin.read()
+    os._exit(0)
+os.wait()
+sys.stdin.read()
+"""
+
+
+def test_a_daemon_that_left_its_tree_and_session_is_known_by_its_start_token(tmp_path: Path) -> None:
+    log = tmp_path / "log"
+    token = {"PROCGUARD_START": "a1b2"}
+    with (
+        process(DAEMON, env=token, output=log) as worker,
+        process(WAIT, env=token | {"PROCGUARD_START": "a1b3"}) as other,
+    ):
+        until(lambda: log.read_text().endswith("\n"))
+        daemon = int(log.read_text())
+        until(lambda: descendants(worker.pid) == [])
+        assert owner_of(daemon, {other.pid: "other", worker.pid: "w"}) == "w"
+        assert owner_of(daemon, {other.pid: "other"}) is None
+        os.kill(daemon, signal.SIGKILL)

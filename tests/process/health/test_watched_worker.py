@@ -1,0 +1,59 @@
+"""What the monitor holds of one worker: the CPU figure, whoever else asks for it."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from procguard.config.worker import WorkerConfig
+from procguard.process.health.events import Usage
+from procguard.process.health.watched_worker import WatchedWorker
+
+
+class Process:
+    """Stands in for the tree of a real one."""
+
+    cpu_s = 10.0
+
+    def usage(self) -> Usage:
+        return Usage(self.cpu_s, memory_bytes=1 << 20)
+
+
+@pytest.fixture
+def watched() -> WatchedWorker:
+    watched = WatchedWorker(WorkerConfig(worker_id="w", command="x"))
+    watched.process_started(7, at=0.0)
+    process: Any = Process()
+    watched.tree = process
+    return watched
+
+
+def cpu_percent(watched: WatchedWorker, now: float, used_s: float = 0.0) -> float | None:
+    tree: Any = watched.tree
+    tree.cpu_s += used_s
+    usage = watched.usage(now)
+    assert usage is not None
+    return usage.cpu_percent
+
+
+def test_a_question_of_somebody_else_does_not_change_the_figure(watched: WatchedWorker) -> None:
+    """The worker is busy for the first of 1.8 s; somebody else asks after 1.7 s."""
+    assert cpu_percent(watched, 100.0) is None
+    assert cpu_percent(watched, 101.7, used_s=1.0) == pytest.approx(100 / 1.7)
+    assert cpu_percent(watched, 101.8) == pytest.approx(100 / 1.8)
+
+
+def test_however_often_it_is_asked_for_the_figure_is_of_the_last_seconds(watched: WatchedWorker) -> None:
+    for tenth in range(50):
+        cpu_percent(watched, 100.0 + tenth / 10, used_s=0.1)
+    assert cpu_percent(watched, 105.0, used_s=0.1) == pytest.approx(100)
+    for tenth in range(20):
+        cpu_percent(watched, 105.1 + tenth / 10)
+    assert cpu_percent(watched, 107.1) == pytest.approx(0)
+
+
+def test_a_new_process_begins_anew(watched: WatchedWorker) -> None:
+    cpu_percent(watched, 100.0)
+    watched.process_started(8, at=0.0)
+    assert cpu_percent(watched, 102.0, used_s=1.0) is None

@@ -1,0 +1,83 @@
+"""Logs that another program deletes, renames, or truncates while a worker writes to them."""
+
+from __future__ import annotations
+
+import os
+import shutil
+
+import pytest
+from procguard.guard.output import open_log
+
+from procguard.core import ProcessManager
+from procguard.process.log_file import LogFile
+from tests.guard.programs import until
+
+LIMIT = 16 << 10
+
+
+def rename(path):
+    path.rename(f"{path}-20260101")
+
+
+def rename_and_create(path):
+    rename(path)
+    path.touch()
+
+
+def remove_directory(path):
+    shutil.rmtree(path.parent)
+
+
+@pytest.fixture(params=["collapse", "truncate"])
+def running(request, tmp_path, monkeypatch):
+    if request.param == "truncate":
+        monkeypatch.setattr(open_log, "collapse_range", lambda *_: False)
+    log = LogFile(tmp_path / "logs/w.log")
+    log.path.parent.mkdir()
+    log.path.write_bytes(b"earlier run\n")
+    log.bytes_max = LIMIT
+    with log.path.open("ab", buffering=0) as output:
+        log.begin_run(output.fileno())
+        log.settle()
+        yield log, output
+        log.end_run()
+
+
+@pytest.mark.parametrize("detach", [os.unlink, rename, rename_and_create, remove_directory])
+def test_output_continues_at_the_same_path_and_offset(running, detach):
+    log, output = running
+    offset, expected = log.read(None, 0).end, b""
+    detach(log.path)
+    for batch in range(30):
+        lines = b"".join(b"%d %d\n" % (batch, line) for line in range(1000))
+        output.write(lines)
+        assert log.read(offset + len(expected), 1 << 20).content == lines
+        assert os.fstat(output.fileno()).st_size <= LIMIT + offset
+        expected += lines
+    output.write(b"last\n")
+    log.end_run()
+    assert log.path.read_bytes() == expected + b"last\n"
+    if detach in (rename, rename_and_create):
+        assert log.path.with_name("w.log-20260101").read_bytes() == b"earlier run\n"
+
+
+@pytest.mark.parametrize("rotate", [os.unlink, rename, lambda path: os.truncate(path, 0)])
+def test_last_words_are_readable_after_repeated_rotation(running, rotate):
+    log, output = running
+    for line in (b"third last\n", b"second\n", b"last\n"):
+        rotate(log.path)
+        output.write(line)
+        assert log.tail(100) == line
+
+
+def test_log_deleted_while_no_guard_ran_is_recovered(tmp_path):
+    settings = {"command": ["sh", "-c", "echo hello; exec sleep 200"]}
+    earlier = ProcessManager(tmp_path)
+    earlier.register_worker_config("w", settings)
+    earlier.start_worker("w")
+    earlier.close(stop=False)
+    (tmp_path / "logs/w.log").unlink()
+    with ProcessManager(tmp_path) as manager:
+        manager.register_worker_config("w", settings)
+        manager.adopt()
+        until(lambda: manager.read_log("w", "stdout").content == b"hello\n", "the output is back")

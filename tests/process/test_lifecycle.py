@@ -1,0 +1,331 @@
+"""The lifecycle of one worker, in virtual time: every order in which things can be asked and can happen."""
+
+from __future__ import annotations
+
+import random
+from math import inf
+
+import pytest
+
+from procguard.process.exits import Exit, ExitKind, Stop, StopReason, WorkerState
+from procguard.process.lifecycle import (
+    KILL_WAIT_S,
+    CleanUp,
+    CommandDone,
+    Effect,
+    EndOrphans,
+    Event,
+    KillProcessGroup,
+    Lifecycle,
+    MainProcessExited,
+    OrphansFound,
+    PublishExit,
+    PublishStarted,
+    PublishUnkillable,
+    SendStopSignal,
+    Spawn,
+    Spawned,
+    SpawnFailed,
+    Stage,
+    StartRequested,
+    StopRequested,
+    Tick,
+)
+
+STOP_TIMEOUT_S = 10.0
+OPERATOR = Stop(StopReason.OPERATOR)
+SIGKILLED, SIGTERMED = 9, 15
+
+
+class Play:
+    """A lifecycle with a clock; each call gives back the effects."""
+
+    def __init__(self) -> None:
+        self.lifecycle = Lifecycle(STOP_TIMEOUT_S)
+        self.now = 100.0
+
+    def step(self, event: Event) -> list[Effect]:
+        return list(self.lifecycle.step(event, self.now))
+
+    def advance(self, seconds: float) -> list[Effect]:
+        self.now += seconds
+        return self.step(Tick())
+
+    def running(self) -> Play:
+        self.step(StartRequested(1))
+        self.step(Spawned())
+        assert self.state is WorkerState.RUNNING
+        return self
+
+    @property
+    def state(self) -> WorkerState:
+        return self.lifecycle.state
+
+
+def test_a_start_and_a_clean_end() -> None:
+    stage = Play()
+    assert stage.state is WorkerState.STOPPED
+    assert stage.step(StartRequested(1)) == [Spawn()]
+    assert stage.state is WorkerState.STARTING
+    assert stage.step(Spawned()) == [PublishStarted(), CommandDone(1, True)]
+    assert stage.step(MainProcessExited(0)) == [
+        PublishExit(Exit(ExitKind.CLEAN, 0, text="exit code 0")),
+        EndOrphans(kill=True),
+    ]
+    assert stage.state is WorkerState.FINISHED
+    assert stage.step(OrphansFound(0)) == [CleanUp()]
+    assert stage.lifecycle.next_deadline() == inf
+
+
+def test_a_start_that_fails_tells_its_caller() -> None:
+    stage = Play()
+    stage.step(StartRequested(1))
+    assert stage.step(SpawnFailed("no such file")) == [CommandDone(1, False, "no such file")]
+    assert stage.state is WorkerState.FAILED
+
+
+def test_a_start_that_was_due_and_fails_is_told_as_an_end() -> None:
+    stage = Play()
+    assert stage.step(StartRequested(1, delay_s=2.0)) == [CommandDone(1, True)]
+    assert stage.state is WorkerState.WAITING
+    assert stage.advance(1.9) == []
+    assert stage.advance(0.2) == [Spawn()]
+    (told,) = stage.step(SpawnFailed("no such file"))
+    assert isinstance(told, PublishExit)
+    assert told.exit.kind is ExitKind.ERROR
+
+
+def test_a_start_of_what_runs_is_done() -> None:
+    assert Play().running().step(StartRequested(2)) == [CommandDone(2, True)]
+
+
+def test_a_stop_of_what_does_not_run_is_done() -> None:
+    assert Play().step(StopRequested(1, OPERATOR)) == [CommandDone(1, True)]
+
+
+def test_a_stop_signals_the_main_process_and_waits() -> None:
+    stage = Play().running()
+    assert stage.step(StopRequested(2, OPERATOR)) == [SendStopSignal()]
+    assert stage.state is WorkerState.STOPPING
+    exited, end_orphans = stage.step(MainProcessExited(SIGTERMED))
+    assert isinstance(exited, PublishExit)
+    assert exited.exit.kind is ExitKind.OPERATOR
+    assert end_orphans == EndOrphans(kill=False)
+    assert stage.state is WorkerState.STOPPING
+    assert stage.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True)]
+    assert stage.state is WorkerState.STOPPED
+
+
+def test_who_ignores_the_signal_is_killed() -> None:
+    stage = Play().running()
+    stage.step(StopRequested(2, OPERATOR))
+    assert stage.advance(STOP_TIMEOUT_S - 0.1) == []
+    assert stage.advance(0.1) == [KillProcessGroup()]
+    exited, end_orphans = stage.step(MainProcessExited(SIGKILLED))
+    assert end_orphans == EndOrphans(kill=True)
+    assert isinstance(exited, PublishExit)
+    killed = "stopped by operator: killed because it did not exit within 10 s (stop_timeout)"
+    assert (exited.exit.kind, exited.exit.text) == (ExitKind.OPERATOR, killed)
+
+
+def test_a_hung_worker_that_had_to_be_killed_is_still_told_to_have_hung() -> None:
+    stage = Play().running()
+    stage.step(StopRequested(2, Stop(StopReason.WATCHDOG, "no heartbeat for 10 s")))
+    stage.advance(STOP_TIMEOUT_S)
+    stage.step(MainProcessExited(SIGKILLED))
+    last = stage.lifecycle.last_exit
+    assert last is not None
+    assert last.text.startswith("hung: no heartbeat for 10 s; killed because it did not exit within 10 s")
+
+
+def test_orphans_have_the_same_deadline() -> None:
+    stage = Play().running()
+    stage.step(StopRequested(2, OPERATOR))
+    stage.advance(4.0)
+    stage.step(MainProcessExited(0))
+    assert stage.step(OrphansFound(2)) == []
+    assert stage.advance(STOP_TIMEOUT_S - 4.1) == []
+    assert stage.advance(0.1) == [EndOrphans(kill=True)]
+    assert stage.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True)]
+
+
+def test_a_forced_stop_kills_at_once() -> None:
+    stage = Play().running()
+    assert stage.step(StopRequested(2, OPERATOR, force=True)) == [KillProcessGroup()]
+
+
+def test_force_hurries_a_stop_that_goes_on() -> None:
+    stage = Play().running()
+    stage.step(StopRequested(2, OPERATOR))
+    assert stage.step(StopRequested(3, OPERATOR, force=True)) == [KillProcessGroup()]
+    stage.step(MainProcessExited(SIGKILLED))
+    assert stage.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True), CommandDone(3, True)]
+
+
+def test_force_hurries_even_from_behind_a_start() -> None:
+    stage = Play().running()
+    stage.step(StopRequested(2, OPERATOR))
+    stage.step(StartRequested(3))
+    assert stage.step(StopRequested(4, OPERATOR, force=True)) == [KillProcessGroup()]
+    stage.step(MainProcessExited(SIGKILLED))
+    assert stage.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True), Spawn()]
+    assert stage.step(Spawned()) == [PublishStarted(), CommandDone(3, True), KillProcessGroup()]
+
+
+def test_force_hurries_the_end_of_orphans() -> None:
+    stage = Play().running()
+    stage.step(StopRequested(2, OPERATOR))
+    stage.step(MainProcessExited(0))
+    stage.step(OrphansFound(1))
+    assert stage.step(StopRequested(3, OPERATOR, force=True)) == [EndOrphans(kill=True)]
+
+
+def test_what_a_crash_leaves_is_killed_and_the_start_waits_for_it() -> None:
+    stage = Play().running()
+    assert stage.step(MainProcessExited(SIGKILLED))[1] == EndOrphans(kill=True)
+    assert stage.state is WorkerState.FAILED
+    assert stage.step(OrphansFound(1)) == []
+    assert stage.step(StartRequested(2)) == []
+    assert stage.step(OrphansFound(0)) == [CleanUp(), Spawn()]
+
+
+def test_a_stop_after_a_crash_waits_for_orphans_and_blames_nobody_else() -> None:
+    stage = Play().running()
+    stage.step(MainProcessExited(SIGKILLED))
+    assert stage.step(StopRequested(2, OPERATOR)) == []
+    assert stage.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True)]
+    assert stage.lifecycle.last_exit == Exit(ExitKind.SIGNAL, signal="SIGKILL", text="killed by SIGKILL")
+    assert stage.state is WorkerState.FAILED
+
+
+def test_a_stop_cancels_a_start_that_is_due() -> None:
+    stage = Play()
+    stage.step(StartRequested(1, delay_s=5.0))
+    assert stage.step(StopRequested(2, OPERATOR)) == [CommandDone(2, True)]
+    assert stage.advance(10.0) == []
+    assert stage.state is WorkerState.STOPPED
+
+
+def test_a_start_at_once_overtakes_one_that_is_due() -> None:
+    stage = Play()
+    stage.step(StartRequested(1, delay_s=5.0))
+    assert stage.step(StartRequested(2)) == [Spawn()]
+    stage.step(Spawned())
+    assert stage.advance(10.0) == []
+
+
+def test_a_stop_during_a_start_follows_it() -> None:
+    stage = Play()
+    stage.step(StartRequested(1))
+    assert stage.step(StopRequested(2, OPERATOR)) == []
+    assert stage.step(Spawned()) == [PublishStarted(), CommandDone(1, True), SendStopSignal()]
+
+
+def test_an_unkillable_one_is_reported_and_not_waited_for() -> None:
+    stage = Play().running()
+    stage.step(StopRequested(2, OPERATOR, force=True))
+    assert stage.advance(KILL_WAIT_S) == [PublishUnkillable(), CommandDone(2, False)]
+    assert stage.state is WorkerState.UNKILLABLE
+    assert stage.lifecycle.last_exit is not None
+    assert stage.lifecycle.last_exit.kind is ExitKind.UNKILLABLE
+    assert stage.step(StartRequested(3)) == [CommandDone(3, False)]
+    assert stage.step(StopRequested(4, OPERATOR)) == [CommandDone(4, False), KillProcessGroup()]
+    assert isinstance(stage.step(MainProcessExited(SIGKILLED))[0], PublishExit)
+    assert stage.step(OrphansFound(0)) == [CleanUp()]
+    assert stage.state is WorkerState.STOPPED
+
+
+def test_something_unkillable_that_was_left_behind() -> None:
+    stage = Play().running()
+    stage.step(MainProcessExited(0))
+    stage.step(OrphansFound(1))
+    stage.step(StartRequested(2))
+    assert stage.advance(KILL_WAIT_S) == [PublishUnkillable(), CommandDone(2, False)]
+    assert stage.step(StopRequested(3, OPERATOR)) == [CommandDone(3, False), EndOrphans(kill=True)]
+    assert stage.step(OrphansFound(0)) == [CleanUp()]
+    assert stage.state is WorkerState.FINISHED
+
+
+def test_what_an_earlier_guard_started_is_taken_over() -> None:
+    stage = Play()
+    assert stage.step(Spawned()) == [PublishStarted()]
+    assert stage.state is WorkerState.RUNNING
+
+
+def test_a_late_deadline_after_a_long_sleep_of_ours_does_one_thing_at_a_time() -> None:
+    stage = Play().running()
+    stage.step(StopRequested(2, OPERATOR))
+    assert stage.advance(3600.0) == [KillProcessGroup()]
+    assert stage.lifecycle.next_deadline() == stage.now + KILL_WAIT_S
+
+
+class World:
+    """A worker's process and its orphans, played by chance; it answers what the lifecycle wants done."""
+
+    def __init__(self, seed: int) -> None:
+        self.chance, self.play = random.Random(seed), Play()
+        self.asked = 0
+        self.answered: set[int] = set()
+        self.main_pid = self.spawning = False
+        self.orphans = 0
+
+    def step(self, event: Event) -> None:
+        self.take(self.play.step(event))
+
+    def take(self, effects: list[Effect]) -> None:
+        for effect in effects:
+            if isinstance(effect, Spawn):
+                assert not self.main_pid and not self.orphans and not self.spawning, "a second copy"
+                self.spawning = True
+            elif isinstance(effect, CommandDone):
+                assert effect.command not in self.answered
+                self.answered.add(effect.command)
+
+    def ask(self) -> None:
+        self.asked += 1
+        if self.chance.random() < 0.6:
+            self.step(StartRequested(self.asked, self.chance.choice([0.0, 0.0, 3.0])))
+        else:
+            self.step(StopRequested(self.asked, OPERATOR, force=self.chance.random() < 0.3))
+
+    def spawn(self) -> None:
+        self.spawning, self.main_pid = False, self.chance.random() < 0.8
+        self.step(Spawned() if self.main_pid else SpawnFailed("why"))
+
+    def end_something(self) -> None:
+        if self.main_pid:
+            self.main_pid, self.orphans = False, self.chance.randint(0, 2)
+            self.step(MainProcessExited(self.chance.choice([0, 9, 256, None])))
+        elif self.play.lifecycle.stage in (Stage.CLEANUP, Stage.UNKILLABLE):
+            self.orphans = max(0, self.orphans - 1)
+            self.step(OrphansFound(self.orphans))
+
+    def turn(self) -> None:
+        if self.spawning:
+            self.spawn()
+        choice = self.chance.random()
+        if choice < 0.5:
+            self.ask()
+        elif choice < 0.75:
+            self.end_something()
+        else:
+            self.take(self.play.advance(self.chance.random() * 8))
+
+    def come_to_rest(self) -> None:
+        """Now whatever is asked to end does."""
+        for _ in range(10 * self.asked + 10):
+            if self.spawning:
+                self.spawn()
+            elif self.play.lifecycle.stage is not Stage.RUNNING:
+                self.end_something()
+            self.take(self.play.advance(KILL_WAIT_S))
+
+
+@pytest.mark.parametrize("seed", range(200))
+def test_any_order_answers_every_command_and_keeps_one_process(seed: int) -> None:
+    print(f"seed {seed}")
+    world = World(seed)
+    for _ in range(60):
+        world.turn()
+    world.come_to_rest()
+    assert world.answered == set(range(1, world.asked + 1))

@@ -1,0 +1,234 @@
+"""A byte of a log keeps its offset: over rotations, and over a SIGKILL between any two system calls."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from procguard.guard.remote.log_copy import LogCopy
+from procguard.process import log_file, log_position
+from procguard.process.log_file import LogFile
+from procguard.process.log_offsets import LogPart
+from procguard.process.manager import ProcessManager
+
+ALL = 1 << 30
+CALLS_A_ROTATION = 60
+"""No rotation makes more."""
+
+
+class Killed(BaseException):
+    """In place of SIGKILL."""
+
+
+class KilledOs:
+    """``os``, until a number of calls have been made."""
+
+    def __init__(self, calls_left: int) -> None:
+        self.calls_left = calls_left
+
+    def __getattr__(self, name: str) -> Any:
+        value = getattr(os, name)
+        return self.counted(value) if callable(value) and name != "close" else value
+
+    def counted(self, call: Callable[..., Any]) -> Callable[..., Any]:
+        def count(*arguments: Any, **options: Any) -> Any:
+            if self.calls_left <= 0:
+                raise Killed
+            self.calls_left -= 1
+            return call(*arguments, **options)
+
+        return count
+
+
+@contextmanager
+def killed_after(calls: int, *, collapse: bool = True) -> Iterator[None]:
+    """What happens here is cut short there; all that is on the disk stays."""
+    system = KilledOs(calls)
+    cut = log_file.collapse_front if collapse else lambda descriptor, size: False
+    with (
+        patch.object(log_file, "os", system),
+        patch.object(log_position, "os", system),
+        patch.object(log_file, "collapse_front", system.counted(cut)),
+        patch.object(Path, "rename", system.counted(Path.rename)),
+        patch.object(Path, "unlink", system.counted(Path.unlink)),
+        suppress(Killed),
+    ):
+        yield
+
+
+def lines(first: int, count: int) -> bytes:
+    return b"".join(b"%09d\n" % line for line in range(first, first + count))
+
+
+def append(path: Path, content: bytes) -> None:
+    with path.open("ab") as file:
+        file.write(content)
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    return tmp_path / "x.log"
+
+
+def test_a_byte_is_found_by_its_offset_over_rotations(path: Path) -> None:
+    log = LogFile(path)
+    log.backups = 2
+    written = b""
+    for turn in range(5):
+        append(path, lines(turn * 1000, 1000))
+        written += lines(turn * 1000, 1000)
+        log.cut_front(keep=True)
+        part = log.read(0, ALL)
+        assert part.end == len(written)
+        assert part.content == written[part.offset :]
+        assert log.read(None, 100) == LogPart(len(written) - 100, written[-100:], len(written))
+        assert log.read(len(written) - 7000, 10).content == written[-7000:-6990]
+        assert log.read(ALL, 10) == LogPart(len(written), b"", len(written))
+    assert part.offset > 0
+
+
+def test_what_is_given_up_leaves_the_offsets_right(path: Path) -> None:
+    log = LogFile(path)
+    log.backups = 2
+    for first, keep in ((0, True), (1000, False), (2000, True)):
+        append(path, lines(first, 1000))
+        log.cut_front(keep=keep)
+    part = log.read(0, ALL)
+    assert part == LogPart(part.offset, lines(0, 3000)[part.offset :], 30_000)
+    assert part.offset >= 10_000
+
+
+@pytest.mark.parametrize("name", ["truncated", "removed"])
+def test_a_file_that_somebody_else_has_cut_goes_on_counting(path: Path, name: str) -> None:
+    log = LogFile(path)
+    append(path, lines(0, 100))
+    assert log.read(0, ALL).end == 1000
+    path.write_bytes(b"") if name == "truncated" else path.unlink()
+    append(path, b"new")
+    assert log.read(500, ALL) == LogPart(1000, b"new", 1003)
+    assert LogFile(path).read(0, ALL) == LogPart(1000, b"new", 1003)
+
+
+def test_a_log_that_was_begun_anew_goes_on_where_others_know_it(path: Path) -> None:
+    append(path, b"new")
+    log = LogFile(path)
+    log.advance(3)
+    assert log.read(0, ALL).end == 3
+    log.advance(5000)
+    assert log.read(0, ALL) == LogPart(5000, b"new", 5003)
+
+
+@pytest.mark.parametrize(
+    "content", [b"", b"{", b"[1]", b'["a", 0, "idle", "", 0]', b'[-1, 0, "idle", "", 0]']
+)
+def test_a_record_that_cannot_be_understood_is_none(path: Path, content: bytes) -> None:
+    append(path, b"text")
+    log_position.position_file(path).write_bytes(content)
+    assert LogFile(path).read(0, ALL) == LogPart(0, b"text", 4)
+
+
+@pytest.mark.parametrize("keep", [True, False])
+@pytest.mark.parametrize("collapse", [True, False])
+@pytest.mark.parametrize("repeated", [True, False], ids=["all lines alike", "each line another"])
+def test_a_rotation_may_be_killed_between_any_two_calls(
+    tmp_path: Path, keep: bool, collapse: bool, repeated: bool
+) -> None:
+    for calls in range(CALLS_A_ROTATION):
+        path = tmp_path / f"{calls}.log"
+        written = b"x" * 50_000 if repeated else lines(0, 5000)
+        append(path, written[:20_000])
+        log = LogFile(path)
+        log.backups = 3
+        log.cut_front(keep=True)
+        append(path, written[20_000:40_000])
+        with killed_after(calls, collapse=collapse):
+            log.cut_front(keep=keep)
+        append(path, written[40_000:])
+        later = LogFile(path)
+        later.backups = 3
+        part = later.read(0, ALL)
+        assert (calls, part.end) == (calls, len(written))
+        assert part.content == written[part.offset :]
+        assert part.offset == 0 or not keep
+
+
+turns = st.lists(
+    st.tuples(st.integers(0, 30_000), st.integers(0, 2 * CALLS_A_ROTATION), st.booleans()), max_size=6
+)
+
+
+@settings(max_examples=40, deadline=None)
+@given(turns)
+def test_any_number_of_rotations_may_be_killed(turns: list[tuple[int, int, bool]]) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "x.log")
+        written = b""
+        for size, calls, collapse in turns:
+            content = lines(len(written) // 10, size // 10)
+            append(path, content)
+            written += content
+            log = LogFile(path)
+            log.backups = 10
+            with killed_after(calls, collapse=collapse):
+                log.cut_front(keep=True)
+        log = LogFile(path)
+        log.backups = 10
+        assert log.read(0, ALL) == LogPart(0, written, len(written))
+
+
+@settings(max_examples=100, deadline=None)
+@given(st.lists(st.tuples(st.integers(-3000, 3000), st.integers(0, 9000), st.integers(0, 60)), max_size=12))
+def test_a_copy_has_no_hole_and_no_repeat_whenever_it_is_killed(turns: list[tuple[int, int, int]]) -> None:
+    source = lines(0, 20_000)
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "logs", "x.log")
+        kept_from = 0
+        for shift, size, calls in turns:
+            before = LogCopy(path, 4096, 100).end
+            offset = max(0, before + shift)
+            with killed_after(calls):
+                LogCopy(path, 4096, 100).append(offset, source[offset : offset + size])
+            copy = LogCopy(path, 4096, 100)
+            assert before <= copy.end <= max(before, offset + size)
+            if copy.end > before and offset > before:
+                kept_from = offset
+            part = copy.read(0, ALL)
+            assert part == LogPart(kept_from, source[kept_from : copy.end], copy.end)
+            assert copy.read(None, 10).content == source[max(kept_from, copy.end - 10) : copy.end]
+
+
+def test_a_copy_without_backups_keeps_the_newest_only(path: Path) -> None:
+    copy = LogCopy(path, 4096, 0)
+    assert copy.append(0, lines(0, 1000)) == 10_000
+    assert copy.append(9_990, lines(999, 2)) == 10_010
+    assert copy.read(0, ALL) == LogPart(10_000, lines(1000, 1), 10_010)
+
+
+def test_a_copy_on_a_disk_that_takes_nothing(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    path.parent.joinpath("file").touch()
+    copy = LogCopy(path.parent / "file" / "x.log", 4096, 1)
+    assert copy.append(0, b"text") == copy.append(0, b"text") == 0
+    (said,) = [record.getMessage() for record in caplog.records]
+    assert "(File exists)" in said or "(Not a directory)" in said
+
+
+def test_a_workers_whole_output_is_read_by_offset(manager: ProcessManager) -> None:
+    manager.register_worker_config("w0", {"command": ["echo", "hello"]})
+    assert manager.read_log("w0", "stdout") == LogPart(0, b"", 0)
+    for _ in range(2):
+        manager.start_worker("w0")
+        manager.stop_worker("w0")
+    manager.advance_log("w0", "stderr", 100)
+    assert manager.read_log("w0", "stderr").end == 100
+    part = manager.read_log("w0", "stdout", 0)
+    assert part.content in (b"hello\n" * 2, b"hello\n", b"")  # stopped before it spoke, perhaps
+    assert manager.read_log("w0", "stdout", 3).offset == min(3, part.end)

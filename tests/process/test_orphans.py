@@ -1,0 +1,149 @@
+"""What is a worker's own, and what is the program's."""
+
+from __future__ import annotations
+
+import os
+import secrets
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from procguard.process import orphans
+from procguard.process.orphans import OrphanFinder, OrphanSearch, ProcessId, find_by_token, tokens_of
+from procguard.system import proc
+from procguard.wire.guard_messages import START_VARIABLE
+from tests.guard.processes import FOR_EVER, kill, lives, pids_in, process, until
+from tests.guard.programs import no_descriptor_left
+
+KEY = secrets.token_hex(8)  # tests that run beside this one have another
+TOKEN = KEY + "f" * 16
+
+
+@pytest.fixture
+def finder() -> Iterator[OrphanFinder]:
+    running = OrphanFinder()
+    yield running
+    running.close()
+
+
+def found_of(pid: int) -> ProcessId:
+    stat = proc.find_stat(pid)
+    assert stat is not None
+    return ProcessId(pid, stat.start_ticks)
+
+
+def test_tokens() -> None:
+    environment = {"PATH": os.environ["PATH"], "OTHER": f"{START_VARIABLE}=c"}
+    with process(FOR_EVER, "a:b", environment=environment) as child:
+        assert tokens_of(child.pid) == ("a", "b")
+    assert tokens_of(child.pid) == ()
+
+
+def test_out_of_descriptors_no_token_is_not_told() -> None:
+    with no_descriptor_left(), pytest.raises(OSError, match="Too many open files"):
+        tokens_of(os.getpid())
+
+
+@pytest.mark.parametrize("adopted", [False, True])
+def test_a_token_is_known_among_those_of_other_guards(finder: OrphanFinder, adopted: bool) -> None:
+    search = [OrphanSearch(KEY, pid=-1, start_ticks=0, adopted=adopted)]
+    with (
+        process(FOR_EVER, f"above:{TOKEN}:below") as ours,
+        process(FOR_EVER, "f" * 32),
+        process(FOR_EVER),
+    ):
+        assert finder.find(search, excluded=[]) == {KEY: [found_of(ours.pid)]}
+        assert finder.find(search, excluded=[ours.pid]) == {KEY: []}
+
+
+@pytest.mark.parametrize("adopted", [False, True])
+def test_what_lost_its_token_is_known_by_its_session_and_its_parent(
+    finder: OrphanFinder, tmp_path: Path, adopted: bool
+) -> None:
+    pids = tmp_path / "pids"
+    script = f"env -i sleep 1000 & echo $! >> {pids}; setsid env -i sleep 1000 & echo $! >> {pids}; wait"
+    with ExitStack() as kill_later, process(["sh", "-c", script], TOKEN) as main:
+        children = pids_in(pids, 2)
+        search = OrphanSearch(KEY, main.pid, found_of(main.pid).start_ticks, adopted)
+        for child in children:  # nothing else finds them
+            kill_later.callback(kill, child)
+        for child in children:  # setsid has become sleep
+            until(lambda pid=child: tokens_of(pid) is None, "the cleared environment")  # type: ignore[misc]
+        assert {found.pid for found in finder.find([search], [])[KEY]} == {main.pid, *children}
+
+
+def test_one_whose_parent_ends_during_the_search_is_found(
+    finder: OrphanFinder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It becomes our child when our children have been listed, and is not its parent's any more."""
+    pids = tmp_path / "pids"
+    script = f"sleep 1000 & echo $! > {pids}; wait"
+    with ExitStack() as kill_later, process(["sh", "-c", script], TOKEN) as parent:
+        (child,) = pids_in(pids)
+        kill_later.callback(kill, child)
+
+        def children_of(pid: int) -> list[int] | None:
+            if pid == parent.pid:
+                parent.kill()
+                parent.wait()
+            return proc.children_of(pid)
+
+        monkeypatch.setattr(orphans, "children_of", children_of)
+        assert child in {found.pid for found in finder.find([OrphanSearch(KEY, -1, 0)], [])[KEY]}
+
+
+def test_a_session_whose_number_is_anothers_by_now_proves_nothing(finder: OrphanFinder) -> None:
+    with process(FOR_EVER) as other:
+        search = OrphanSearch(KEY, pid=other.pid, start_ticks=1, adopted=True)
+        assert finder.find([search], []) == {KEY: []}
+
+
+def test_the_oldest_comes_first(tmp_path: Path) -> None:
+    pids = tmp_path / "pids"
+    with process(["sh", "-c", f"sleep 0.05; sleep 1000 & echo $! > {pids}; wait"], TOKEN) as main:
+        (child,) = pids_in(pids)
+        carriers = find_by_token({KEY})[KEY]
+        try:
+            assert carriers == [(TOKEN, found_of(main.pid)), (TOKEN, found_of(child))]
+        finally:
+            kill(child)
+
+
+def test_zombies_of_the_program_are_its_own(finder: OrphanFinder) -> None:
+    for own_session in (False, True):
+        child = subprocess.Popen(["sh", "-c", "exit 7"], start_new_session=own_session)
+        until(lambda pid=child.pid: not lives(pid), "its end")  # type: ignore[misc]
+        finder.reap([])
+        finder.find([OrphanSearch(KEY, -1, 0)], [])
+        assert child.wait(5) == 7
+
+
+def test_an_orphan_seen_alive_is_reaped_even_if_it_leads_a_session(
+    finder: OrphanFinder, tmp_path: Path
+) -> None:
+    pids = tmp_path / "pids"
+    script = f"setsid sh -c 'echo $$ > {pids}; read x < {tmp_path}/gate' & exit 0"
+    os.mkfifo(tmp_path / "gate")
+    with process(["sh", "-c", script], TOKEN) as main:
+        main.wait()
+    (orphan,) = pids_in(pids)
+    finder.reap([])
+    with (tmp_path / "gate").open("w") as gate:
+        gate.write("\n")
+
+    def gone() -> bool:
+        finder.reap([])
+        return proc.find_stat(orphan) is None
+
+    until(gone, "the zombie reaped")
+
+
+def test_it_leaves_things_as_they_were() -> None:
+    first = OrphanFinder()
+    second = OrphanFinder()
+    second.close()
+    assert OrphanFinder().subreaper
+    first.close()

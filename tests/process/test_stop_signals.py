@@ -1,0 +1,21 @@
+"""Whether a SIGHUP is the end of the terminal; the signals themselves are tested with real guards."""
+
+from __future__ import annotations
+
+from procguard.process.stop_signals import Terminal
+
+
+def test_a_terminal_that_was_there_a_moment_ago_was_hung_up() -> None:
+    there = True
+    terminal = Terminal(lambda: there)
+    assert not terminal.hung_up, "somebody else has sent it"
+    there = False
+    assert terminal.hung_up
+    terminal.look()
+    assert terminal.hung_up, "the look came between the end and its signal"
+    terminal.look()
+    assert not terminal.hung_up, "it has been gone for long, and nobody said so then"
+
+
+def test_without_a_terminal_nothing_hangs_up() -> None:
+    assert not Terminal(lambda: False).hung_up
