@@ -1,0 +1,88 @@
+"""Posts events to an HTTP endpoint from a background thread."""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+import urllib.error
+import urllib.request
+from collections.abc import Mapping
+from functools import partial
+from http.client import HTTPException
+from typing import Any
+from urllib.parse import urlsplit
+
+from procguard.system.threads import JobThread
+
+PENDING_MAX = 1000
+"""Events that may wait for delivery. Further events are dropped and counted."""
+REQUEST_TIMEOUT_S = 5.0
+RETRY_DELAYS_S = (1.0, 5.0)
+CLOSE_TIMEOUT_S = 1.0
+
+_log = logging.getLogger(__name__)
+
+
+class _NoRedirect(urllib.request.HTTPRedirectHandler):
+    """urllib would follow a redirect with a GET request, and report success without delivering the event."""
+
+    def redirect_request(self, *arguments: object) -> None:
+        return None
+
+
+class Webhook:
+    """Delivers events as JSON, in order. ``send`` never blocks and never raises for an unreachable endpoint.
+
+    Log messages show only the host, because webhook URLs often contain a secret.
+    """
+
+    def __init__(self, url: str, retry_delays_s: tuple[float, ...] = RETRY_DELAYS_S) -> None:
+        self._url = url
+        self._host = urlsplit(url).hostname
+        self._retry_delays_s = retry_delays_s
+        self._slots = threading.Semaphore(PENDING_MAX)
+        self._closed = threading.Event()
+        self._thread = JobThread("procguard-webhook")
+        self.dropped = 0
+        """Events that were not queued because too many were pending."""
+
+    def send(self, event: Mapping[str, Any]) -> None:
+        """Queue an event for delivery."""
+        if self._slots.acquire(blocking=False):
+            self._thread.call(partial(self._deliver, json.dumps(event, default=str).encode()))
+            return
+        self.dropped += 1
+        if self.dropped % PENDING_MAX == 1:
+            _log.warning("The webhook at %s is too slow; %d events were dropped", self._host, self.dropped)
+
+    def close(self) -> None:
+        """Stop retrying, and wait briefly for the pending events."""
+        self._closed.set()
+        self._thread.close(CLOSE_TIMEOUT_S)
+
+    def _deliver(self, body: bytes) -> None:
+        try:
+            problem = self._post(body)
+            for delay_s in self._retry_delays_s:
+                if not problem or self._closed.wait(delay_s):
+                    break
+                problem = self._post(body)
+            if problem:
+                _log.warning("Cannot deliver an event to %s: %s. Check webhook_url", self._host, problem)
+        finally:
+            self._slots.release()
+
+    def _post(self, body: bytes) -> str:
+        """Return the reason for a failure, or an empty string."""
+        request = urllib.request.Request(self._url, body, {"Content-Type": "application/json"})
+        try:
+            urllib.request.build_opener(_NoRedirect).open(request, timeout=REQUEST_TIMEOUT_S).close()
+        except urllib.error.HTTPError as error:
+            error.close()
+            return f"HTTP status {error.code}"
+        except OSError as error:
+            return str(error)
+        except (HTTPException, ValueError) as error:  # the text of these can contain the URL
+            return type(error).__name__
+        return ""

@@ -1,0 +1,66 @@
+"""The webhook delivers events in order, retries, and never blocks its caller."""
+
+from __future__ import annotations
+
+import json
+import threading
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+import pytest
+
+from procguard.system import webhook
+from procguard.system.webhook import Webhook
+from tests.guard.processes import until
+
+
+class Receiver(BaseHTTPRequestHandler):
+    def do_POST(self):
+        self.server.events.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+        self.server.responsive.wait(60)
+        self.send_response(self.server.statuses.pop(0) if self.server.statuses else 204)
+        self.send_header("Location", "/elsewhere")
+        self.end_headers()
+
+    def log_message(self, *arguments):
+        pass
+
+
+@pytest.fixture
+def server():
+    with HTTPServer(("127.0.0.1", 0), Receiver) as server:
+        server.events, server.statuses, server.responsive = [], [], threading.Event()
+        server.responsive.set()
+        server.hook = Webhook(f"http://127.0.0.1:{server.server_port}/secret", retry_delays_s=(0, 0))
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield server
+        server.responsive.set()
+        server.hook.close()
+        server.shutdown()
+
+
+def test_events_arrive_in_order_after_a_retry(server):
+    server.statuses.append(503)
+    server.hook.send({"n": 1})
+    server.hook.send({"n": 2})
+    until(lambda: len(server.events) == 3, "three requests")
+    assert server.events == [{"n": 1}, {"n": 1}, {"n": 2}]
+
+
+@pytest.mark.parametrize("status", [500, 302])
+def test_a_failure_is_logged_without_the_secret(server, status, caplog):
+    server.statuses += [status] * 3
+    server.hook.send({})
+    until(lambda: str(status) in caplog.text, "the warning")
+    assert "secret" not in caplog.text
+
+
+def test_a_hung_endpoint_does_not_block_the_sender(server, monkeypatch):
+    monkeypatch.setattr(webhook, "PENDING_MAX", 3)
+    hook = Webhook(f"http://127.0.0.1:{server.server_port}")
+    server.responsive.clear()
+    for n in range(10):
+        hook.send({"n": n})
+    assert hook.dropped == 7
+    server.responsive.set()
+    until(lambda: len(server.events) == 3, "the queued events")
+    hook.close()
