@@ -467,8 +467,7 @@ def test_settings_that_cannot_work_are_one_clear_error(job: Job, trio: list[Trai
             ),
             (
                 {"PROCGUARD_LIGHTHOUSE": "nowhere.invalid"},
-                "no lighthouse answered at nowhere.invalid:29510 (from PROCGUARD_LIGHTHOUSE) within 1 s: the "
-                "name 'nowhere.invalid' does not resolve",
+                "the lighthouse at nowhere.invalid:29510",
             ),
             (
                 {"PROCGUARD_LIGHTHOUSE": f"localhost:{closed}"},

@@ -127,7 +127,7 @@ def test_procguard_step_by_step(tmp_path: Path) -> None:
         guard.close()
     assert not any(map(lives, pids))
     log = (tmp_path / "procguard.log").read_text()
-    assert "INFO Guard of 2 workers" in log
+    assert "INFO Supervising 2 workers" in log
 
 
 def test_procguard_from_another_thread_and_from_start_to_end(tmp_path: Path) -> None:

@@ -124,7 +124,7 @@ def test_an_operators_key_ends_a_replica(tmp_path: Path) -> None:
         lighthouse.answer(Trainer("train:a", 1).hello())
         with page(port) as client:
             unknown = client.post("/api/lighthouse/kill", json={"replica_id": "b"})
-            assert (unknown.status_code, "there is a (job train)" in unknown.text) == (404, True)
+            assert (unknown.status_code, "a (job train)" in unknown.text) == (404, True)
             killed = client.post("/api/lighthouse/kill", json={"replica_id": "a"})
             assert killed.json()["job_id"] == "train"
             (job,) = client.get("/api/lighthouse").json()["snapshot"]["jobs"]

@@ -15,9 +15,7 @@ def test_it_shows_and_tries_routes_without_another_host() -> None:
     with fake_site() as (url, _), chromium() as browser, page(browser) as seen:
         seen.set_default_timeout(DEADLINE_MS)
         seen.goto(f"{url}/docs")
-        seen.get_by_text(
-            "Start, stop, restart or kill a worker. `start` and `stop` said again change nothing."
-        ).click()
+        seen.get_by_text("`start` and `stop` are idempotent").click()
         seen.get_by_placeholder("worker_id").fill("w0")
         seen.get_by_text("Execute", exact=True).click()
         seen.get_by_text('"changed": true').first.wait_for()
