@@ -147,6 +147,16 @@ def parse_seconds_or_auto(text: str) -> timedelta | Literal["auto"]:
     return "auto" if text == "auto" else parse_seconds(text)
 
 
+OnNonfinite = Literal["ignore", "warn", "exclude"]
+
+
+def parse_on_nonfinite(text: str) -> OnNonfinite:
+    """Parse the policy for non-finite gradients."""
+    if text not in ("ignore", "warn", "exclude"):
+        raise UsageError(f"{_shown(str(text))} is not a valid policy; expected ignore, warn, or exclude")
+    return cast(OnNonfinite, text)
+
+
 def integer_parser(minimum: int, maximum: int | None = None) -> Callable[[str], int]:
     """A parser of whole numbers from ``minimum`` to ``maximum`` (None: without end)."""
 
@@ -249,6 +259,7 @@ class TrainerSettings:
     )
     quorum_retries: int | None = _variable("PROCGUARD_QUORUM_RETRIES", integer_parser(0))
     check_state_every: int | None = _variable("PROCGUARD_CHECK_STATE_EVERY", integer_parser(0))
+    on_nonfinite: OnNonfinite | None = _variable("PROCGUARD_ON_NONFINITE", parse_on_nonfinite)
     stop_at: int | None = _variable("PROCGUARD_STOP_AT", integer_parser(0))
     """Seconds since 1970."""
     keys: Path | None = _variable("PROCGUARD_KEYS", parse_path)

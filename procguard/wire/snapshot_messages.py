@@ -56,7 +56,27 @@ class RankView(NamedTuple):
     process: Process
 
 
-@optional_fields("stop_reason")
+class StragglerView(NamedTuple):
+    """A replica that consistently computes for longer than the others."""
+
+    factor: Seconds
+    """Its compute time divided by the median of the job's replicas."""
+    cost: Share
+    """The share of each step that the other replicas spend waiting for it."""
+
+
+class QuarantineView(NamedTuple):
+    """A replica that is kept out of quorums because it prevented commits."""
+
+    reason: Text
+    age_s: Seconds
+    strikes: UInt63
+    """Quarantines and failed probes since the replica last trained without a fault."""
+    retry_in_s: Seconds | None
+    """Time until the next probe. None: it is not readmitted, and exits with code 94."""
+
+
+@optional_fields("stop_reason", "compute_s", "straggler", "quarantine")
 class MemberView(NamedTuple):
     replica_id: Name
     state: MemberState
@@ -70,6 +90,10 @@ class MemberView(NamedTuple):
     cause: Cause | None
     stop_reason: Text = ""
     """It is to end after its next step, and why; empty where nobody wants that."""
+    compute_s: Seconds | None = None
+    """Typical time per step that its slowest rank does not spend waiting. None: not reported."""
+    straggler: StragglerView | None = None
+    quarantine: QuarantineView | None = None
 
 
 @optional_fields("stands")
@@ -155,7 +179,90 @@ class RunView(NamedTuple):
     """Of the last round, by group rank."""
 
 
-@optional_fields("divergence", "incidents", "cost", "run")
+class HealthState(IntEnum):
+    """Whether a job commits steps."""
+
+    STARTING = 0
+    """No step has been committed yet."""
+    TRAINING = 1
+    PAUSED = 2
+    """A replica has declared a pause, such as an evaluation or a checkpoint."""
+    DEGRADED = 3
+    """Steps commit, but a replica is missing, quarantined or a straggler."""
+    STALLED = 4
+    FINISHED = 5
+    """All replicas have left gracefully."""
+
+
+class ThroughputSample(NamedTuple):
+    """The steps that were committed in one interval."""
+
+    age_s: Seconds
+    """Time since the end of the interval."""
+    duration_s: Seconds
+    """Always positive."""
+    steps: UInt63
+    replicas: UInt63
+    """Size of the quorum at the end of the interval."""
+
+
+class HealthIncidentKind(IntEnum):
+    STALL = 0
+    QUARANTINE = 1
+    BAD_BATCH = 2
+
+
+class HealthIncidentView(NamedTuple):
+    """A stall, a quarantine, or a batch that failed on several replicas."""
+
+    number: UInt63
+    """Counts the job's health incidents since the lighthouse started."""
+    kind: HealthIncidentKind
+    replica_id: Text
+    """The replica that was waited for or quarantined. Empty if there is none."""
+    reason: Text
+    step: UInt63
+    age_s: Seconds
+    """Time since it began."""
+    duration_s: Seconds | None
+    """None while it lasts."""
+
+
+@optional_fields()
+class HealthView(NamedTuple):
+    """A job's health, judged by its committed steps."""
+
+    state: HealthState
+    reason: Text
+    in_state_s: Seconds = 0.0
+    step: UInt63 = 0
+    """The number of committed steps."""
+    commit_age_s: Seconds | None = None
+    """Time since the last commit. None: this lighthouse has not seen one."""
+    step_s: Seconds | None = None
+    """The usual time per step."""
+    stall_after_s: Seconds | None = None
+    """The job is stalled after this long without a commit, not counting declared pauses."""
+    failed_steps: UInt63 = 0
+    """Attempted steps that did not commit. Never decreases."""
+    goodput: Share | None = None
+    """Productive replica time divided by the replica time of the full job. Stalls, failed steps and missing
+    replicas lower it. None before the first commit."""
+    stalled_s: Seconds = 0.0
+    """Total duration of all stalls."""
+    waited_for: tuple[Name, ...] = ()
+    """During a stall, the first few replicas that the others wait for."""
+    stack: Text = ""
+    """The Python stack of the first of them, innermost frame last. Empty if it is not available."""
+    history: tuple[ThroughputSample, ...] = ()
+    """Oldest first. Neighboring intervals are merged to keep the number bounded."""
+    incidents: tuple[HealthIncidentView, ...] = ()
+    """The most recent ones, newest first."""
+    quarantines: UInt63 = 0
+    """Number of quarantines since the lighthouse started."""
+
+
+@optional_fields("divergence", "incidents", "cost", "run", "health")
 class JobView(NamedTuple):
     job_id: Name
     min_replicas: UInt63
@@ -172,6 +279,8 @@ class JobView(NamedTuple):
     """None: the lighthouse is of a version that does not keep it."""
     run: RunView | None = None
     """None: its members are replicas."""
+    health: HealthView | None = None
+    """None for an elastic run, and from a lighthouse of an earlier release."""
 
 
 class Counter(NamedTuple):

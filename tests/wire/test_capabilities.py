@@ -25,6 +25,8 @@ LEVEL_0_MAXIMUM = {
     "MemberState": 3,
 }
 """The highest value of each enum in release 25e89d7. Do not raise these: extend ``ADDED_VALUES``."""
+ONLY_IN_LATER_FIELDS = {"HealthState": 5, "HealthIncidentKind": 2}
+"""Enums that release 25e89d7 never decodes, because it skips the fields and messages that contain them."""
 
 
 def enums_in(hint):
@@ -36,7 +38,8 @@ def enums_in(hint):
 
 def test_every_enum_value_can_be_sent_to_a_level_0_peer():
     enums = {enum for kind in (KINDS | GUARD_KINDS).values() for enum in enums_in(kind)}
-    assert {enum.__name__: max(downgrade(tuple(enum), 0)) for enum in enums} == LEVEL_0_MAXIMUM
+    maximum = {enum.__name__: max(downgrade(tuple(enum), 0)) for enum in enums}
+    assert maximum == LEVEL_0_MAXIMUM | ONLY_IN_LATER_FIELDS
 
 
 def test_announced_level_covers_all_added_values():

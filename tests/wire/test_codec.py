@@ -466,9 +466,10 @@ def test_every_field_has_its_bounds():
             "incidents": (),
             "cost": None,
             "run": None,
+            "health": None,
         },  # all that may be missing in a frame
         Heartbeat: {"stops": StopScope.NONE},
-        MemberView: {"stop_reason": ""},
+        MemberView: {"stop_reason": "", "compute_s": None, "straggler": None, "quarantine": None},
         NoticeBatch: {"regroup": None, "asked_at": 0.0},
         Participant: {"can_stand": False, "stops": StopScope.NONE, "stop_reason": ""},
         Quorum: {"formation": 0, "lease_s": 0.0},
