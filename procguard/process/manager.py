@@ -32,6 +32,7 @@ from typing import Any
 from procguard.config.worker import WorkerConfig, parse_worker
 from procguard.errors import StateError, UsageError
 from procguard.process import orphans
+from procguard.process.adoption import Survivors, unregistered_workers
 from procguard.process.events import (
     WorkerEnded,
     WorkerEvent,
@@ -44,11 +45,11 @@ from procguard.process.lifecycle import Stage
 from procguard.process.log_offsets import LogPart
 from procguard.process.log_rotation import LogFiles
 from procguard.process.oom import OomWatch
-from procguard.process.orphans import OrphanFinder, TokenCarriers
+from procguard.process.orphan_sweeper import OrphanSweeper
+from procguard.process.orphans import OrphanFinder
 from procguard.process.reaper import Reaper
-from procguard.process.records import Record, RecordBook
+from procguard.process.records import RecordBook
 from procguard.process.worker import Output, Worker, WorkerContext
-from procguard.system import proc
 from procguard.system.event_loop import EventLoop
 from procguard.system.signals import signal_number
 
@@ -68,9 +69,6 @@ __all__ = [
 
 _log = logging.getLogger(__name__)
 
-ORPHANS_INTERVAL_S = 5.0
-INTENT_WAIT_S = 0.5
-INTENT_PAUSE_S = 0.02
 LOGS = "logs"
 TAIL_BYTES = 64 << 10
 LISTENERS_WAIT_S = 1.0
@@ -94,8 +92,7 @@ class ProcessManager:
         self._lock = threading.RLock()
         self._workers: dict[str, Worker] = {}
         self._subscribers: list[Callable[[WorkerEvent], None]] = []
-        self._orphan_searches: dict[Worker, bool] = {}
-        """Workers whose orphans are to be ended at the end of this turn, and whether by SIGKILL."""
+        self._sweeper = OrphanSweeper(lambda: self._context, lambda: list(self._workers.values()))
         self._closed = False
         self._made_context: WorkerContext | None = None
         try:
@@ -315,12 +312,7 @@ class ProcessManager:
         Returns:
             Their recorded settings by worker ID, which are sufficient only for stopping them.
         """
-        boot = proc.boot_id()
-        strangers = {
-            worker_id: _stop_settings(record)
-            for worker_id, record in self._book.read_all().items()
-            if worker_id not in self._workers and record.boot_id == boot
-        }
+        strangers = unregistered_workers(self._book, self._workers)
         for worker_id, config in strangers.items():
             self.register_worker_config(worker_id, config)
         if strangers:
@@ -364,72 +356,15 @@ class ProcessManager:
             except Exception:  # noqa: BLE001 - a subscriber's mistake: logged, the others hear of it
                 _log.exception("A worker event subscriber raised an exception for %s", event)
 
-    def _end_orphans_later(self, worker: Worker, kill: bool) -> None:
-        self._orphan_searches[worker] = kill or self._orphan_searches.get(worker, False)
-
-    def _end_orphans(self) -> None:
-        """At the end of a turn: one search for all workers of which something may be left."""
-        requested, self._orphan_searches = self._orphan_searches, {}
-        searches = {worker: search for worker in requested if (search := worker.orphan_search)}
-        if requested:
-            found = self._context.orphans.find(searches.values(), self._own_pids())
-            for worker, search in searches.items():
-                worker.end_orphans(found[search.key], kill=requested[worker])
-
-    def _reap_orphans(self) -> None:
-        context = self._context
-        context.orphans.reap(self._own_pids())
-        context.loop.call_at("orphans", context.clock() + ORPHANS_INTERVAL_S, self._reap_orphans)
-
-    def _own_pids(self) -> list[int]:
-        main_pids = [worker.main_pid for worker in list(self._workers.values())]
-        return [pid for pid in (*main_pids, self._context.reaper.pid) if pid is not None]
-
-    def _adopt(
-        self, worker_ids: Iterable[str], records: Mapping[str, Record], carriers: TokenCarriers
-    ) -> Iterable[str]:
-        for worker_id in worker_ids:
-            worker = self._workers[worker_id]
-            if worker.adopt(records.get(worker_id), carriers.get(worker.key, [])):
-                yield worker_id
-        for worker_id, record in records.items():
-            if worker_id not in self._workers and _lives(record.pid, record.start_ticks):
-                _log.warning(
-                    "%s is no longer in the configuration but is still running (pid %d); run `procguard "
-                    "reload` to stop it",
-                    record.worker_id, record.pid,
-                )  # fmt: skip
-
     # --- from other threads to the loop ---
 
     def _adopt_among(self, worker_ids: Collection[str]) -> list[str]:
-        adopted: list[str] = []
-        records, carriers = self._find_survivors()
-        self._run_on_loop(lambda: adopted.extend(self._adopt(worker_ids, records, carriers)))
-        return adopted
-
-    def _find_survivors(self) -> tuple[dict[str, Record], TokenCarriers]:
-        """The records of this boot, and what lives of the registered workers.
-
-        An intent without a process may be one whose guard was killed before exec, which is when it gets its
-        own environment: it is waited for, a moment.
-        """
-        boot = proc.boot_id()
-        records = self._book.read_all()
-        for worker_id in [worker_id for worker_id, record in records.items() if record.boot_id != boot]:
-            self._book.remove(worker_id)
-            del records[worker_id]
         with self._lock:
-            keys = {worker_id: worker.key for worker_id, worker in self._workers.items()}
-        intents = {
-            keys[worker_id] for worker_id, one in records.items() if one.pid is None and worker_id in keys
-        }
-        deadline = time.monotonic() + INTENT_WAIT_S
-        while True:
-            carriers = orphans.find_by_token(set(keys.values()))
-            if intents <= carriers.keys() or time.monotonic() >= deadline:
-                return records, carriers
-            time.sleep(INTENT_PAUSE_S)
+            workers = dict(self._workers)
+        survivors = Survivors(self._book, workers)
+        adopted: list[str] = []
+        self._run_on_loop(lambda: adopted.extend(survivors.adopt(worker_ids)))
+        return adopted
 
     @property
     def _context(self) -> WorkerContext:
@@ -438,7 +373,7 @@ class ProcessManager:
             if self._made_context is None:
                 if self._closed:
                     raise UsageError("this ProcessManager is closed; create a new one")
-                loop = EventLoop("procguard-processes", self._end_orphans)
+                loop = EventLoop("procguard-processes", self._sweeper.sweep)
                 self._made_context = WorkerContext(
                     loop=loop,
                     book=self._book,
@@ -447,12 +382,12 @@ class ProcessManager:
                     oom=OomWatch(),
                     logs=self.state_dir / LOGS,
                     orphans=OrphanFinder(),
-                    end_orphans=self._end_orphans_later,
+                    end_orphans=self._sweeper.request,
                     publish=self._publish,
                     clock=time.monotonic,
                     wall_clock=time.time,
                 )
-                loop.call_soon(self._reap_orphans)
+                loop.call_soon(self._sweeper.reap)
             return self._made_context
 
     def _worker(self, worker_id: str) -> Worker:
@@ -539,17 +474,3 @@ _RUNNING = (WorkerState.RUNNING, WorkerState.STARTING)
 
 def _was_stopped_with_all(worker: Worker) -> bool:
     return worker.stopped_with_all and worker.lifecycle.stage is Stage.IDLE
-
-
-def _stop_settings(record: Record) -> WorkerConfig:
-    """Settings for a worker that is only to be stopped; the defaults, where a record holds none that fit."""
-    nameless = {"command": ("-",)}
-    try:
-        return parse_worker(record.worker_id, {**nameless, **record.ending})
-    except UsageError:
-        return parse_worker(record.worker_id, nameless)
-
-
-def _lives(pid: int | None, start_ticks: int | None) -> bool:
-    stat = proc.find_stat(pid) if pid is not None else None
-    return stat is not None and stat.start_ticks == start_ticks and not stat.ended

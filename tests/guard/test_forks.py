@@ -182,7 +182,7 @@ def test_a_dead_worker_keeps_no_monitor_awake() -> None:
             monitor.register_worker("w", {"pid": worker.pid})
             with forked_child():
                 worker.kill()
-                until(lambda: monitor._workers["w"].pidfd is None, "its death")
+                until(lambda: monitor._workers._workers["w"].pidfd is None, "its death")
                 assert monitor._running is not None
                 assert monitor._running.loop._poll.poll(0) == []
     finally:

@@ -390,7 +390,7 @@ def test_the_programs_own_children_stay_its_own(manager: ProcessManager, heard: 
     manager.start_worker("w0")
     heard.end_of("w0")
     assert manager.stop_worker("w0")
-    assert manager._context.loop.call_soon(manager._reap_orphans)
+    assert manager._context.loop.call_soon(manager._sweeper.reap)
     assert manager.stop_worker("w0")
     survived = lives(living.pid)
     living.kill()
@@ -406,7 +406,7 @@ def test_an_orphan_that_ends_does_not_stay_a_zombie(manager: ProcessManager, tmp
     (orphan,) = pids_in(pids)
 
     def gone() -> bool:
-        manager._context.loop.call_soon(manager._reap_orphans)
+        manager._context.loop.call_soon(manager._sweeper.reap)
         return proc.find_stat(orphan) is None
 
     until(gone, "the zombie reaped")

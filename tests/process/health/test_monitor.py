@@ -248,8 +248,8 @@ def test_all_that_fail_in_one_wake_are_one_call() -> None:
         names = [f"w{number}" for number in range(20)]
         for worker_id in names:
             seen.monitor.register_worker(worker_id)
-        with seen.monitor._inbox_lock:  # as if the loop were busy just now
-            seen.monitor._inbox += [
+        with seen.monitor._inbox._lock:  # as if the loop were busy just now
+            seen.monitor._inbox._messages += [
                 (
                     0.0,
                     each,
@@ -525,10 +525,10 @@ def test_a_worker_that_is_faster_than_the_word_of_its_start(
 def test_a_pidfd_number_that_has_been_given_to_another_process_fails_nobody() -> None:
     with watching() as seen, process(WAIT) as worker:
         seen.monitor.register_worker("w", {"pid": worker.pid})
-        pidfd = seen.monitor._workers["w"].pidfd
+        pidfd = seen.monitor._workers._workers["w"].pidfd
         assert pidfd is not None
-        with seen.monitor._lock:
-            seen.monitor._pidfd_ended(pidfd)
+        with seen.monitor._workers._lock:
+            seen.monitor._workers._pidfd_ended(pidfd)
         assert seen.monitor.get_status("w") is HealthStatus.HEALTHY
 
 
@@ -666,11 +666,11 @@ def test_a_bug_of_ours_does_not_end_the_watching(
     monkeypatch.setattr(monitor_module, "PAUSE_AFTER_BUG_S", 0.0)
     with watching() as seen, process(WAIT) as worker:
         seen.monitor.register_worker("w", {"pid": worker.pid})
-        seen.monitor._inbox.append((0.0, "w", "no event"))  # type: ignore[arg-type]
+        seen.monitor._inbox._messages.append((0.0, "w", "no event"))  # type: ignore[arg-type]
         with monkeypatch.context() as patch:
-            patch.setattr(ProcessMonitor, "_read_inbox", lambda _: 1 / 0)
+            patch.setattr(type(seen.monitor._workers), "_read_inbox", lambda _: 1 / 0)
             seen.monitor._wake()
             until(lambda: "Internal error" in caplog.text)
-        seen.monitor._inbox.clear()
+        seen.monitor._inbox._messages.clear()
         worker.kill()
         seen.until_failed("w")
