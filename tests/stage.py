@@ -1,7 +1,7 @@
 """Lighthouse and trainers on one stage, all of them real, in virtual time.
 
 The lighthouse is its service and core; a trainer its requests, its listener's session and its fence. Between
-them are frames as on the wire, carried by ``transport/memory``. What a test adds is the plot: who asks, who
+them are frames as on the wire, carried by ``tests/transport/memory``. What a test adds is the plot: who asks, who
 dies, which line is cut. ``Stage.advance`` moves the clock to whatever is due next, and lets everybody talk
 until all is said.
 """
@@ -24,7 +24,6 @@ from procguard.client.step.abort import FencedAbort
 from procguard.lighthouse.core import Core
 from procguard.lighthouse.events import LighthouseOptions
 from procguard.lighthouse.service import Service
-from procguard.transport.memory import MemoryMember, MemoryNetwork
 from procguard.wire import codec
 from procguard.wire.listener_messages import (
     ExcludedFromQuorum,
@@ -51,6 +50,7 @@ from procguard.wire.messages import (
 from procguard.wire.protocol import Message
 from procguard.wire.snapshot_messages import JobView, MemberView
 from tests.client.fakes import EPOCH, JOB, KILLED, SETTINGS, Clock, FakeCheckpoints, FakeGroup, participant
+from tests.transport.memory import MemoryMember, MemoryNetwork
 
 TICK_S = 0.05
 """Half a heartbeat interval: the service looks at its clock no less often."""

@@ -49,7 +49,7 @@ HOUSE = {
     "lighthouse": Room(f"{NOUNS} exit_codes system transport.base", "click msgspec"),
     "client": Room(f"{NOUNS} exit_codes system transport.base", "msgspec"),
     "guard": Room(f"{NOUNS} system config adapters.communication.base", "pydantic pydantic_core"),
-    "guard.config_file": Room(f"{NOUNS} guard web.access.tls"),
+    "guard.config_file": Room(f"{NOUNS} guard config.tls"),
     "guard.guard": Room(f"{NOUNS} system guard web"),
     "adapters.communication": Room(f"{NOUNS} system transport config"),
     "adapters.collective": Room(f"{NOUNS} system", "numpy"),

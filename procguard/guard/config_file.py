@@ -13,8 +13,8 @@ from procguard.adapters.communication.registry import adapter_class
 from procguard.config.guard import GuardConfig
 from procguard.config.loader import ConfigLoader
 from procguard.config.problems import Problem
+from procguard.config.tls import tls_context
 from procguard.errors import ConfigError
-from procguard.web.access.tls import tls_context
 
 WEB_MODULES = ("fastapi", "uvicorn", "prometheus_client")
 

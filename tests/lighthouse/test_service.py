@@ -27,7 +27,6 @@ from procguard.transport.base import (
     Subscribed,
     Unsubscribed,
 )
-from procguard.transport.memory import MemoryNetwork
 from procguard.wire.codec import decode, encode
 from procguard.wire.messages import (
     Beacon,
@@ -49,6 +48,7 @@ from procguard.wire.messages import (
 )
 from procguard.wire.protocol import Message
 from procguard.wire.snapshot_messages import MemberState, SnapshotRequest
+from tests.transport.memory import MemoryNetwork
 
 EPOCH = 1_000
 INTERVAL_S, TIMEOUT_S = 0.1, 1.0

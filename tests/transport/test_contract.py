@@ -23,11 +23,11 @@ from procguard.transport.base import (
     Subscribed,
     Unsubscribed,
 )
-from procguard.transport.memory import MemoryNetwork
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport, ZmqMemberTransport
 from procguard.transport.zmq.key_files import make_directory, read_member, read_server
 from procguard.transport.zmq.keys import MEMBER, Listed, MemberKeys, OneKey, ServerKeys
 from procguard.wire.messages import ANSWER_BYTES_MAX, FRAME_BYTES_MAX
+from tests.transport.memory import MemoryNetwork
 
 DEADLINE_S = 30.0
 

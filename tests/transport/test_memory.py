@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from procguard.transport.base import Frame, Inbound, Subscribed, Unsubscribed
-from procguard.transport.memory import MemoryLighthouse, MemoryMember, MemoryNetwork
+from tests.transport.memory import MemoryLighthouse, MemoryMember, MemoryNetwork
 
 ALL = 1_000_000
 
