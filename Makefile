@@ -27,7 +27,7 @@ test: $(READY)
 # The state machines, wire format, configuration, and architecture rules. Needs no PyTorch, browser, or Slurm.
 test-fast: $(READY)
 	$(BIN)/python -m pytest -q $(PARALLEL) \
-		tests/test_house.py tests/test_env.py tests/test_exit_codes.py tests/wire tests/config \
+		tests/test_architecture.py tests/test_env.py tests/test_exit_codes.py tests/wire tests/config \
 		tests/*/test_core*.py tests/*/*/test_core*.py tests/*/*/test_session*.py tests/*/*/test_rules*.py \
 		tests/lighthouse/incidents tests/lighthouse/rendezvous tests/client/step \
 		tests/guard/recovery/test_handler.py tests/guard/recovery/test_state.py
@@ -88,6 +88,7 @@ $(VENV)/.docs-ready: pyproject.toml
 lint: $(READY)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	$(BIN)/lint-imports --no-cache
 	$(BIN)/mypy
 
 format: $(READY)

@@ -1,7 +1,7 @@
 """Lighthouse and trainers on one stage, all of them real, in virtual time.
 
 The lighthouse is its service and core; a trainer its requests, its listener's session and its fence. Between
-them are frames as on the wire, carried by ``tests/transport/memory``. What a test adds is the plot: who asks, who
+them are frames as on the wire, carried by ``MemoryNetwork``. What a test adds is the plot: who asks, who
 dies, which line is cut. ``Stage.advance`` moves the clock to whatever is due next, and lets everybody talk
 until all is said.
 """

@@ -257,7 +257,7 @@ class Launcher:
         environment = {
             **{name: value for name, value in start.environment.items() if name in REMOTE_VARIABLES},
             **self._monitor.environment(self._worker_id),
-            **tasks_environment(self._folder / "tasks.json", start.tasks),
+            **tasks_environment(self._worker_id, self._folder / "tasks.json", start.tasks),
         }
         future = self._manager.begin_start(self._worker_id, start.delay_s, environment)
         if start.number is None:

@@ -1,10 +1,11 @@
-"""How a worker of a launcher learns its tasks: as one of the guard's own machine does."""
+"""Passes a worker its tasks, in an environment variable and a file."""
 
 from __future__ import annotations
 
 import json
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -18,13 +19,32 @@ TASKS_VARIABLE_BYTES_MAX = 100_000
 _log = logging.getLogger(__name__)
 
 
-def tasks_environment(path: Path, tasks: Sequence[Mapping[str, Any]]) -> dict[str, str]:
-    """Write the tasks to ``path``; returns the variables that tell the worker of them."""
+def tasks_environment(
+    worker_id: str, path: Path | None, tasks: Sequence[Mapping[str, Any]]
+) -> dict[str, str]:
+    """Write the tasks to ``path``, and return the environment variables that refer to them."""
     line = json.dumps([task.get("task_id") for task in tasks])
     environment = {TASKS_VARIABLE: line} if len(line) <= TASKS_VARIABLE_BYTES_MAX else {}
-    try:
-        replace_file(path, json.dumps(list(tasks), indent=1).encode())
+    if path is not None and _write(path, json.dumps(list(tasks), indent=1)):
         environment[TASKS_FILE_VARIABLE] = str(path)
+    if not environment:
+        _log.error(
+            "Starting %s without its tasks: the list is too long for PROCGUARD_TASKS, and there is no "
+            "tasks file",
+            worker_id,
+        )
+    return environment
+
+
+def _write(path: Path, text: str) -> bool:
+    """Leave an unchanged file in place, because replacing it adds a millisecond to each restart."""
+    try:
+        with suppress(FileNotFoundError, ValueError):
+            if path.read_text(encoding="utf-8") == text:
+                return True
+        path.parent.mkdir(parents=True, exist_ok=True)
+        replace_file(path, text.encode())
     except OSError as error:
         _log.error("%s: cannot be written (%s); tasks are passed only in PROCGUARD_TASKS", path, error)
-    return environment
+        return False
+    return True

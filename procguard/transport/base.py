@@ -1,6 +1,6 @@
 """The two ends of the wire, as the lighthouse and a member see them.
 
-One interface, made twice: ``zmq`` for real, ``memory`` for tests and simulation. Both pass one contract
+``zmq`` implements this interface, and the tests have an in-memory implementation. Both pass one contract
 suite (tests/transport/test_contract.py). Frames are opaque bytes here: what they mean is the codec's affair,
 what to do about them the cores'.
 

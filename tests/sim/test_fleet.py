@@ -12,7 +12,7 @@ import pytest
 from sim.fleet import Fleet, run
 from sim.many import replay_line
 from sim.schedule import Fault, Kind, Schedule, mass_death, one_hangs, schedule_of, undisturbed
-from tests.test_house import REPOSITORY
+from tests.test_architecture import REPOSITORY
 
 
 def calm(*faults: Fault) -> Schedule:

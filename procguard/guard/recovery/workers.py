@@ -13,11 +13,9 @@ Nothing here decides anything, and nothing raises because of a worker: errors ar
 
 from __future__ import annotations
 
-import json
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
@@ -31,8 +29,7 @@ from procguard.process.events import WorkerStatus
 from procguard.process.exits import Stop, StopReason, WorkerState
 from procguard.process.health.events import HealthStatus
 from procguard.process.restart_policy import RestartPolicy
-from procguard.process.tasks_file import TASKS_FILE_VARIABLE, TASKS_VARIABLE, TASKS_VARIABLE_BYTES_MAX
-from procguard.system.files import replace_file
+from procguard.process.tasks_file import tasks_environment
 
 _log = logging.getLogger(__name__)
 
@@ -224,45 +221,20 @@ class Workers:
         return config.start_period if config else 0.0
 
     def _tasks_environment(self, worker_id: str) -> dict[str, str]:
-        document = self._state.document
-        tasks = {name: task for name, task in document.tasks.items() if task.worker_id == worker_id}
-        line = json.dumps(list(tasks))
-        environment = {TASKS_VARIABLE: line} if len(line) <= TASKS_VARIABLE_BYTES_MAX else {}
-        if self._state.path is not None:
-            content = [{"task_id": name, "payload": task.payload} for name, task in tasks.items()]
-            path = tasks_path(self._state.path, worker_id)
-            if _written(path, json.dumps(content, indent=1)):
-                environment[TASKS_FILE_VARIABLE] = str(path)
-        if not environment:
-            _log.error(
-                "Starting %s without its tasks: the list is too long for PROCGUARD_TASKS, and there is no "
-                "tasks file",
-                worker_id,
-            )
-        return environment
+        tasks = [
+            {"task_id": name, "payload": task.payload}
+            for name, task in self._state.document.tasks.items()
+            if task.worker_id == worker_id
+        ]
+        return tasks_environment(
+            worker_id, self._state.path and tasks_path(self._state.path, worker_id), tasks
+        )
 
 
 def tasks_path(state_path: Path, worker_id: str) -> Path:
     """Where a worker reads its tasks: in the guard's folder, for other guards may have state files beside."""
     folder = state_path.with_name(state_path.name + FOLDER_SUFFIX)
     return folder / "tasks" / f"{quote(worker_id, safe='')}.json"
-
-
-def _written(path: Path, text: str) -> bool:
-    """Have that text in the file, as a whole; False if that cannot be, and then nobody reads an old one.
-
-    A file that holds it already stays: to replace one costs a millisecond, between a death and a new life.
-    """
-    try:
-        with suppress(FileNotFoundError, ValueError):
-            if path.read_text(encoding="utf-8") == text:
-                return True
-        path.parent.mkdir(parents=True, exist_ok=True)
-        replace_file(path, text.encode())
-    except OSError as error:
-        _log.error("%s: cannot be written (%s); tasks are passed only in PROCGUARD_TASKS", path, error)
-        return False
-    return True
 
 
 def _policy(config: WorkerConfig | None) -> RestartPolicy:

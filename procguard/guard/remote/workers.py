@@ -29,11 +29,11 @@ from procguard.process.health.events import HealthStatus
 from procguard.process.health.reports import FailureReports
 from procguard.process.health.watched_worker import WorkerUsage
 from procguard.process.remote_messages import CommandVerb, RemoteCommand
+from procguard.process.tasks_file import TASKS_FILE_VARIABLE
 from procguard.system.signals import signal_number
 
 _log = logging.getLogger(__name__)
 
-TASKS_FILE_VARIABLE = "PROCGUARD_TASKS_FILE"
 
 FailureCallback = Callable[[HasFailed], object]
 HealthCallback = Callable[[str, HealthStatus, "tuple[str, ...]"], object]

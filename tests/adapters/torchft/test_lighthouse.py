@@ -148,9 +148,7 @@ def test_one_name_is_one_member_whoever_speaks_for_it(lighthouse: LighthouseServ
 
 
 def test_nobody_at_that_address() -> None:
-    with pytest.raises(
-        RuntimeError, match=r"no lighthouse answered at 127.+ within 0\.05 s: .* port 1 "
-    ):
+    with pytest.raises(RuntimeError, match=r"no lighthouse answered at 127.+ within 0\.05 s: .* port 1 "):
         LighthouseClient("http://127.0.0.1:1", connect_timeout=SHORT)
     with pytest.raises(RuntimeError, match="'garbage::' is not an address"):
         LighthouseClient("garbage::", connect_timeout=SHORT)

@@ -1,0 +1,290 @@
+"""Pure modules stay free of I/O, and imports stay cheap. `.importlinter` has the layer rules."""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from importlib import import_module
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+
+import procguard
+from procguard.aliases import ALIASES, MOVED
+
+REPOSITORY = Path(__file__).parent.parent
+PACKAGE = REPOSITORY / "procguard"
+
+
+PURE = {
+    "adapters.torch.batch_order",
+    "adapters.torchelastic.parameters",
+    "agent.core",
+    "agent.endpoints",
+    "agent.environment",
+    "agent.failures",
+    "agent.spec",
+    "agent.watch.steps",
+    "agent.watch.stuck_workers",
+    "agent.watch.timers",
+    "adapters.torchft.arguments",
+    "adapters.torchft.messages",
+    "adapters.torchft.quorum_result",
+    "adapters.torchft.results",
+    "client.checkpoint.shards",
+    "client.group.core",
+    "client.membership.requests",
+    "client.membership.session",
+    "client.rendezvous.rounds",
+    "client.rendezvous.session",
+    "client.step.fence",
+    "client.step.heal_plan",
+    "client.step.process_group",
+    "client.step.work",
+    "client.worker.session",
+    "exit_codes",
+    "demo.agreement",
+    "demo.timeline",
+    "demo.faults",
+    "demo.journal",
+    "demo.report",
+    "demo.story",
+    "guard.control.api",
+    "guard.control.protocol",
+    "guard.control.snapshot",
+    "process.health.active_checks",
+    "process.health.events",
+    "process.health.rules",
+    "process.events",
+    "process.exits",
+    "process.lifecycle",
+    "process.log_offsets",
+    "process.termination_message",
+    "guard.recovery.config_diff",
+    "guard.recovery.plan",
+    "process.restart_policy",
+    "guard.recovery.tasks",
+    "process.remote_messages",
+    "guard.remote.session",
+    "launcher.core",
+    "launcher.record",
+    "lighthouse.admission",
+    "lighthouse.core",
+    "lighthouse.events",
+    "lighthouse.ids",
+    "lighthouse.incidents.incident",
+    "lighthouse.incidents.log",
+    "lighthouse.incidents.step_times",
+    "lighthouse.join_requests",
+    "lighthouse.leases",
+    "lighthouse.member_list",
+    "lighthouse.members",
+    "lighthouse.notices",
+    "lighthouse.peer_levels",
+    "lighthouse.quorum.rules",
+    "lighthouse.quorum.requests",
+    "lighthouse.rendezvous.formation",
+    "lighthouse.rendezvous.offers",
+    "lighthouse.rendezvous.requests",
+    "lighthouse.rendezvous.run",
+    "lighthouse.rendezvous.store",
+    "lighthouse.snapshot",
+    "lighthouse.quorum.standing",
+    "lighthouse.timers",
+    "slurm.core",
+    "system.deadlines",
+    "system.learned_timeout",
+    "system.signals",
+    "system.text",
+    "web.access.admission",
+    "web.api_errors",
+    "web.metrics",
+    "wire.group_messages",
+    "wire.guard_messages",
+    "wire.listener_messages",
+    "wire.messages",
+    "wire.protocol",
+    "wire.rendezvous_messages",
+    "wire.snapshot_messages",
+}
+"""Modules that receive time, randomness and I/O as arguments, and import only each other."""
+
+IMPURE_MODULES = {
+    *("asyncio", "ctypes", "fcntl", "mmap", "multiprocessing", "os", "pathlib", "queue", "random", "sched"),
+    *("secrets", "select", "selectors", "shutil", "socket", "ssl", "subprocess", "tempfile", "threading"),
+    *("time", "uuid"),
+}
+IMPURE_CALLS = {"open", "print", "input", "datetime.now", "datetime.utcnow", "datetime.today", "date.today"}
+
+
+def module_name(path: Path) -> str:
+    return ".".join(path.relative_to(PACKAGE).with_suffix("").parts)
+
+
+MODULES = {module_name(path): path for path in sorted(PACKAGE.rglob("*.py"))}
+
+
+def lies_in(module: str, rooms: Sequence[str]) -> bool:
+    return any(f"{module}.".startswith(f"{room}.") for room in rooms)
+
+
+def imports(tree: ast.AST, module: str) -> Iterator[str]:
+    """The full name of everything imported, be it a module or a name in one."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            yield from (alias.name for alias in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            above = f"procguard.{module}".split(".")[: -node.level] if node.level else []
+            origin = ".".join([*above, *filter(None, [node.module])])
+            yield from (f"{origin}.{alias.name}" for alias in node.names)
+
+
+def violations(source, module):
+    tree = ast.parse(source)
+    impure_imports = [
+        f"imports {name}, which is not pure"
+        for name in sorted(set(imports(tree, module)))
+        if name.startswith("procguard.")
+        and not lies_in(name.removeprefix("procguard."), ["errors", "wire", *PURE])
+    ]
+    return impure_imports + impurities(tree, module)
+
+
+def impurities(tree: ast.Module, module: str) -> list[str]:
+    running = WithoutTypeChecking().visit(tree)
+    found = {
+        f"imports {top}"
+        for name in imports(running, module)
+        if (top := name.partition(".")[0]) in IMPURE_MODULES
+    }
+    for node in ast.walk(running):
+        if isinstance(node, ast.Call) and ".".join(ast.unparse(node.func).split(".")[-2:]) in IMPURE_CALLS:
+            found.add(f"calls {ast.unparse(node.func)}")
+    return [f"{what}, but pure code gets time, randomness and I/O as arguments" for what in sorted(found)]
+
+
+class WithoutTypeChecking(ast.NodeTransformer):
+    """Drops what stands under ``if TYPE_CHECKING``: it never runs."""
+
+    def visit_If(self, node: ast.If) -> ast.AST | list[ast.stmt]:
+        return node.orelse if ast.unparse(node.test).endswith("TYPE_CHECKING") else self.generic_visit(node)
+
+
+@pytest.mark.parametrize("module", sorted(PURE))
+def test_pure_modules_do_no_io(module):
+    assert violations(MODULES[module].read_text(encoding="utf-8"), module) == []
+
+
+@pytest.mark.parametrize(
+    ("source", "problem"),
+    [
+        ("import time", "imports time"),
+        ("def f():\n    from os import path", "imports os"),
+        ("from datetime import datetime\nx = datetime.now()", "calls datetime.now"),
+        ("x = open('f')", "calls open"),
+        ("from . import link", "client.membership.link"),
+        ("if TYPE_CHECKING:\n    from .link import Link", "client.membership.link"),
+    ],
+)
+def test_io_in_a_pure_module_is_detected(source, problem):
+    (found,) = violations(source, "client.membership.session")
+    assert problem in found
+
+
+# --- what users may import ---
+
+NAMED = re.compile(r"\bprocguard(?:\.[a-z_]+)+(?<!\.service)\b")
+SHOWN = re.compile(r"^\s*from (procguard[\w.]*) import ([\w, ]+)$", re.MULTILINE)
+PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("[a-z]*.md"))]
+
+
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+def test_what_a_page_names_can_be_imported(page: Path) -> None:
+    text = page.read_text(encoding="utf-8")
+    for module, names in SHOWN.findall(text):
+        if not module.startswith(
+            "procguard.adapters"
+        ):  # they need numpy or torch, whose own tests import them
+            assert all(hasattr(import_module(module), name.strip()) for name in names.split(",")), module
+    for name in set(NAMED.findall(text)):
+        inside = name.partition(".")[2]
+        assert {inside, inside.rpartition(".")[0], f"{inside}.__init__"} & {
+            *MODULES,
+            *ALIASES,
+            *MOVED,
+            "sim",
+        }, f"{name} is not there"
+
+
+# --- what an import loads ---
+
+
+def loaded_by(statement: str) -> set[str]:
+    """The modules that the statement adds to a fresh interpreter's."""
+    program = (
+        "import json, sys; before = set(sys.modules); {}; print(json.dumps([*set(sys.modules) - before]))"
+    )
+    answer = subprocess.run(
+        [sys.executable, "-c", program.format(statement)],
+        cwd=REPOSITORY,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+    assert answer.returncode == 0, answer.stderr
+    return set(json.loads(answer.stdout))
+
+
+def third_parties(loaded: set[str]) -> set[str]:
+    tops = {name.partition(".")[0] for name in loaded}
+    return tops - set(sys.stdlib_module_names) - {"procguard"}
+
+
+def ours(loaded: set[str]) -> set[str]:
+    return {name.partition(".")[2] for name in loaded if name.startswith("procguard.")}
+
+
+def test_importing_the_package_imports_nothing_else() -> None:
+    loaded = loaded_by("import procguard")
+    assert ours(loaded) == set()
+    assert third_parties(loaded) == set()
+    assert "importlib.metadata" not in loaded
+
+
+def test_the_version_is_the_installed_one() -> None:
+    assert procguard.__version__ == version("procguard")
+    with pytest.raises(AttributeError, match="has no attribute 'versoin'"):
+        _ = procguard.versoin
+
+
+def test_the_variables_cost_a_trainer_nothing_but_themselves() -> None:
+    loaded = loaded_by("import procguard.env")
+    assert ours(loaded) == {"env", "errors"}
+    assert third_parties(loaded) == set()
+
+
+def test_a_listener_loads_its_own_rooms_zmq_and_msgspec_only() -> None:
+    """Its start-up time and its memory are paid once for every trainer of the machine."""
+    loaded = loaded_by("import procguard.client.membership.listener")
+    strangers = third_parties(loaded) - {"zmq", "msgspec"}
+    strangers -= {"typing_extensions"}  # msgspec looks for it
+    assert {name for name in strangers if not name.startswith(("cython_runtime", "_cython_"))} == set()
+    rooms = ["errors", "system", "wire", "transport", "client.group", "client.membership"]
+    assert {module for module in ours(loaded) if not lies_in(module, rooms)} == {"client"}
+
+
+# --- who reads the variables ---
+
+
+READING = re.compile(r"""(environ\[|environ\.get\(|getenv\()\s*["'](PROCGUARD|TORCHFT)_""")
+
+
+@pytest.mark.parametrize("module", [module for module in MODULES if module != "env"])
+def test_only_env_reads_our_variables(module: str) -> None:
+    assert not READING.search(MODULES[module].read_text(encoding="utf-8")), "ask procguard.env for it"
