@@ -515,9 +515,16 @@ MUTANTS = (
     ),
     Mutant(
         "a step commits though its collective failed",
-        "client.step.replica:Replica.should_commit",
-        "commits = error is None and not",
-        "commits = not",
+        "client.step.machine:StepMachine.vote",
+        "return error is None and not",
+        "return not",
+    ),
+    Mutant(
+        "a quorum is reused after its lease or its invalidation",
+        "client.step.machine:StepMachine.next_round",
+        " and is_valid",
+        "",
+        _out_of_reach,
     ),
     Mutant(
         "a member's standing lease never ends",
@@ -543,7 +550,7 @@ MUTANTS = (
     Mutant(
         "a rank that is to stop does so by itself",
         "client.step.stop:StopAgreement.step_over",
-        "and self._is_on_its_own()",
+        "and is_alone",
         "",
         _groups_stop,
     ),

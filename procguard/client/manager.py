@@ -203,9 +203,9 @@ class Manager(Replica):
             transport.shutdown(wait=False)
             raise
         where = f"at replica {options.replica_id}"
-        self._stop_signals.install(lambda name: self._stop.want(scope, f"{name} {where}"))
+        self._stop_signals.install(lambda name: self._request_stop(scope, f"{name} {where}"))
         self._stop_timer = stop_timer(
-            options.stop_at, partial(self._stop.want, scope, "the job is approaching its time limit")
+            options.stop_at, partial(self._request_stop, scope, "the job is approaching its time limit")
         )
 
     def shutdown(self, wait: bool = True) -> None:

@@ -10,26 +10,23 @@ from the calls. A process has one ``RankMember`` for each rank, however many cli
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import NamedTuple, Protocol, cast
+from datetime import timedelta
+from typing import NamedTuple, Protocol
 
 from procguard.adapters.torchft.messages import GroupDescription
 from procguard.adapters.torchft.quorum_result import result_of, state_of
 from procguard.adapters.torchft.results import QuorumResult, packed
-from procguard.client.checkpoint.transport import CheckpointTransport
 from procguard.client.group.client import VotesMissing
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
 from procguard.client.step.abort import FencedAbort
-from procguard.client.step.process_group import ProcessGroup
+from procguard.client.step.machine import Round, StepMachine, StepOptions, Terms, is_same_formation
 from procguard.errors import QuorumTimeout, ReplicaGroupLost
-from procguard.wire.messages import Participant, Phase, Quorum, QuorumId, Rank
-
-_log = logging.getLogger(__name__)
+from procguard.wire.messages import Participant, Phase, Quorum, Rank
 
 Join = Callable[[GroupDescription, int, float, FailureObserver], Membership]
 
@@ -63,7 +60,6 @@ class QuorumAsk(NamedTuple):
 class _Entered(NamedTuple):
     """The last quorum that a rank was given."""
 
-    asks: QuorumAsk
     quorum: Quorum
     result: QuorumResult
     begun: int
@@ -92,25 +88,24 @@ class RankMember:
         self._clock = clock
         self._group = group
         self._group_rank = group_rank
-        self._grouped = group.world_size > 1
+        self._machine = StepMachine(StepOptions(), group.replica_id, group_rank, group.world_size)
         self._lock = threading.Lock()
         self._rounds = Rounds()
         self._origin = StateOrigin()
-        self._abort_target = _AbortTarget()
+        self._collectives: Abortable | None = None
         self._entered: _Entered | None = None
-        self._abort = FencedAbort(
-            group.replica_id,
-            cast("ProcessGroup", self._abort_target),  # nothing of it is called but ``abort``
-            cast("CheckpointTransport", _NoTransfers()),
-            lambda: self._origin.step,
-            self._call_later,
-        )
+        self._abort = FencedAbort(group.replica_id, self, None, lambda: self._origin.step, self._call_later)
         self._membership: Membership | None = None
         self._membership = join(group, group_rank, connect_timeout_s, self._abort)
 
     def abort_on_failure(self, collectives: Abortable) -> None:
         """End these collectives when a member of the quorum in use fails."""
-        self._abort_target.collectives = collectives
+        self._collectives = collectives
+
+    def abort(self, quorum_id: int) -> None:
+        """Abort the collectives of one quorum."""
+        if self._collectives is not None:
+            self._collectives.abort(quorum_id)
 
     @property
     def last_quorum(self) -> Quorum | None:
@@ -125,67 +120,47 @@ class RankMember:
             ReplicaGroupLost: another rank of the group has ended.
         """
         with self._lock:
-            give_up_at = self._clock() + timeout_s
-            membership = self._member()
+            membership, machine, last = self._member(), self._machine, self._entered
             membership.check_group()
-            last, goes_on = self._entered, self._goes_on(asks, membership)
-            if last is not None and goes_on and not self._grouped:
-                quorum = last.quorum
+            begun = self._collectives.begun if self._collectives is not None else 0
+            if machine.round is not None and last is not None:
+                machine.round.has_reduced = begun > last.begun
+            if asks.commit_failures or asks.step != self._origin.step:
+                machine.state_replaced()
+            terms = Terms(settings=asks._replace(step=0, checkpoint_metadata=""))
+            is_valid = membership.may_go_on() and self._abort.goes_on(asks.step)
+            this = machine.next_round(terms, timedelta(seconds=timeout_s), is_valid=is_valid)
+            if this.quorum is not None:
                 self._rounds.for_quorum()
                 self._rounds.formed()
-            else:
-                self._abort.begin_round()
-                membership.update_status(step=asks.step, phase=Phase.QUORUM)
-                quorum = self._usable(asks, give_up_at, goes_on)
+            quorum = this.quorum = this.quorum or self._form(this, asks)
+            machine.begin(this)
             membership.update_status(step=asks.step, phase=Phase.COMPUTE)
-            if last is not None and quorum.formation and _names(quorum) == _names(last.quorum):
+            if last is not None and is_same_formation(quorum, last.quorum):
                 result = replace(last.result, max_step=asks.step)
             else:
                 result = result_of(quorum, self._group.replica_id, self._group_rank, asks.init_sync)
-            self._entered = _Entered(asks, quorum, result, self._abort_target.begun, self._clock())
+            self._entered = _Entered(quorum, result, begun, self._clock())
             self._origin.enter(quorum, asks.step, result)
             return result
 
-    def _goes_on(self, asks: QuorumAsk, membership: Membership) -> bool:
-        """Whether the last quorum will do: the step before was complete in it, and nothing has changed."""
-        last = self._entered
-        if last is None or not last.quorum.formation or asks.commit_failures:
-            return False
-        same = last.asks._replace(step=asks.step, checkpoint_metadata=asks.checkpoint_metadata)
-        committed = self._origin.committed_in(asks.step) == last.quorum.quorum_id.packed
-        came = self._abort_target.begun > last.begun or len(last.quorum.participants) == 1
-        return (
-            asks == same and committed and came and membership.may_go_on() and self._abort.goes_on(asks.step)
-        )
-
-    def _can_stand(self, membership: Membership) -> bool:
-        """Whether a quorum that stands is of use to this rank. One stands if it is to all members, so all ask
-        again, or none."""
-        last = self._entered
-        return membership.can_stand and last is not None and self._clock() - last.at <= STANDING_STEP_MAX_S
-
-    def _usable(self, asks: QuorumAsk, give_up_at: float, goes_on: bool) -> Quorum:
-        """A quorum whose members all live, as far as is known here.
-
-        The ranks of a larger group do not ask again one by one: their collectives fail at once, and so they
-        vote the step down together.
-        """
-        broken = 0
-        while True:
-            quorum = self._ask(asks, broken, give_up_at, goes_on and not broken)
+    def _form(self, this: Round, asks: QuorumAsk) -> Quorum:
+        """Request quorums until the state machine keeps one."""
+        give_up_at = self._clock() + this.timeout.total_seconds()
+        self._abort.begin_round()
+        self._member().update_status(step=asks.step, phase=Phase.QUORUM)
+        while (left_s := give_up_at - self._clock()) > 0:
+            quorum = self._request(this, asks, left_s)
             if self._abort.install(quorum):
                 return quorum
-            self._abort.begin_round()
-            if self._grouped:
-                self._abort_target.abort(quorum.quorum_id.packed)
+            if not self._machine.replaces(this, quorum):
+                self.abort(quorum.quorum_id.packed)
                 return quorum
-            broken += 1
+        raise QuorumTimeout("every quorum lost a member before it could be used")
 
-    def _ask(self, asks: QuorumAsk, broken: int, give_up_at: float, goes_on: bool) -> Quorum:
-        membership, group = self._member(), self._group
-        left_s = give_up_at - self._clock()
-        if left_s <= 0:
-            raise QuorumTimeout("every quorum lost a member before it could be used")
+    def _request(self, this: Round, asks: QuorumAsk, timeout_s: float) -> Quorum:
+        membership, group, last = self._member(), self._group, self._entered
+        is_quick = last is not None and self._clock() - last.at <= STANDING_STEP_MAX_S
         participant = Participant(
             replica_id=group.replica_id,
             incarnation=membership.incarnation,
@@ -195,12 +170,12 @@ class RankMember:
             world_size=group.world_size,
             address=group.address,
             shrink_only=asks.shrink_only,
-            commit_failures=asks.commit_failures + broken,
+            commit_failures=asks.commit_failures + this.broken,
             data=packed(group.store_address),
             ranks=(Rank(asks.handle, asks.checkpoint_metadata),),
-            can_stand=self._can_stand(membership),
+            can_stand=membership.can_stand and is_quick,
         )
-        quorum = membership.quorum(participant, left_s, goes_on=goes_on)
+        quorum = membership.quorum(participant, timeout_s, goes_on=this.reuses and not this.broken)
         self._rounds.formed()
         return quorum
 
@@ -222,6 +197,8 @@ class RankMember:
                     f"within {timeout_s:g} s"
                 ) from error
             self._rounds.judged()
+            if self._machine.round is not None:
+                self._machine.finish(self._machine.round, verdict)
             self._origin.judge(step, commits, verdict)
             membership.update_status(step=self._origin.step)
             return verdict
@@ -313,34 +290,6 @@ class StateOrigin:
     def _adopt(self) -> None:
         assert self._fetched is not None
         (self.step, self._committed_in), self._fetched = self._fetched, None
-
-
-class _AbortTarget:
-    """Passes an abort on, once there is somebody to whom."""
-
-    def __init__(self) -> None:
-        self.collectives: Abortable | None = None
-
-    @property
-    def begun(self) -> int:
-        """Collectives so far, as far as anybody counts them."""
-        return self.collectives.begun if self.collectives is not None else 0
-
-    def abort(self, quorum_id: int) -> None:
-        if self.collectives is not None:
-            self.collectives.abort(quorum_id)
-
-
-class _NoTransfers:
-    """torchft's own transports carry the state; they are not ours to end."""
-
-    def abort(self) -> None:
-        pass
-
-
-def _names(quorum: Quorum) -> tuple[QuorumId, int]:
-    """What tells one formation of a quorum from another."""
-    return quorum.quorum_id, quorum.formation
 
 
 _members: dict[tuple[str, int], RankMember] = {}

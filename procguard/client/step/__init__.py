@@ -1,8 +1,7 @@
-"""One step of one replica: a quorum, a process group for it, collectives, a decision.
+"""One step of one replica: a quorum, a process group for it, collectives and a commit decision.
 
-``replica`` has the rules by which a step counts; open it first. ``formation`` goes from the question to a
-configured process group, ``fence`` decides which failure ends which collective, ``heal_plan`` who heals
-from whom.
+Read ``machine`` first: it makes the decisions. ``driver``, ``formation`` and ``abort`` carry them out on the
+training loop, the quorum thread and the failure thread. ``replica`` adds collectives and queries.
 """
 
 from __future__ import annotations

@@ -12,15 +12,20 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from functools import partial
+from typing import Protocol
 
 from procguard.client.checkpoint.transport import CheckpointTransport
 from procguard.client.step.fence import DEPARTURE_GRACE_S, Fence, Outcome
-from procguard.client.step.process_group import ProcessGroup
 from procguard.wire.messages import Cause, Incarnation, Notice, Quorum, QuorumId, Regroup
 
 _log = logging.getLogger(__name__)
 
 FAILURES_KEPT_MAX = 1_000
+
+
+class Abortable(Protocol):
+    def abort(self, quorum_id: int) -> None:
+        """Abort the current and future collectives of one quorum. Thread-safe."""
 
 
 class FencedAbort:
@@ -37,8 +42,8 @@ class FencedAbort:
     def __init__(
         self,
         replica_id: str,
-        pg: ProcessGroup,
-        transport: CheckpointTransport,
+        pg: Abortable,
+        transport: CheckpointTransport | None,
         own_step: Callable[[], int],
         call_later: Callable[[float, Callable[[], None]], None],
         ask_again: Callable[[], bool] = lambda: False,
@@ -93,7 +98,8 @@ class FencedAbort:
                 return
             self._fence.end()
             self._ended = quorum_id.packed
-            self._transport.abort()
+            if self._transport is not None:
+                self._transport.abort()
         # Outside the lock: it names its quorum, so it cannot hit another, and what it ends calls back here.
         try:
             self._pg.abort(quorum_id.packed)

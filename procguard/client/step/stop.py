@@ -7,7 +7,6 @@ long their last checkpoint takes. Pure.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Literal
 
 from procguard.errors import UsageError
@@ -27,24 +26,15 @@ def scope_of(name: Literal["group", "job"]) -> StopScope:
 
 
 class StopAgreement:
-    """One rank's.
-
-    Args:
-        is_on_its_own: whether nobody can be asked, nor need be: the lighthouse is away, and the replica has
-            no other rank.
-        announce: tells the lighthouse; called from the handler of a signal, too.
+    """One rank's stop requests, and whether a quorum has agreed on one.
 
     Attributes:
         is_agreed: the last step was the last one.
         reason: why, as far as anybody has said.
     """
 
-    def __init__(
-        self, replica_id: str, is_on_its_own: Callable[[], bool], announce: Callable[[StopScope], object]
-    ) -> None:
+    def __init__(self, replica_id: str) -> None:
         self._replica_id = replica_id
-        self._is_on_its_own = is_on_its_own
-        self._announce = announce
         self._wishes = {_NOTHING}
         """With their reasons. Only ever added to, which no signal can come between."""
         self.is_agreed = False
@@ -53,23 +43,24 @@ class StopAgreement:
     def want(self, scope: StopScope, reason: str = "") -> None:
         """From now on; a wish is never taken back. From any thread, and from the handler of a signal."""
         self._wishes.add((scope, reason[:REASON_MAX]))
-        self._announce(self.wanted[0])
 
     @property
     def wanted(self) -> tuple[StopScope, str]:
         """What this rank wants to end, and why. Once that is agreed on, whoever trains on wants nothing."""
         return _NOTHING if self.is_agreed else max(self._wishes)
 
-    def step_over(self, quorum: Quorum) -> bool:
-        """The step that was taken in this quorum is over, whether it counts or not. Returns whether it is the
-        first after which all stop."""
+    def step_over(self, quorum: Quorum, is_alone: bool) -> bool:
+        """End a step in this quorum, committed or not. Returns whether it is the first to agree on a stop.
+
+        Args:
+            is_alone: the lighthouse is unreachable and this replica has one rank, so it needs no agreement.
+        """
         said = self._said_in(quorum)
-        if said == _NOTHING and self.wanted[0] is StopScope.GROUP and self._is_on_its_own():
+        if said == _NOTHING and self.wanted[0] is StopScope.GROUP and is_alone:
             said = self.wanted
         if self.is_agreed or said[0] is StopScope.NONE:
             return False
         self.is_agreed, self.reason = True, said[1]
-        self._announce(StopScope.NONE)
         return True
 
     def _said_in(self, quorum: Quorum) -> tuple[StopScope, str]:

@@ -45,12 +45,11 @@ class Progress:
 
 
 class TrainState:
-    """All parts of one replica's state. ``progress`` may be read from any thread."""
+    """All parts of one replica's state. Only the training loop writes ``progress``."""
 
     def __init__(self, may_differ: Collection[str] = ()) -> None:
         self._may_differ = may_differ
         self.progress = Progress()
-        self._lock = threading.Lock()
         self._reading = threading.Lock()
         self._is_disallowed = False
         self._parts: dict[str, StateFns] = {}
@@ -64,14 +63,12 @@ class TrainState:
 
     def commit(self, quorum_id: int, batches: int) -> None:
         """A step was committed in that quorum, out of so many batches."""
-        with self._lock:
-            old = self.progress
-            self.progress = Progress(old.step + 1, quorum_id, old.batches + batches)
+        old = self.progress
+        self.progress = Progress(old.step + 1, quorum_id, old.batches + batches)
 
     def fail(self) -> None:
         """A step was not committed."""
-        with self._lock:
-            self.progress = replace(self.progress, commit_failures=self.progress.commit_failures + 1)
+        self.progress = replace(self.progress, commit_failures=self.progress.commit_failures + 1)
 
     def save_progress(self) -> dict[str, int]:
         """The Manager's own part, as users keep it in their checkpoints."""
@@ -91,8 +88,7 @@ class TrainState:
                 raise ValueError("negative")
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise UsageError(f"not a state dict of a Manager: {error!r} in {saved!r:.200}") from None
-        with self._lock:
-            self.progress = Progress(step, committed_in, batches)
+        self.progress = Progress(step, committed_in, batches)
 
     def parts(self) -> dict[str, Any]:
         """What the train loop gives out now, on its own thread."""
@@ -154,8 +150,7 @@ class TrainState:
                 self._parts[key].load(part)
             self.load_progress(state["procguard"])
         except Exception as error:
-            with self._lock:
-                self.progress = Progress(commit_failures=self.progress.commit_failures)
+            self.progress = Progress(commit_failures=self.progress.commit_failures)
             raise CheckpointError(f"the fetched state could not be loaded: {error!r}") from error
 
     def _localized(self, state: Any) -> Any:

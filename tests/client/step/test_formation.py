@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 
+from procguard.client.checkpoint.device import QueuedWork
 from procguard.client.step.abort import FencedAbort
-from procguard.client.step.formation import Formation, Round
-from procguard.client.step.stop import StopAgreement
+from procguard.client.step.formation import Formation
+from procguard.client.step.machine import Round, StepMachine, StepOptions, Terms
 from procguard.client.step.train_state import DEFAULT_PART, Phases, Progress, TrainState
 from procguard.errors import (
     CheckpointError,
@@ -56,23 +57,21 @@ class Stage:
         self.state = TrainState()
         self.state.progress = Progress(step=5, committed_in=9, batches=20)
         self.state.register(DEFAULT_PART, lambda part: None, lambda: {"weights": 1})
+        options = StepOptions(init_sync=init_sync, timeout=timeout, quorum_retries=quorum_retries)
         self.formation = Formation(
+            StepMachine(options, "a", self.membership.group_rank, self.membership.group_world_size),
             self.membership,
             self.pg,
             self.transport,
             self.abort,
             Phases(lambda phase, signs: self.phases.append(phase)),
-            host="10.0.0.1",
-            init_sync=init_sync,
-            timeout=timeout,
-            quorum_retries=quorum_retries,
-            state=self.state,
-            stop=StopAgreement("a", lambda: False, lambda scope: None),
+            self.state,
+            "10.0.0.1",
         )
 
     def run(self, *answers: Any, allow_heal: bool = True, shrink_only: bool = False) -> Round:
         self.membership.answer(*answers)
-        this = Round(allow_heal, shrink_only, MINUTE)
+        this = Round(Terms(allow_heal, shrink_only), MINUTE, queued=QueuedWork())
         self.formation.run(this)
         return this
 
@@ -186,7 +185,7 @@ def test_a_peer_that_cannot_be_reached_fails_the_step_and_frees_the_others(stage
 
 def test_an_error_reported_while_the_quorum_forms_frees_the_others_once_it_stands(stage: Stage) -> None:
     """Else they would wait in a collective for this replica, which contributes nothing more."""
-    this = Round(True, False, MINUTE)
+    this = Round(Terms(), MINUTE)
     assert this.fail(ValueError("in the forward pass"))
     stage.membership.answer(of(1, peer(step=8)))
     stage.formation.run(this)
@@ -311,7 +310,7 @@ def test_where_healing_is_not_allowed_all_begin_with_their_own_state(stage: Stag
 
 
 def test_the_first_error_of_a_round_stays() -> None:
-    this = Round(True, False, MINUTE)
+    this = Round(Terms(), MINUTE)
     first = CheckpointError("first")
     assert this.fail(first)
     assert not this.fail(CheckpointError("second"))
@@ -319,7 +318,7 @@ def test_the_first_error_of_a_round_stays() -> None:
 
 
 def test_once_concluded_nothing_fails_it() -> None:
-    this = Round(True, False, MINUTE)
+    this = Round(Terms(), MINUTE)
     assert this.conclude() is None
     assert not this.fail(CheckpointError("late"))
     assert this.error is None

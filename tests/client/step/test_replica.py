@@ -15,7 +15,8 @@ import numpy as np
 import pytest
 
 from procguard.client.checkpoint.stream import encode
-from procguard.client.step.replica import LOADS_MAX, Replica, StepOptions, WorldSizeMode
+from procguard.client.step.machine import LOADS_MAX
+from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.client.step.state_check import StateCheck
 from procguard.errors import (
     CheckpointError,
@@ -958,7 +959,7 @@ def test_shutting_down_frees_a_group_that_is_connecting(stage: Stage) -> None:
 def test_in_a_forked_child_it_is_inert(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = stage.start(of(1, *alike("b")))
     status = dict(stage.membership.status)
-    monkeypatch.setattr(replica, "_pid", replica._pid + 1)
+    monkeypatch.setattr("os.getpid", lambda: replica._pid + 1)
     replica.report_error(ValueError("the child's own"))
     replica.report_progress()
     with replica.pause_progress("in the child"):

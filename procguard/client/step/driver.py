@@ -1,0 +1,417 @@
+"""Runs the step state machine: takes its decisions and performs their I/O.
+
+The training loop owns ``StepDriver``. It hands each round that needs a quorum to the quorum thread
+(``formation``) and gets it back through a future. The failure thread (``abort``) and the process group's
+threads can only fail a round, or reopen one whose quorum is unused.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from concurrent.futures import Future
+from datetime import timedelta
+from functools import partial
+from typing import Any, Literal
+
+from procguard.client.checkpoint.device import QueuedWork
+from procguard.client.checkpoint.transport import CheckpointTransport
+from procguard.client.membership.listener_supervisor import FailureObserver
+from procguard.client.membership.membership import Membership
+from procguard.client.progress import ManagerProgress
+from procguard.client.step.abort import FencedAbort
+from procguard.client.step.formation import Formation
+from procguard.client.step.heal_plan import RecoveryPlan
+from procguard.client.step.machine import Round, StepMachine, StepOptions, Terms
+from procguard.client.step.process_group import ProcessGroup
+from procguard.client.step.progress_bound import ProgressBound
+from procguard.client.step.state_check import StateCheck
+from procguard.client.step.stop import scope_of
+from procguard.client.step.train_state import DEFAULT_PART, Phases, TrainState
+from procguard.client.step.work import ManagedWork, positive_or
+from procguard.errors import CheckpointError, CollectiveAborted, CollectiveError, UsageError, without_frames
+from procguard.system.threads import JobThread, RunsJobs
+from procguard.wire.messages import Phase, Quorum, StopScope
+
+_log = logging.getLogger(__name__)
+
+CLOSE_TIMEOUT_S = 5.0
+VOTE_TIMEOUTS = 2
+"""A rank may come late to a collective, wait for it until it times out, and only then vote."""
+
+
+class StepDriver:
+    """Starts, heals, commits and stops the steps of one rank.
+
+    Args:
+        host: the address at which peers reach this machine.
+        join: joins the lighthouse, and sends failure notifications to its argument.
+        start_worker: starts the quorum thread, given its name.
+        state_check: compares this replica's state with its peers'. Default: no comparison.
+    """
+
+    def __init__(
+        self,
+        options: StepOptions,
+        replica_id: str,
+        host: str,
+        pg: ProcessGroup,
+        transport: CheckpointTransport,
+        load_state_dict: Callable[[Any], None] | None,
+        state_dict: Callable[[], Any] | None,
+        join: Callable[[FailureObserver], Membership],
+        start_worker: Callable[[str], RunsJobs] = JobThread,
+        state_check: StateCheck | None = None,
+    ) -> None:
+        self._options = options
+        self._replica_id = replica_id
+        self._pid = os.getpid()
+        self._pg = pg
+        self._transport = transport
+        self._state = TrainState(options.may_differ)
+        self.set_state_dict_fns(load_state_dict, state_dict)
+        self._state_check = state_check or StateCheck()
+        self._commit_checks: list[Callable[[], None]] = []
+        self._alike: list[str] = []
+        self._closed = False
+        pg.advertise(getattr(pg, "given_host", None) or host)
+        transport.advertise(host)
+        abort = FencedAbort(replica_id, pg, transport, self._committed_step, self._call_later, self._reopen)
+        self._abort, self._membership = abort, join(abort)
+        member = self._membership
+        self._machine = StepMachine(options, replica_id, member.group_rank, member.group_world_size)
+        self._progress_bound = ProgressBound(self._bound_progress) if options.learns_progress else None
+        self._phases = Phases(self._update_status)
+        self._progress = ManagerProgress(self._phases)
+        self._formation = Formation(
+            self._machine,
+            member,
+            pg,
+            transport,
+            abort,
+            self._phases,
+            self._state,
+            host,
+            self._state_check.tell,
+        )
+        self._quorum_thread = start_worker("procguard-quorum")
+
+    def set_state_dict_fns(
+        self, load_state_dict: Callable[[Any], None] | None, state_dict: Callable[[], Any] | None
+    ) -> None:
+        """Replace the state functions passed to the constructor. Does nothing if both are None."""
+        if (load_state_dict is None) != (state_dict is None):
+            raise UsageError("load_state_dict and state_dict are used together: pass both or neither")
+        if load_state_dict is not None and state_dict is not None:
+            self._state.register(DEFAULT_PART, load_state_dict, state_dict)
+
+    def start_quorum(
+        self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
+    ) -> None:
+        """Start a step, reusing the previous quorum if it is still valid.
+
+        With ``use_async_quorum`` this normally returns immediately, and the first collective waits for the
+        quorum. Otherwise it returns once the quorum has formed and this replica has healed. It also waits if
+        the loop assigns state during steps, which later healing would overwrite. A previous step that never
+        reached ``should_commit`` is discarded.
+
+        Args:
+            allow_heal: transfer state to replicas that are behind.
+            shrink_only: admit no new replicas.
+            timeout: for this quorum. Default: the Manager's ``quorum_timeout``.
+        """
+        self._check_owner()
+        limit = positive_or(self._options.quorum_timeout, "timeout", timeout)
+        machine, step = self._machine, self._committed_step()
+        if machine.round is not None and not machine.round.concluded:
+            self._discard(machine.round)
+        if machine.steps_begun == 1 and (check := getattr(self._transport, "check", None)):
+            # The optimizer has a state by now. One that cannot be sent must fail here, not when a peer heals.
+            check({"user": self._state.parts()})
+        state_sum = None if self._is_alone() else self._state_check.sum_at(step, self._state.parts)
+        terms = Terms(allow_heal, shrink_only, tuple(self._alike))
+        is_valid = self._membership.may_go_on() and self._abort.goes_on(step)
+        this = machine.next_round(terms, limit, is_valid=is_valid, state_sum=state_sum)
+        this.may_read_state = this.blocks or self._state.is_guarded
+        if allow_heal and not (this.may_read_state or this.reuses):
+            this.snapshot = self._state.snapshot()
+        this.queued = QueuedWork()
+        if not this.standing:
+            this.formed = self._request(this)
+        machine.begin(this)
+        if this.standing and not self._abort.goes_on(step):  # invalidated before this round was current
+            self._reopen()
+        self._phases.expect_steps(True)
+        self._phases.progressed()
+        if this.blocks:
+            self.finish_healing()
+
+    def finish_healing(self) -> None:
+        """Wait for the quorum and, if this replica is behind, load a peer's state now.
+
+        With ``use_async_quorum`` the state is otherwise loaded in ``should_commit``. Do not call this between
+        a forward pass and its backward pass.
+        """
+        self.wait_quorum()
+        self._load(self._this_round("finish_healing"))
+
+    def wait_quorum(self) -> None:
+        """Block until this step's quorum has formed.
+
+        Raises:
+            QuorumTimeout: no quorum formed in time. The message names what was missing.
+            LighthouseRejected: another process joined with this replica's ID.
+            UsageError: another thread shut down this Manager.
+        """
+        this = self._last_round("wait_quorum")
+        if this.is_known:
+            return
+        formed = this.use()
+        if not formed.done():
+            with self._phases.during(Phase.QUORUM):
+                formed.result()
+        formed.result()
+        this.is_known = True
+
+    def should_commit(self, timeout: timedelta | None = None) -> bool:
+        """End the step and return whether to apply the optimizer.
+
+        A step commits if its collectives succeeded and enough replicas participated. Otherwise, discard the
+        gradients. A healing replica loads the fetched state here; if that fails, it counts as untrained until
+        it heals from another peer.
+
+        Args:
+            timeout: for each collective still in flight. Default: the Manager's ``timeout``.
+
+        Raises:
+            QuorumTimeout: no quorum formed in time.
+            CheckpointError: loading a peer's state failed repeatedly.
+            UsageError: the training loop would produce a wrong result.
+            ProcGuardError: more than ``max_retries`` consecutive steps failed.
+            ReplicaGroupLost: another rank of this replica exited or did not vote. Exit this process too.
+        """
+        this = self._this_round("should_commit")
+        limit = max(self._options.timeout, positive_or(self._options.timeout, "timeout", timeout))
+        for work in tuple(this.pending):
+            work.wait(timeout)
+        self.wait_quorum()
+        self._verify(this)
+        self._load(this)
+        if not this.standing:  # where nobody heals
+            with self._phases.during(Phase.HEAL):
+                self._transport.disallow_checkpoint()
+        assert this.quorum is not None
+        machine = self._machine
+        commits = machine.vote(this)
+        if machine.is_grouped:
+            with self._phases.during(Phase.COLLECTIVE):
+                commits = self._membership.vote(this.number, commits, VOTE_TIMEOUTS * limit.total_seconds())
+        machine.finish(this, commits)
+        if commits:
+            self._state.commit(this.quorum.quorum_id.packed, len(machine.contributors(this)))
+            self._progress.step(self._committed_step())
+        else:
+            self._state.fail()
+        is_last = self._end_step(this.quorum)
+        self._phases.progressed()
+        if not is_last:
+            machine.check_retries(this, self._state.progress.commit_failures)
+        return commits
+
+    def current_step(self) -> int:
+        """Return the number of committed steps.
+
+        During a step, once a call has waited for the quorum, this is the job's step, even on a replica that
+        is still healing.
+        """
+        this = self._round
+        if this is not None and this.behind and this.is_known and not this.concluded:
+            return self._plan().step
+        return self._committed_step()
+
+    def report_error(self, error: Exception) -> None:
+        """Prevent this step from committing, and abort its collectives. Thread-safe.
+
+        A ``CollectiveError`` from an earlier quorum is ignored.
+        """
+        this = self._round
+        if this is None:
+            return
+        present = this.quorum.quorum_id.packed if this.quorum else None
+        if isinstance(error, CollectiveError) and error.quorum_id != present:
+            return
+        self._fail(this, error)
+
+    def request_stop(self, scope: Literal["group", "job"] = "group", reason: str = "") -> None:
+        """Request a graceful stop; see ``should_stop``. Safe in any thread or signal handler.
+
+        Args:
+            scope: "group" stops all ranks of this replica, and "job" stops all replicas.
+            reason: shown in the logs.
+        """
+        self._request_stop(scope_of(scope), reason)
+
+    def should_stop(self) -> bool:
+        """Return whether the step that just ended was the last. If so, save and call ``shutdown``.
+
+        All ranks that stop together see True after the same step. A replica that is waiting for a quorum
+        stops on its own, with the state of the last committed step.
+        """
+        return self._machine.stop.is_agreed
+
+    def shutdown(self, wait: bool = True) -> None:
+        """Leave the job in good order: the others go on without waiting for this replica.
+
+        Args:
+            wait: let transfers that heal others finish first.
+        """
+        if self._closed or self._is_inherited():
+            return
+        self._closed = True
+        self._progress.close()
+        self._membership.leave(self._committed_step())
+        self._pg.shutdown()  # frees the quorum thread, should it be configuring
+        self._transport.shutdown(wait=wait)
+        self._quorum_thread.close(CLOSE_TIMEOUT_S)
+
+    # --- inside -------------------------------------------------------------------------------------
+
+    @property
+    def _round(self) -> Round | None:
+        return self._machine.round
+
+    def _committed_step(self) -> int:
+        return self._state.progress.step
+
+    def _plan(self) -> RecoveryPlan:
+        assert self._round is not None and self._round.plan is not None
+        return self._round.plan
+
+    def _request(self, this: Round) -> Future[None]:
+        self._abort.begin_round()
+        return self._quorum_thread.submit(partial(self._formation.run, this))
+
+    def _reopen(self) -> bool:
+        """Request a quorum for the current step, unless it has used the standing one."""
+        this = self._round
+        return this is not None and this.reopen(self._request)
+
+    def _fail(self, this: Round, error: Exception) -> None:
+        """This step does not commit here; whoever waits for us in it need not wait any longer."""
+        if self._is_inherited() or not this.fail(error):
+            return
+        _log.warning("Step %d will not commit: %s", self._committed_step(), str(error) or repr(error))
+        if this.quorum is not None and not isinstance(error, CollectiveAborted):
+            self._abort.end(this.quorum.quorum_id, f"error in step {self._committed_step()}")
+
+    def _verify(self, this: Round) -> None:
+        """Run the checks that follow the step's collectives."""
+        try:
+            for check in self._commit_checks:
+                check()
+        except UsageError as error:
+            self._fail(this, UsageError(str(error)))
+            raise
+        confirm = getattr(self._pg, "confirm", None) if getattr(self._pg, "confirms_steps", False) else None
+        has_peers = self._formation.checks_steps and self._plan().replica_world_size > 1
+        if confirm is not None and has_peers and this.has_reduced and this.error is None:
+            try:
+                with self._phases.during(Phase.COLLECTIVE):
+                    confirm(self.current_step()).wait(self._options.timeout)
+            except CollectiveError as error:
+                self._fail(this, without_frames(error))
+
+    def _load(self, this: Round) -> None:
+        """Load the fetched state, if any. If that fails, the replica stays behind and its peers continue."""
+        state, this.state = this.state, None
+        if state is None:
+            return
+        if name := self._state.assigned_since(this.snapshot):
+            _log.info("The training loop assigned %r during the step; healing before the next step", name)
+            self._machine.heal_first()
+            return
+        try:
+            with self._phases.during(Phase.HEAL):
+                self._state.load(state)
+        except CheckpointError as error:
+            if not self._machine.loaded(this, succeeded=False):
+                raise
+            _log.warning("%s; trying again, from another source if there is one", error, exc_info=True)
+        else:
+            self._machine.loaded(this, succeeded=True)
+            _log.info("Healed: this replica is at step %d", self._committed_step())
+
+    def _discard(self, last: Round) -> None:
+        """End a step that never reached ``should_commit``."""
+        with self._phases.during(Phase.QUORUM):
+            error = last.formed.exception()
+        if last.quorum is not None:  # peers may wait for us in its collectives
+            self._abort.end(last.quorum.quorum_id, "the training loop started another step")
+            for work in last.pending:
+                if isinstance(work, ManagedWork):  # has ended with the quorum; who lent its buffers is told
+                    work.wait()
+        if error is None:
+            self._transport.disallow_checkpoint()
+        last.conclude()
+        self._state.fail()
+        if last.quorum is not None:
+            self._end_step(last.quorum)
+
+    def _request_stop(self, scope: StopScope, reason: str) -> None:
+        self._machine.stop.want(scope, reason)
+        self._membership.update_status(stops=self._machine.stop.wanted[0])
+
+    def _end_step(self, quorum: Quorum) -> bool:
+        """Return whether the members of this quorum have just agreed to stop."""
+        stop = self._machine.stop
+        if is_last := stop.step_over(quorum, self._is_alone()):
+            _log.info(
+                "Step %d was the last one: %s", self._committed_step(), stop.reason or "a stop was requested"
+            )
+            self._membership.update_status(stops=StopScope.NONE)
+            self._phases.expect_steps(False)
+        return is_last
+
+    def _is_alone(self) -> bool:
+        return self._membership.group_world_size == 1 and self._membership.lighthouse_is_away
+
+    def _is_inherited(self) -> bool:
+        """In a forked child, where locks may be taken for ever and the status is still the parent's."""
+        return os.getpid() != self._pid
+
+    def _check_owner(self) -> None:
+        if self._is_inherited():
+            raise UsageError(
+                f"this Manager belongs to process {self._pid}; a forked child, such as a data loader, "
+                "cannot use it"
+            )
+        if self._closed:
+            raise UsageError("this Manager is shut down")
+        self._membership.check_group()
+
+    def _last_round(self, what: str) -> Round:
+        """The step in progress, or the last one: asked for facts, not for work."""
+        self._check_owner()
+        if (this := self._machine.round) is None:
+            raise UsageError(f"{what} needs a quorum: call start_quorum first")
+        return this
+
+    def _this_round(self, what: str) -> Round:
+        this = self._last_round(what)
+        if this.concluded:
+            raise UsageError(f"{what} was called outside a step: call start_quorum first")
+        return this
+
+    def _call_later(self, delay_s: float, call: Callable[[], None]) -> None:
+        self._membership.call_later(delay_s, call)
+
+    def _update_status(self, phase: Phase, progress: int) -> None:
+        self._membership.update_status(phase=phase, progress=progress, step=self._committed_step())
+        self._progress.enter(phase)
+        if self._progress_bound is not None:
+            self._progress_bound.see(phase, self._committed_step())
+
+    def _bound_progress(self, timeout_s: float) -> None:
+        """Not at once: the train loop holds a lock."""
+        self._membership.call_later(0.0, partial(self._membership.bound_progress, timeout_s))

@@ -1,0 +1,324 @@
+"""The step state machine: when to reuse or request a quorum, heal, commit and stop.
+
+It does no I/O and reads no clock. ``driver`` (for the Manager and the simulator) and the torchft adapter pass
+in what happened and carry out the decisions::
+
+    next_round -> begin -> [replaces* -> plan -> adopt] -> [loaded] -> vote -> finish
+
+The training loop owns the machine. Only the methods in the section on requests run on the quorum thread.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from datetime import timedelta
+from enum import Enum
+from typing import Any, NamedTuple
+
+from procguard.client.step.heal_plan import RecoveryPlan, recovery_plan
+from procguard.client.step.process_group import Work
+from procguard.client.step.stop import StopAgreement
+from procguard.errors import CollectiveAborted, CollectiveMismatch, ProcGuardError, UsageError
+from procguard.wire.divergence import StateSum
+from procguard.wire.messages import Notice, Participant, Quorum, QuorumId, StopScope
+
+MISMATCHES_MAX = 3
+"""Mismatched collectives without a commit in between, after which the training loop is considered wrong."""
+LOADS_MAX = 3
+"""Consecutive failures of the user's ``load_state_dict``, after which the error is raised."""
+
+_FORMED: Future[None] = Future()
+_FORMED.set_result(None)
+
+
+class WorldSizeMode(Enum):
+    """How the number of replicas affects the global batch, as in torchft."""
+
+    DYNAMIC = 0
+    """The batch grows and shrinks with the quorum."""
+    FIXED_WITH_SPARES = 1
+    """``min_replica_size`` replicas contribute; further ones are spares and contribute zeros."""
+
+
+class StepOptions(NamedTuple):
+    """The Manager's arguments that affect a step."""
+
+    min_replica_size: int = 1
+    use_async_quorum: bool = True
+    world_size_mode: WorldSizeMode = WorldSizeMode.DYNAMIC
+    init_sync: bool = True
+    timeout: timedelta = timedelta(seconds=60)
+    quorum_timeout: timedelta = timedelta(minutes=10)
+    quorum_retries: int = 0
+    max_retries: int | None = None
+    learns_progress: bool = False
+    """``progress_timeout`` is "auto"."""
+    may_differ: tuple[str, ...] = ()
+    authenticates: bool = False
+    """The connection to the lighthouse is encrypted, so a quorum can carry a secret."""
+
+
+class Terms(NamedTuple):
+    """What a step asks of its quorum. Peers learn of a change only through a new request."""
+
+    allow_heal: bool = True
+    shrink_only: bool = False
+    settings: tuple[Any, ...] = ()
+
+
+@dataclass
+class Round:
+    """One attempt at a step. Fields are grouped by the thread that writes them."""
+
+    # Set before the round begins.
+    terms: Terms
+    timeout: timedelta
+    state_sum: StateSum | None = None
+    """The checksum of this replica's state, if a comparison is due."""
+    reuses: bool = False
+    """This rank can reuse the last quorum. The ranks of a group must still agree on that."""
+    may_stand: bool = True
+    """A standing quorum would be reusable, judging by the last step."""
+    blocks: bool = False
+    """The training loop waits for the quorum and heals before it computes."""
+    may_read_state: bool = True
+    """The training loop is blocked, or guards its state itself, so the quorum thread may read the state."""
+    queued: Any = None
+    """The ``QueuedWork`` that must finish before the state is read."""
+
+    # The quorum thread's until ``formed`` completes, then the training loop's.
+    number: int = 0
+    """Numbers the quorum request, equally on all ranks of a group."""
+    broken: int = 0
+    """Quorums of this round that failed before their use."""
+    quorum: Quorum | None = None
+    plan: RecoveryPlan | None = None
+    behind: bool = False
+    """This replica has yet to load a peer's state."""
+    snapshot: dict[str, Any] | Exception | None = None
+    """This replica's state as read at the start of the step."""
+    state: Any = None
+    """Fetched and verified, not yet loaded."""
+
+    # The training loop's, including its backward pass.
+    is_known: bool = False
+    """The quorum has formed and is in use."""
+    contributors: tuple[int, ...] | None = None
+    pending: list[Work] = field(default_factory=list)
+    has_reduced: bool = False
+    has_healed: bool = False
+    has_committed: bool = False
+
+    # Any thread's, through the four methods below.
+    formed: Future[None] = _FORMED
+    standing: bool = False
+    """The step runs in the standing quorum, without a request."""
+    in_use: bool = False
+    error: Exception | None = None
+    """The first error of this step, which prevents its commit."""
+    concluded: bool = False
+    _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
+
+    def fail(self, error: Exception) -> bool:
+        """Record an error. Returns False if the round has already failed or concluded."""
+        with self._lock:
+            if self.concluded or self.error is not None:
+                return False
+            self.error = error
+            return True
+
+    def use(self) -> Future[None]:
+        """Return the future of the quorum, which cannot be replaced from now on."""
+        with self._lock:
+            self.in_use = True
+            return self.formed
+
+    def reopen(self, request: Callable[[Round], Future[None]]) -> bool:
+        """Request a quorum in place of the standing one, unless that has been used."""
+        with self._lock:
+            if not self.standing or self.in_use or self.concluded or self.error is not None:
+                return False
+            self.standing = self.reuses = False
+            self.quorum = self.plan = None
+            self.formed = request(self)
+            return True
+
+    def conclude(self) -> Exception | None:
+        """Close the round to further errors, and return the first one."""
+        with self._lock:
+            self.concluded = True
+            self.snapshot = None
+            self.pending.clear()  # releases the gradients
+            return self.error
+
+
+class StepMachine:
+    """Decides the steps of one rank."""
+
+    def __init__(self, options: StepOptions, replica_id: str, group_rank: int, group_size: int) -> None:
+        self.options = options
+        self.is_grouped = group_size > 1
+        self._replica_id, self._group_rank, self._group_size = replica_id, group_rank, group_size
+        self.round: Round | None = None
+        """The current or most recent round."""
+        self.steps_begun = 0
+        self.stop = StopAgreement(replica_id)
+        self._mismatches = self._failed_loads = 0
+        self._heals_first = False
+        self._last: tuple[Quorum, RecoveryPlan] | None = None
+        """The last quorum that was adopted. Owned by the quorum thread."""
+
+    # --- reuse or request ---------------------------------------------------------------------------
+
+    def next_round(
+        self, terms: Terms, timeout: timedelta, *, is_valid: bool, state_sum: StateSum | None = None
+    ) -> Round:
+        """Plan the next step. Unless the result is ``standing``, the caller must request a quorum.
+
+        A quorum is reused only after a step that committed in it and needed every member. Otherwise nothing
+        shows that the others will come.
+
+        Args:
+            is_valid: the last quorum's lease holds, and no notification has invalidated it.
+        """
+        this, last = Round(terms, timeout, state_sum), self.round
+        this.behind = last is None or last.behind  # until a quorum says otherwise
+        if last is not None and last.has_committed and last.quorum is not None:
+            this.may_stand = last.has_reduced or len(last.quorum.participants) == 1
+            is_unchanged = terms == last.terms and state_sum is None
+            this.reuses = this.may_stand and is_valid and is_unchanged and last.quorum.formation > 0
+            if this.reuses and not self.is_grouped:
+                this.standing = True
+                this.number, this.quorum, this.plan = last.number, last.quorum, last.plan
+        this.blocks = not self.options.use_async_quorum or (self._heals_first and not this.reuses)
+        return this
+
+    def begin(self, this: Round) -> None:
+        """Make a planned round the current one."""
+        self.round = this
+        self.steps_begun += 1
+
+    def state_replaced(self) -> None:
+        """The state came from elsewhere, so the next step must request a quorum and heal if necessary."""
+        if self.round is not None:
+            self.round.has_committed = False
+
+    # --- requests, on the quorum thread -------------------------------------------------------------
+
+    def replaces(self, this: Round, broken: Quorum) -> bool:
+        """Return whether to request another quorum in place of one that failed before its use.
+
+        That costs no step, because nothing has been computed in it. The ranks of a group cannot do so
+        independently, and vote the step down together instead.
+        """
+        this.broken += 1
+        if self.is_grouped:
+            this.fail(CollectiveAborted("the quorum was broken before its use", broken.quorum_id.packed))
+        return not self.is_grouped
+
+    def plan(self, this: Round, quorum: Quorum, own: tuple[int, int]) -> RecoveryPlan:
+        """Return who heals from whom, given this rank's ``(step, committed_in)``."""
+        if self._last is not None and is_same_formation(quorum, self._last[0]):
+            return self._last[1]  # the group is reusing it, and is further than the quorum says
+        me, size = self._replica_id, self._group_size
+        for participant in quorum.participants:
+            if len(participant.ranks) != size:
+                raise UsageError(
+                    f"replica {participant.replica_id} has {len(participant.ranks)} ranks, replica {me} has "
+                    f"{size}: give all replica groups the same WORLD_SIZE"
+                )
+        init_sync = self.options.init_sync and this.terms.allow_heal  # else no replica would serve the state
+        plan = recovery_plan(quorum, me, self._group_rank, init_sync)
+        ours = quorum.participants[plan.replica_rank]
+        if self.is_grouped and (ours.step, ours.committed_in) != own and not plan.is_behind:
+            raise ProcGuardError(
+                f"rank {self._group_rank} of replica {me} is at step {own[0]}, another rank of it at step "
+                f"{ours.step}, and no other replica has a newer state to heal from: start all ranks from one "
+                "checkpoint"
+            )
+        return plan
+
+    def adopt(self, this: Round, quorum: Quorum, plan: RecoveryPlan) -> None:
+        """Run the round in this quorum."""
+        self._last = quorum, plan
+        this.plan, this.behind = plan, plan.is_behind
+        this.quorum = quorum  # before the caller reads ``error``: a thread that sets that reads this next
+
+    def forgo(self, this: Round, ours: Participant, failures: Sequence[Notice] | None) -> None:
+        """Make this round the last one, in a stand-in quorum, because a stop cannot wait for a real one.
+
+        Args:
+            failures: all failures so far, if every live peer is waiting too. The peers that have the last
+                step's state then count as members, so that only the first of them saves it. Otherwise each
+                replica saves: two checkpoints are better than none.
+        """
+        members = [ours]
+        if failures is not None and self._last is not None and ours.stops is StopScope.GROUP:
+            last, plan = self._last
+            gone = {(each.replica_id, each.incarnation) for each in failures}
+            peer = ours._replace(stops=StopScope.NONE, stop_reason="")
+            for each in (last.participants[rank] for rank in plan.contributors if rank != plan.replica_rank):
+                if (each.replica_id, each.incarnation) not in gone:
+                    members.append(peer._replace(replica_id=each.replica_id, incarnation=each.incarnation))
+        quorum = Quorum(QuorumId(0, 0), "", tuple(sorted(members, key=lambda each: each.replica_id)))
+        this.plan = recovery_plan(quorum, ours.replica_id, self._group_rank, init_sync=False)
+        this.quorum = quorum
+
+    # --- heal ---------------------------------------------------------------------------------------
+
+    def heal_first(self) -> None:
+        """The training loop assigns state during steps, so it must heal before them from now on."""
+        self._heals_first = True
+
+    def loaded(self, this: Round, *, succeeded: bool) -> bool:
+        """Record an attempt to load the fetched state. Returns whether training can continue."""
+        self._failed_loads = 0 if succeeded else self._failed_loads + 1
+        this.behind, this.has_healed = not succeeded, succeeded
+        return self._failed_loads < LOADS_MAX
+
+    # --- commit -------------------------------------------------------------------------------------
+
+    def contributors(self, this: Round) -> tuple[int, ...]:
+        """Return the replica ranks whose gradients count."""
+        if this.contributors is None:
+            plan, options = this.plan, self.options
+            assert plan is not None
+            ranks = plan.contributors
+            if this.terms.allow_heal and not options.use_async_quorum:  # they have healed before the step
+                ranks = tuple(sorted({*range(plan.replica_world_size)} - {*plan.waiting}))
+            if options.world_size_mode is WorldSizeMode.FIXED_WITH_SPARES:
+                ranks = ranks[: options.min_replica_size]
+            this.contributors = ranks
+        return this.contributors
+
+    def vote(self, this: Round) -> bool:
+        """Conclude the round and return whether it can commit on this rank."""
+        error, plan = this.conclude(), this.plan
+        assert plan is not None
+        # In the first step, one replica contributes and the others only load its state.
+        present = plan.replica_world_size if plan.initial else len(self.contributors(this))
+        return error is None and not this.behind and present >= self.options.min_replica_size
+
+    def finish(self, this: Round, commits: bool) -> None:
+        """Record the group's decision."""
+        this.has_committed = commits
+        self._mismatches = 0 if commits else self._mismatches + isinstance(this.error, CollectiveMismatch)
+
+    def check_retries(self, this: Round, failures: int) -> None:
+        """Raise if training should not continue after this many consecutive failed steps."""
+        if self._mismatches >= MISMATCHES_MAX:
+            self._mismatches = 0
+            raise UsageError(f"the replicas repeatedly called different collectives: {this.error}")
+        if (allowed := self.options.max_retries) is not None and failures > allowed:
+            raise ProcGuardError(
+                f"{failures} steps in a row did not commit, more than max_retries={allowed} allows; the last "
+                f"error was: {this.error}"
+            )
+
+
+def is_same_formation(one: Quorum, other: Quorum) -> bool:
+    """Return whether both are the same formation of a standing quorum."""
+    return one.formation > 0 and (one.quorum_id, one.formation) == (other.quorum_id, other.formation)
