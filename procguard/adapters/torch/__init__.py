@@ -21,6 +21,7 @@ from procguard.adapters.torch.ddp import DistributedDataParallel
 from procguard.adapters.torch.elastic_loader import ElasticLoader
 from procguard.adapters.torch.elastic_sampler import ElasticSampler
 from procguard.adapters.torch.group import ProcessGroupGloo, ProcessGroupNCCL
+from procguard.adapters.torch.micro_batches import MicroBatches
 from procguard.adapters.torch.optimizer import Optimizer
 from procguard.adapters.torch.preparation import prepare
 from procguard.adapters.torch.prepared import PreparedModel
@@ -33,6 +34,7 @@ __all__ = [
     "ElasticLoader",
     "ElasticSampler",
     "Manager",
+    "MicroBatches",
     "Optimizer",
     "OptimizerWrapper",
     "PreparedModel",

@@ -11,7 +11,7 @@ A share may begin in one epoch and end in the next, so every batch is full.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any, NamedTuple
 
@@ -50,14 +50,19 @@ class BatchOrder(NamedTuple):
         """Epochs of which every sample lies before this share."""
         return share * self.share_size // self.dataset_size
 
-    def samples(self, place: Place) -> list[int]:
-        """Indices into the dataset."""
-        batch = (place.share * self.group_world_size + self.group_rank) * self.batches_per_step + place.part
-        start, found = batch * self.batch_size, list[int]()
+    def number(self, place: Place) -> int:
+        """Return the job-wide index of a batch."""
+        return (place.share * self.group_world_size + self.group_rank) * self.batches_per_step + place.part
+
+    def samples(
+        self, place: Place, of_epoch: Callable[[int, int, int], list[int]] | None = None
+    ) -> list[int]:
+        """Return indices into the dataset. ``of_epoch(epoch, first, end)`` replaces the built-in order."""
+        start, found = self.number(place) * self.batch_size, list[int]()
         while len(found) < self.batch_size:
             epoch, first = divmod(start + len(found), self.dataset_size)
             missing = self.batch_size - len(found)
-            found += self._of_epoch(epoch, first, first + missing)
+            found += (of_epoch or self._of_epoch)(epoch, first, first + missing)
         return found
 
     def after(self, place: Place, participants: int) -> Place:
@@ -86,8 +91,9 @@ class ReadAhead:
     keep or to drop.
     """
 
-    def __init__(self, order: BatchOrder) -> None:
-        self._order = order
+    def __init__(self, samples: Callable[[Place], list[int]], after: Callable[[Place, int], Place]) -> None:
+        self._samples = samples
+        self._after = after
         self._under_way: deque[Place] = deque()
         self._next = Place(0)
         self._participants = 1
@@ -96,14 +102,14 @@ class ReadAhead:
         while True:
             place = self._next
             self._under_way.append(place)
-            self._next = self._order.after(place, self._participants)
-            yield self._order.samples(place)
+            self._next = self._after(place, self._participants)
+            yield self._samples(place)
 
     def aim(self, wanted: Place, participants: int, kept: dict[Place, Any]) -> None:
         """Read on from this batch, leaving out what is under way or ``kept``."""
         self._participants = participants
         while wanted in self._under_way or wanted in kept:
-            wanted = self._order.after(wanted, participants)
+            wanted = self._after(wanted, participants)
         self._next = wanted
 
     def forget(self) -> None:

@@ -71,7 +71,7 @@ class Bucket:
         part, gradient = self._parts[index], local(gradient)
         is_there = gradient is not None and gradient.data_ptr() == part.data_ptr()
         with torch.no_grad():
-            if gradient is None:
+            if gradient is None or scale == 0:  # multiplying would keep NaNs
                 part.zero_()
                 self._unused.append(index)
             elif not is_there or scale != 1:

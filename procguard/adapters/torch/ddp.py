@@ -81,6 +81,7 @@ class DistributedDataParallel(nn.Module):
         """What was trained at first, and what else is now: so replicas have the same buckets whatever they
         have been through."""
         self._own_reduced()
+        loop_of(manager).device = self._reduced[0].device
         self._layout: list[tuple[object, ...]] = []
         self._buckets: list[Bucket] = []
         self._places: dict[int, tuple[int, int]] = {}
@@ -278,6 +279,7 @@ class DistributedDataParallel(nn.Module):
         layout = layout_of(self._reduced)
         if layout != self._layout:
             self._layout = layout
+            loop_of(self._manager).device = self._reduced[0].device
             self._buckets = buckets_of(
                 self._reduced, FIRST_BUCKET_MB * MEBIBYTE, self._bucket_cap_bytes, self._tracks_use
             )

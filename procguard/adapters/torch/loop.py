@@ -3,10 +3,23 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from procguard.errors import ProcGuardError
+
+
+class Share(NamedTuple):
+    """This replica's part in a step whose samples are not divided equally."""
+
+    step: int
+    """The value of ``steps_begun`` in that step."""
+    weight: float
+    """Factor for this replica's gradients. The weights of all replicas sum to 1."""
+    portion: float
+    """Fraction of the loss terms, such as tokens, that this replica computes."""
+    is_required: bool
+    """Whether the step must not commit without these samples."""
 
 
 @dataclass
@@ -18,6 +31,9 @@ class Loop:
     """Number of ranks in the replica that receive different batches."""
     batch_step: int | None = None
     """The step that a batch started, until ``zero_grad`` is called in it."""
+    share: Share | None = None
+    device: Any = "cpu"
+    """Where the operands of collectives must be."""
 
 
 _loops: WeakKeyDictionary[Any, Loop] = WeakKeyDictionary()
@@ -26,6 +42,15 @@ _loops: WeakKeyDictionary[Any, Loop] = WeakKeyDictionary()
 def loop_of(manager: Any) -> Loop:
     """Return the shared record of a Manager."""
     return _loops.get(manager) or _loops.setdefault(manager, Loop())
+
+
+def share_of(manager: Any) -> Share:
+    """Return this replica's part in the current step. Waits for the quorum."""
+    share, step = loop_of(manager).share, manager.steps_begun()
+    if share is not None and share.step == step:
+        return share
+    equal = 1 / max(1, manager.num_participants())
+    return Share(step, equal, equal, is_required=False)
 
 
 def begin_step_for_batch(manager: Any) -> None:

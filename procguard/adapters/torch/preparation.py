@@ -13,7 +13,8 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 from procguard.adapters.torch.ddp import wrapper_of
-from procguard.adapters.torch.elastic_loader import COPIED, ElasticLoader
+from procguard.adapters.torch.elastic_loader import ElasticLoader
+from procguard.adapters.torch.indexed_source import COPIED
 from procguard.adapters.torch.optimizer import Optimizer, Schedule
 from procguard.adapters.torch.parallelism import Parallelism, fsdp_modules, parallelism_of
 from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, foreign_parameter
@@ -38,6 +39,8 @@ def prepare(
     *,
     batches_per_step: int = 1,
     seed: int | None = None,
+    global_batch_size: int | None = None,
+    seed_micro_batches: bool = False,
     **manager_arguments: Any,
 ) -> tuple[Manager, PreparedModel, Optimizer, Any]:
     """Join a fault-tolerant job. Call on every rank, from the main thread.
@@ -65,6 +68,10 @@ def prepare(
         batches_per_step: number of batches accumulated per step. Gradients are averaged across replicas after
             the last one.
         seed: seed of the sample order. Default: that of the loader's ``DistributedSampler``, or 0.
+        global_batch_size: samples per step over all replicas. Each step then trains on the same samples,
+            however many replicas are alive. Loop over ``loader.micro_batches()`` in each step.
+        seed_micro_batches: seed the random number generators for each batch, so that dropout and data
+            augmentation do not depend on which rank computes it.
         manager_arguments: passed to ``Manager``. The defaults are ``min_replica_size=1``,
             ``use_async_quorum=False``, ``check_state_every=1000`` and a ``timeout`` of 10 minutes. Use
             ``state_dict`` and ``load_state_dict`` for additional state, such as a ``GradScaler``.
@@ -75,10 +82,15 @@ def prepare(
     Raises:
         UsageError: the arguments would not train the same model as a single process.
     """
-    if loader is None and (batches_per_step != 1 or seed is not None):
-        raise UsageError(
-            "batches_per_step and seed require a loader; accumulate with model.no_sync() instead"
-        )
+    options: dict[str, Any] = {
+        "batches_per_step": batches_per_step,
+        "seed": seed,
+        "global_batch_size": global_batch_size,
+        "seed_micro_batches": seed_micro_batches,
+    }
+    given = [name for name, value in options.items() if value != prepare.__kwdefaults__[name]]  # type: ignore[index]
+    if loader is None and given:
+        raise UsageError(f"{given[0]} requires a loader; pass one, or accumulate with model.no_sync()")
     device = _validate(model, optimizer)
     if device.type == "cuda":
         torch.cuda.set_device(device)
@@ -93,7 +105,7 @@ def prepare(
     try:
         manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
         manager.register_state_dict_fn("optimizer", optimizer.load_state_dict, optimizer.state_dict)
-        elastic = None if loader is None else _elastic(manager, loader, parallelism, batches_per_step, seed)
+        elastic = None if loader is None else _elastic(manager, loader, parallelism, **options)
         wrapped = PreparedModel(manager, model, parallelism.local_group, elastic.sampler if elastic else None)
         return manager, wrapped, PreparedOptimizer(manager, optimizer, scheduler, wrapped), elastic
     except BaseException:
@@ -163,20 +175,20 @@ def _broadcast_unsharded(model: nn.Module) -> None:
 
 
 def _elastic(
-    manager: Manager, loader: DataLoader[Any], ranks: Parallelism, batches_per_step: int, seed: int | None
+    manager: Manager, loader: DataLoader[Any], ranks: Parallelism, seed: int | None, **options: Any
 ) -> ElasticLoader:
     sampler: Any = getattr(loader, "sampler", None)
     if type(sampler) is DistributedSampler:  # ElasticLoader divides the data instead
         seed = sampler.seed if seed is None else seed
-        options = {name: getattr(loader, name) for name in COPIED}
-        loader = DataLoader(loader.dataset, loader.batch_size, sampler.shuffle, **options)
+        copied = {name: getattr(loader, name) for name in COPIED}
+        loader = DataLoader(loader.dataset, loader.batch_size, sampler.shuffle, **copied)
     return ElasticLoader(
         manager,
         loader,
         seed=seed or 0,
-        batches_per_step=batches_per_step,
         group_rank=ranks.data_rank,
         group_world_size=ranks.data_ranks,
+        **options,
     )
 
 

@@ -7,8 +7,8 @@ from typing import Any
 import torch
 from torch import nn
 
+from procguard.adapters.torch.batch_schedule import BatchSchedule
 from procguard.adapters.torch.ddp import DistributedDataParallel
-from procguard.adapters.torch.elastic_sampler import ElasticSampler
 from procguard.adapters.torch.optimizer import Optimizer, Schedule
 from procguard.client.checkpoint.shards import is_dtensor, local
 from procguard.client.manager import Manager
@@ -26,7 +26,7 @@ class PreparedModel(DistributedDataParallel):
     _manager: Manager
 
     def __init__(
-        self, manager: Manager, module: nn.Module, local_group: Any, sampler: ElasticSampler | None
+        self, manager: Manager, module: nn.Module, local_group: Any, sampler: BatchSchedule | None
     ) -> None:
         super().__init__(manager, module)
         self.training = module.training
@@ -115,8 +115,8 @@ class PreparedOptimizer(Optimizer):
             )
         if sampler is not None and not sampler.has_all_batches:
             return (
-                f"optimizer.step() was called before the step had its {sampler.order.batches_per_step} "
-                "batches; call it once per batches_per_step batches"
+                f"optimizer.step() was called before the step had its {sampler.batches_in_step} "
+                "batches; call it once after each loop over loader.micro_batches()"
             )
         if self._model.has_reduced():
             for group in self.param_groups:

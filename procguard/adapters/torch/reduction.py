@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from procguard.adapters.torch.bucket import Bucket
+from procguard.adapters.torch.loop import share_of
 from procguard.adapters.torch.running_statistics import RunningStatistics
 from procguard.errors import ProcGuardError, UsageError, without_frames
 
@@ -128,7 +129,7 @@ class Reduction:
             self.gives_frozen = not self._manager.is_participating()
             if self.gives_frozen and self._manager.batch_number() is not None:
                 raise ProcGuardError("this replica could not heal, so the average would lack its gradients")
-            return 1 / max(1, self._manager.num_participants())
+            return share_of(self._manager).weight
         except UsageError:
             raise
         except Exception as error:  # noqa: BLE001  # no quorum, or a lost rank: should_commit raises it again

@@ -31,7 +31,7 @@ from procguard.adapters.torch import (
     prepare,
 )
 from procguard.errors import UsageError
-from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of
+from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of, token_losses
 from tests.nursery import serve
 
 
@@ -150,6 +150,55 @@ def kill_and_rejoin(mode, asynchronous, order, accumulation, checkpointing, dies
 def rejoin(**arguments):
     await_file("trained alone")
     return kill_and_rejoin(**arguments)
+
+
+def fixed_batch(mode, shares, tokens, asynchronous, dies=False):
+    """Train with a fixed global batch: two replicas, then one after a kill, then two for three more steps."""
+    model = distribute(Net(replica()), mode)
+    sgd, scheduler = optimizer_of(model)
+    state = {"shared": 0}
+    if replica():
+        await_file("first joined" if dies else "trained alone")
+    manager, model, optimizer, loader = prepare(
+        model,
+        sgd,
+        DataLoader(range(SAMPLES), 2),
+        scheduler,
+        global_batch_size=2 * shares * (1 if mode == "tp" else dist.get_world_size()),
+        seed_micro_batches=tokens,
+        use_async_quorum=asynchronous,
+        state_dict=state.copy,
+        load_state_dict=state.update,
+    )
+    Path("first joined" if not replica() else "victim joined" if dies else "victim rejoined").touch()
+    await_file("victim joined")
+    losses = []
+    while state["shared"] < 6:
+        optimizer.zero_grad()
+        batches, total = loader.micro_batches(), 0.0
+        if tokens:
+            divisor = batches.loss_divisor(sum((1 + batch % 4).sum() for batch in batches.peek()))
+        for batch in batches:
+            loss = (
+                token_losses(model, batch).sum() / divisor if tokens else loss_of(model, batch) / len(batches)
+            )
+            if dies and state["shared"] == 3 and dist.get_rank() == dist.get_world_size() - 1:
+                os.kill(os.getpid(), signal.SIGKILL)
+            loss.backward()
+            total += loss.detach()
+        total = batches.average(total)
+        model.clip_grad_norm_(MAX_NORM)
+        if optimizer.step():
+            losses.append(total)
+            state["shared"] += manager.num_participants() == 2
+            if manager.num_participants() == 1 and state["shared"] == 3:
+                Path("trained alone").touch()
+                await_file("victim rejoined")
+        if manager.num_participants() == 1:
+            time.sleep(0.1)  # as in kill_and_rejoin
+    result = {"weights": weights(model), "losses": losses}
+    manager.shutdown()
+    return result
 
 
 def resumable(steps, with_loader):

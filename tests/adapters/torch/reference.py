@@ -62,3 +62,30 @@ def train(steps):
         optimizer.step()
         scheduler.step()
     return torch.cat([each.detach().flatten() for each in model.parameters()]), norms
+
+
+def token_losses(model, indices):
+    """Return one loss per token. Sample i has 1 + i % 4 tokens, and its input passes through dropout."""
+    inputs = torch.randn(SAMPLES, WIDTH, generator=torch.Generator().manual_seed(1))[indices]
+    errors = model(nn.functional.dropout(inputs, 0.3)) - inputs[:, :4].sin()
+    return errors.square()[torch.arange(4) <= torch.as_tensor(indices)[:, None] % 4]
+
+
+def train_on_tokens(steps, batch_size):
+    """Like ``train``, with micro-batch n seeded with n. Return the weights and the losses."""
+    model, losses, number = Net(), [], 0
+    optimizer, scheduler = optimizer_of(model)
+    for indices in steps:
+        optimizer.zero_grad()
+        terms = []
+        for batch in torch.tensor(indices).split(batch_size):
+            torch.manual_seed(number)
+            terms.append(token_losses(model, batch))
+            number += 1
+        loss = torch.cat(terms).mean()
+        loss.backward()
+        losses.append(loss.item())
+        nn.utils.clip_grad_norm_(model.parameters(), MAX_NORM)
+        optimizer.step()
+        scheduler.step()
+    return torch.cat([each.detach().flatten() for each in model.parameters()]), losses

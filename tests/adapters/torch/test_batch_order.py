@@ -123,7 +123,7 @@ def test_shuffled_epochs_differ_and_follow_from_the_seed() -> None:
 
 def test_reading_ahead_follows_a_change_and_reads_nothing_twice() -> None:
     order = BatchOrder(dataset_size=100, batch_size=1, shuffle=False)
-    ahead = ReadAhead(order)
+    ahead = ReadAhead(order.samples, order.after)
     reads = iter(ahead)
 
     def read(count: int) -> list[int]:

@@ -16,7 +16,7 @@ from tests.replicas import World
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
-from torch.utils.data import DataLoader, IterableDataset, WeightedRandomSampler  # noqa: E402
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset  # noqa: E402
 
 from procguard.adapters.torch import (  # noqa: E402
     DistributedDataParallel,
@@ -31,7 +31,7 @@ class Steps:
 
     def __init__(self, rank: int | None = 0, participants: int = 1) -> None:
         self.rank, self.participants = rank, participants
-        self.committed = self.begun = 0
+        self.committed = self.begun = self.step = 0
         self.in_step = False
         self.has_healed = True
         self.errors: list[Exception] = []
@@ -43,7 +43,11 @@ class Steps:
     def should_commit(self, commits: bool = True) -> bool:
         self.in_step = False
         self.committed += self.participants * commits
+        self.step += commits
         return commits
+
+    def current_step(self) -> int:
+        return self.step
 
     def is_in_step(self) -> bool:
         return self.in_step
@@ -86,7 +90,7 @@ def test_each_step_gets_its_own_batch_whatever_workers_have_read(workers: int) -
         batches = [loader.take().tolist() for _ in range(2)]
         assert batches == [[at % 1_000, (at + 1) % 1_000] for at in (first, first + 2)]
         manager.should_commit(random.random() < 0.8)
-    assert len(loader._kept) < 20
+    assert len(loader._source._kept) < 20
 
 
 class BadDisk:
@@ -185,6 +189,17 @@ def test_loops_that_would_lose_samples_are_refused() -> None:
         loader.take()
 
 
+class Unrepeatable:
+    def __init__(self):
+        self.random = Random(0)
+
+    def __len__(self):
+        return 40
+
+    def __iter__(self):
+        return iter(self.random.sample(range(40), 40))
+
+
 class Endless(IterableDataset):  # type: ignore[misc]
     def __iter__(self) -> Any:
         return iter(range(3))
@@ -195,8 +210,10 @@ class Endless(IterableDataset):  # type: ignore[misc]
     [
         (lambda: [[1, 2], [3, 4]], "list.*DataLoader"),
         (lambda: DataLoader(Endless()), "Endless is an IterableDataset"),
-        (lambda: numbers(4, 2, sampler=WeightedRandomSampler([1.0] * 4, 4)), "WeightedRandomSampler"),
-        (lambda: DataLoader(range(4), batch_sampler=[[1]]), "list.*batch_size"),
+        (lambda: numbers(4, 2, sampler=DistributedSampler(range(4), 2, 0)), "DistributedSampler.*2 ranks"),
+        (lambda: numbers(4, 2, sampler=iter(range(4))), "__len__"),
+        (lambda: numbers(4, 2, sampler=["a", "b"]), "integer"),
+        (lambda: numbers(40, 2, sampler=Unrepeatable()), "Unrepeatable.*set_epoch"),
         (lambda: DataLoader(range(4), batch_size=None), "batch_size"),
         (lambda: numbers(0, 2), "dataset_size is 0"),
     ],

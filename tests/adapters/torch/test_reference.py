@@ -77,6 +77,37 @@ def test_weights_after_a_kill_and_a_rejoin(
     assert all(each["weights"] == results[0]["weights"] and not each["diverged"] for each in results)
 
 
+@pytest.mark.parametrize(
+    ("mode", "ranks", "shares", "tokens", "asynchronous"),
+    [
+        ("plain", 1, 5, False, True),
+        ("plain", 1, 1, True, False),  # one replica has no samples
+        ("fsdp", 2, 3, True, False),
+        pytest.param("plain", 2, 3, True, True, marks=pytest.mark.chaos),
+        pytest.param("ddp", 2, 3, False, False, marks=pytest.mark.chaos),
+        pytest.param("tp", 2, 3, True, False, marks=pytest.mark.chaos),
+    ],
+)
+def test_a_fixed_global_batch_is_independent_of_failures(job, mode, ranks, shares, tokens, asynchronous):
+    options = {"mode": mode, "shares": shares, "tokens": tokens, "asynchronous": asynchronous}
+    survivor = job.start("fixed_batch", 0, ranks, **options)
+    victim = job.start("fixed_batch", 1, ranks, dies=True, **options)
+    job.wait(victim[-1:])
+    assert victim[-1].code == -9, job.logs()
+    job.kill(victim)
+    results = job.results(survivor + job.start("fixed_batch", 1, ranks, **options))
+
+    size, losses = 2 * shares * (1 if mode == "tp" else ranks), results[0]["losses"]
+    steps = [[(size * step + i) % reference.SAMPLES for i in range(size)] for step in range(len(losses))]
+    if tokens:
+        expected, expected_losses = reference.train_on_tokens(steps, 2)
+        assert losses == pytest.approx(expected_losses, rel=1e-4)
+    else:
+        expected = reference.train(steps)[0]
+    for result in results:
+        assert_weights(result["weights"], expected)
+
+
 @pytest.mark.parametrize("with_loader", [True, False])
 def test_resume_from_a_sharded_checkpoint(job, with_loader):
     for steps in (2, 4):

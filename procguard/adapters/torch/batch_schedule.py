@@ -1,0 +1,214 @@
+"""Decides which batches of the job a rank takes in each step.
+
+The step's quorum assigns the batches, so taking the first batch starts the step.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Callable, Iterator
+from typing import Protocol
+
+from procguard.adapters.torch.batch_order import BatchOrder, Place
+from procguard.adapters.torch.global_batch import GlobalBatch
+from procguard.adapters.torch.loop import Share, begin_step_for_batch, loop_of
+from procguard.errors import ProcGuardError, UsageError
+
+SEED_MAX = 2**32 - 1
+
+
+class Steps(Protocol):
+    """The Manager methods that data loading uses."""
+
+    def start_quorum(self) -> None: ...
+
+    def is_in_step(self) -> bool: ...
+
+    def steps_begun(self) -> int: ...
+
+    def current_step(self) -> int: ...
+
+    def batches_committed(self) -> int: ...
+
+    def batch_number(self) -> int | None: ...
+
+    def num_participants(self) -> int: ...
+
+    def is_participating(self) -> bool: ...
+
+    def report_error(self, error: Exception) -> None: ...
+
+    def require_alike(self, description: str) -> Callable[[], None]: ...
+
+
+class BatchSchedule:
+    """Tracks the batches of the current step, independently of where their samples come from.
+
+    Attributes:
+        order: the sizes and the seed.
+        global_batch: how a fixed global batch is divided, or None if it grows with the number of replicas.
+        step_places: the positions of this rank's batches in the latest step.
+        step_shares: the shares of all replicas in the latest step.
+        contributes: False if the batches of the latest step are placeholders whose gradients do not count.
+    """
+
+    def __init__(self, manager: Steps, order: BatchOrder, global_batch_size: int | None, data: str) -> None:
+        _check(order)
+        self.order = order
+        self.manager = manager
+        self.global_batch = None if global_batch_size is None else GlobalBatch.of(global_batch_size, order)
+        loop_of(manager).data_ranks = order.group_world_size
+        # Replicas of different releases compare this text, so it must not change for the default options.
+        description = f"data: {order._replace(group_rank=0)}{data}"
+        if global_batch_size is not None:
+            description += f", global_batch_size={global_batch_size}"
+        weakref.finalize(self, manager.require_alike(description)).atexit = False
+        self.step_places: list[Place] = []
+        self.step_shares = range(0)
+        self.contributes = False
+        self._step = 0
+        """The value of ``steps_begun`` in the latest step."""
+        self._taken = 0
+        self._committed_before = 0
+
+    @property
+    def epoch(self) -> int:
+        """The number of epochs whose samples have all been committed."""
+        if self.global_batch is None:
+            return self.order.epochs_before(self.manager.batches_committed())
+        return self.order.epochs_before(self.manager.current_step() * self.global_batch.shares)
+
+    @property
+    def batches_in_step(self) -> int:
+        """The number of batches that this rank takes in the latest step."""
+        return len(self.step_places)
+
+    @property
+    def batches_left(self) -> int:
+        """The number of batches that the latest step has yet to take."""
+        return len(self.step_places) - self._taken
+
+    @property
+    def has_all_batches(self) -> bool:
+        """Whether the latest step has taken all of its batches."""
+        return not self.batches_left
+
+    def places(self) -> Iterator[Place]:
+        """Yield the positions of this rank's batches until the end of the epoch.
+
+        A replica that heals continues in its peers' epoch. If it heals at the end of a step, it may enter
+        that epoch twice.
+        """
+        epoch = self.epoch
+        while self._is_serving_step() or self.epoch == epoch:
+            place = self.take()
+            epoch = self.epoch  # the peers' epoch, if this replica has healed
+            yield place
+
+    def begin(self) -> None:
+        """Start a step if none is in progress, and assign its batches.
+
+        Raises:
+            UsageError: the previous step skipped batches, or this step already has all of its batches.
+            QuorumTimeout: no quorum formed in time.
+        """
+        manager = self.manager
+        if not manager.is_in_step():
+            self._check_last_step()
+            begin_step_for_batch(manager)
+        if manager.steps_begun() != self._step:
+            self._enter_step()
+        elif self.has_all_batches:
+            raise UsageError(
+                f"this step has had its {self.batches_in_step} batches ({self._option}) and has not ended. "
+                "If a DataLoader with workers reads ahead, wrap it in ElasticLoader; if the step was "
+                "abandoned, start another with manager.start_quorum()"
+            )
+
+    def take(self) -> Place:
+        """Call ``begin``, and return the position of the next batch."""
+        self.begin()
+        self._taken += 1
+        return self.step_places[self._taken - 1]
+
+    def after(self, place: Place, participants: int) -> Place:
+        """Predict the next batch of this rank, assuming that membership does not change."""
+        if self.global_batch is None:
+            return self.order.after(place, participants)
+        return Place(self.global_batch.after(place.share, participants))
+
+    @property
+    def _option(self) -> str:
+        return "batches_per_step" if self.global_batch is None else "its part of global_batch_size"
+
+    def _is_serving_step(self) -> bool:
+        """A step that a trailing ``zero_grad`` started has no batch yet, and may belong to the next epoch."""
+        return self.manager.is_in_step() and self.manager.steps_begun() == self._step
+
+    def _enter_step(self) -> None:
+        manager = self.manager
+        number = manager.batch_number()
+        if number is not None and not manager.is_participating():
+            manager.report_error(
+                ProcGuardError("this replica could not heal, and its samples would be skipped")
+            )
+        first = self._committed_before = manager.batches_committed()
+        self._step, self._taken = manager.steps_begun(), 0
+        participants = max(1, manager.num_participants())
+        if self.global_batch is None:
+            self.step_shares = range(first, first + participants)
+            own = range(0) if number is None else range(number, number + 1)
+        else:
+            step, shares = manager.current_step(), self.global_batch.shares
+            self.step_shares = range(step * shares, (step + 1) * shares)
+            own = range(0) if number is None else self.global_batch.part(step, number - first, participants)
+            weight = len(own) / shares
+            loop_of(manager).share = Share(self._step, weight, weight, is_required=True)
+        self.contributes = bool(own)
+        # A replica without samples still needs one backward pass to take part in the reduction.
+        parts = range(self.order.batches_per_step)
+        self.step_places = [Place(share, part) for share in own or self.step_shares[:1] for part in parts]
+
+    def _check_last_step(self) -> None:
+        manager = self.manager
+        if self._step and manager.steps_begun() != self._step:
+            raise UsageError(
+                "a step was started after its batch was taken, or without a batch. Taking a batch "
+                "starts the step; otherwise call manager.start_quorum() before it. "
+                "Optimizer.zero_grad() may come after it"
+            )
+        if self.batches_left and manager.batches_committed() > self._committed_before:
+            raise UsageError(
+                f"the last step took {self._taken} of its {self.batches_in_step} batches ({self._option}); "
+                "the others would be skipped in this epoch. To abandon a step, for example after an error "
+                "in a batch, call manager.report_error(error) and then optimizer.step()"
+            )
+
+
+def batch_order(
+    size: int,
+    batch_size: int,
+    batches_per_step: int,
+    rank: int | None,
+    ranks: int | None,
+    shuffle: bool,
+    seed: int,
+) -> BatchOrder:
+    """Return the order, with ``RANK`` and ``WORLD_SIZE`` as the defaults for the ranks."""
+    rank = int(os.environ.get("RANK", "0")) if rank is None else rank
+    ranks = int(os.environ.get("WORLD_SIZE", "1")) if ranks is None else ranks
+    return BatchOrder(size, batch_size, batches_per_step, rank, ranks, shuffle, seed)
+
+
+def _check(order: BatchOrder) -> None:
+    for name in ("dataset_size", "batch_size", "batches_per_step", "group_world_size"):
+        if getattr(order, name) < 1:
+            raise UsageError(f"{name} is {getattr(order, name)}; it must be at least 1")
+    if not 0 <= order.group_rank < order.group_world_size:
+        raise UsageError(
+            f"group_rank {order.group_rank} of group_world_size {order.group_world_size} is out of "
+            "range; ranks start at 0"
+        )
+    if not 0 <= order.seed <= SEED_MAX:
+        raise UsageError(f"seed is {order.seed}; use a value from 0 to {SEED_MAX}")

@@ -1,0 +1,120 @@
+"""Uses a custom sampler or batch sampler as the sample order of the whole job.
+
+Every rank draws each epoch from the sampler with the same seed, so any rank can compute any batch.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterator, Sized
+from itertools import chain
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from procguard.adapters.torch.batch_order import ORDERS_KEPT, BatchOrder, Place
+from procguard.adapters.torch.seeding import derived_seed, seeded
+from procguard.errors import UsageError
+
+
+class _Epoch(NamedTuple):
+    indices: Any
+    bounds: Any
+    """Start of each batch in ``indices``, followed by the end. None if the sampler yields single indices."""
+
+    def checksum(self) -> int:
+        return zlib.crc32(self.indices, 0 if self.bounds is None else zlib.crc32(self.bounds))
+
+
+class CustomOrder:
+    """The epochs that a sampler yields.
+
+    Args:
+        batch_size: None if the sampler yields whole batches.
+
+    Attributes:
+        size: the number of samples in an epoch. A batch sampler's batches all count as ``batch_size``.
+        batch_size: for a batch sampler, the size of its largest batch in the first epoch.
+
+    Raises:
+        UsageError: the sampler is not reproducible, has no length, or already divides the data among ranks.
+    """
+
+    def __init__(self, sampler: Any, seed: int, batch_size: int | None) -> None:
+        self._sampler, self._seed, self._yields_batches = sampler, seed, batch_size is None
+        self._name = type(sampler).__name__
+        if not isinstance(sampler, Sized):
+            raise UsageError(f"{self._name} has no __len__; define it as the length of one epoch")
+        for each in _nested(sampler):
+            if (ranks := getattr(each, "num_replicas", getattr(each, "num_processes", 1))) != 1:
+                raise UsageError(
+                    f"{type(each).__name__} divides the data among {ranks} ranks, which ElasticLoader does "
+                    "itself; pass a sampler over the whole dataset"
+                )
+        self._length = len(sampler)
+        first = self._draw(0)
+        self._epochs = {0: first}
+        self._checksum = first.checksum()
+        if self._draw(0).checksum() != self._checksum:
+            raise UsageError(
+                f"{self._name} yields a different order each time, so replicas cannot agree on it; derive "
+                "the order from set_epoch(epoch), a torch.Generator in the attribute 'generator', or the "
+                "global random number generators"
+            )
+        self.batch_size = batch_size or int(np.diff(first.bounds).max(initial=1))
+        self.size = self._length * (self.batch_size if self._yields_batches else 1)
+        self.has_equal_batches = self.size == len(first.indices)
+
+    def __str__(self) -> str:
+        return f"{self._name} (first epoch {self._checksum:08x})"
+
+    def samples(self, order: BatchOrder, place: Place) -> list[int]:
+        """Return the dataset indices of a batch."""
+        if not self._yields_batches:
+            return order.samples(place, self._slice)
+        epoch, batch = divmod(order.number(place), self._length)
+        return self._slice(epoch, *self._epoch(epoch).bounds[batch : batch + 2])
+
+    def _slice(self, epoch: int, first: int, end: int) -> list[int]:
+        indices: list[int] = self._epoch(epoch).indices[first:end].tolist()
+        return indices
+
+    def _epoch(self, epoch: int) -> _Epoch:
+        if epoch not in self._epochs:
+            if len(self._epochs) >= ORDERS_KEPT:
+                del self._epochs[max(self._epochs, key=lambda kept: abs(kept - epoch))]
+            self._epochs[epoch] = self._draw(epoch)
+        return self._epochs[epoch]
+
+    def _draw(self, epoch: int) -> _Epoch:
+        seed = derived_seed(self._seed, epoch)
+        with seeded(seed):
+            for each in _nested(self._sampler):
+                if isinstance(getattr(each, "generator", None), torch.Generator):
+                    each.generator.manual_seed(seed)
+                if hasattr(each, "set_epoch"):
+                    each.set_epoch(epoch)
+            try:
+                if self._yields_batches:
+                    batches = [list(batch) for batch in self._sampler]
+                    bounds = np.cumsum([0, *map(len, batches)], dtype=np.int64)
+                    drawn, length = _Epoch(np.fromiter(chain(*batches), np.int64), bounds), len(batches)
+                else:
+                    drawn = _Epoch(np.fromiter(self._sampler, np.int64), None)
+                    length = len(drawn.indices)
+            except (TypeError, ValueError) as error:
+                raise UsageError(f"{self._name} must yield integer indices: {error}") from error
+        if length != self._length:
+            raise UsageError(
+                f"{self._name} yields {length} items in epoch {epoch}, but its length was {self._length}; "
+                "make all epochs equally long"
+            )
+        return drawn
+
+
+def _nested(sampler: Any) -> Iterator[Any]:
+    """Yield a sampler and those that it wraps."""
+    while sampler is not None:
+        yield sampler
+        sampler = getattr(sampler, "sampler", getattr(sampler, "batch_sampler", None))

@@ -1,0 +1,112 @@
+"""Reads the batches of a map-style dataset through a ``DataLoader``.
+
+Workers prefetch the batches that follow if membership does not change. After a change, a prefetched batch is
+kept for as long as this rank may still need it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
+
+from procguard.adapters.torch.batch_order import Place, ReadAhead
+from procguard.adapters.torch.batch_schedule import Steps
+from procguard.adapters.torch.custom_order import CustomOrder
+from procguard.adapters.torch.elastic_sampler import ElasticSampler
+from procguard.adapters.torch.seeding import derived_seed, seed_host
+from procguard.errors import UsageError
+
+COPIED = (
+    *("num_workers", "collate_fn", "pin_memory", "timeout", "worker_init_fn", "multiprocessing_context"),
+    *("generator", "prefetch_factor"),
+)
+"""The ``DataLoader`` options that do not affect the sample order."""
+TORCHDATA = "torchdata.stateful_dataloader.sampler"
+"""Defines replacements for torch's ``BatchSampler`` and ``RandomSampler``."""
+
+
+class IndexedSource:
+    """Loads the batches that ``sampler`` assigns.
+
+    Args:
+        seeds: seed the random number generators before each batch is loaded.
+        options: passed to ``ElasticSampler``.
+    """
+
+    def __init__(self, manager: Steps, loader: DataLoader[Any], seeds: bool, **options: Any) -> None:
+        self.sampler = _sampler_for(manager, loader, **options)
+        self._seeds = seeds
+        self._ahead = ReadAhead(self._request, self.sampler.after)
+        copied = {name: getattr(loader, name) for name in COPIED}
+        dataset: Any = _SeededDataset(loader.dataset) if seeds else loader.dataset
+        self._loader = DataLoader(dataset, batch_sampler=self._ahead, **copied)
+        self._batches: Iterator[Any] | None = None
+        self._kept: dict[Place, Any] = {}
+
+    def read(self, wanted: Place) -> Any:
+        """Return a batch of the current step."""
+        self._kept = {place: batch for place, batch in self._kept.items() if place >= wanted}
+        self._ahead.aim(wanted, max(1, self.sampler.manager.num_participants()), self._kept)
+        if self._batches is None:
+            self._batches = iter(self._loader)
+        while wanted not in self._kept:
+            try:
+                batch = next(self._batches)
+            except BaseException:  # the iterator has skipped that batch or stopped, so restart it
+                self._batches = None
+                self._ahead.forget()
+                raise
+            if (place := self._ahead.arrived()) >= wanted:
+                self._kept[place] = batch
+        return self._kept.pop(wanted)
+
+    def _request(self, place: Place) -> list[int]:
+        order, indices = self.sampler.order, self.sampler.samples(place)
+        return [derived_seed(order.seed, 0, order.number(place)), *indices] if self._seeds else indices
+
+
+class _SeededDataset:
+    """Takes the seed for a batch from the first element of its index list."""
+
+    def __init__(self, dataset: Any) -> None:
+        vars(self)["_dataset"] = dataset
+
+    def __getitems__(self, request: list[int]) -> Any:
+        seed, *indices = request
+        seed_host(seed)
+        if batched := getattr(self._dataset, "__getitems__", None):
+            return batched(indices)
+        return [self._dataset[index] for index in indices]
+
+    # A worker_init_fn reaches the dataset through get_worker_info().
+    def __getattr__(self, name: str) -> Any:
+        return getattr(vars(self).get("_dataset"), name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._dataset, name, value)
+
+
+def _sampler_for(manager: Steps, loader: DataLoader[Any], **options: Any) -> ElasticSampler:
+    batches: Any = loader.batch_sampler
+    dataset: Any = loader.dataset
+    if batches is None:
+        raise UsageError("the DataLoader has batch_size=None; set batch_size or batch_sampler")
+    if type(batches) is BatchSampler or type(batches).__module__ == TORCHDATA:
+        sampler = batches.sampler
+        is_random = isinstance(sampler, RandomSampler) or (
+            (type(sampler).__module__, type(sampler).__name__) == (TORCHDATA, "RandomSampler")
+        )
+        shuffles = is_random and not sampler.replacement and sampler.num_samples == len(dataset)
+        if shuffles or isinstance(sampler, SequentialSampler):
+            return ElasticSampler(manager, dataset, batches.batch_size, shuffle=shuffles, **options)
+        custom = CustomOrder(sampler, options["seed"], batches.batch_size)
+    else:
+        custom = CustomOrder(batches, options["seed"], None)
+        if options["global_batch_size"] is not None and not custom.has_equal_batches:
+            raise UsageError(
+                f"global_batch_size requires batches of one size, but those of {type(batches).__name__} "
+                "differ; drop its incomplete batches, or pass a sampler and batch_size"
+            )
+    return ElasticSampler(manager, dataset, custom.batch_size, custom=custom, **options)

@@ -1,0 +1,51 @@
+"""Seeds the global random number generators from a position in the data."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import numpy as np
+import torch
+
+SEEDS = 2**32
+STRIDE = 0x9E3779B1
+"""Keeps the seeds of runs with adjacent base seeds far apart."""
+
+
+def batch_seed(seed: int, number: int) -> int:
+    """Return the seed for the forward pass of the job's micro-batch with this index."""
+    return (seed * STRIDE + number) % SEEDS
+
+
+def derived_seed(seed: int, *position: int) -> int:
+    """Return a seed that is independent of those for other positions, and of ``batch_seed``."""
+    return int(np.random.SeedSequence([seed, len(position), *position]).generate_state(1)[0])
+
+
+def seed_host(seed: int) -> None:
+    """Seed Python, NumPy and PyTorch's CPU generator."""
+    random.seed(seed)
+    np.random.seed(seed)
+    torch.default_generator.manual_seed(seed)
+
+
+def seed_all(seed: int) -> None:
+    """Also seed the current CUDA device, if one is in use."""
+    seed_host(seed)
+    if torch.cuda.is_initialized():
+        torch.cuda.manual_seed(seed)
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    """Call ``seed_host``, and restore the generators afterward."""
+    python, numpy, cpu = random.getstate(), np.random.get_state(), torch.get_rng_state()
+    seed_host(seed)
+    try:
+        yield
+    finally:
+        random.setstate(python)
+        np.random.set_state(numpy)
+        torch.set_rng_state(cpu)

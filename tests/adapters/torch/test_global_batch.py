@@ -1,0 +1,126 @@
+"""The samples of each step under a fixed global batch and under custom samplers."""
+
+from __future__ import annotations
+
+import random
+
+import numpy as np
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed")
+
+from torch.utils.data import DataLoader, WeightedRandomSampler  # noqa: E402
+
+from procguard.adapters.torch import ElasticLoader  # noqa: E402
+from procguard.adapters.torch.global_batch import GlobalBatch  # noqa: E402
+from procguard.errors import UsageError  # noqa: E402
+from tests.adapters.torch.test_elastic_loader import Steps  # noqa: E402
+
+
+def run(make_loader, memberships, **options):
+    """Return the batches of each step, as the given numbers of replicas take them together."""
+    managers = [Steps(rank) for rank in range(max(memberships))]
+    loaders = [ElasticLoader(manager, make_loader(), **options) for manager in managers]
+    steps = []
+    for count in memberships:
+        taken, weight = [], 0
+        for manager, loader in zip(managers, loaders, strict=True):
+            manager.participants, manager.rank = count, managers.index(manager)
+            if manager.rank >= count:
+                manager.rank = None
+            batches = loader.micro_batches()
+            own = [[*batch.tolist(), torch.rand(1).item()] for batch in batches]
+            taken += own if batches.weight else []
+            weight += batches.weight
+            manager.should_commit()
+        assert weight == pytest.approx(1)
+        steps.append(taken)
+    return steps
+
+
+def indices(steps):
+    return [index for step in steps for batch in step for index in batch[:-1]]
+
+
+def test_parts_cover_the_step_and_prefetching_predicts_them():
+    for shares in range(1, 12):
+        for count in range(1, 14):
+            batch = GlobalBatch(shares)
+            parts = [batch.part(3, index, count) for index in range(count)]
+            assert [share for part in parts for share in part] == list(range(3 * shares, 4 * shares))
+            assert max(map(len, parts)) - min(map(len, parts)) <= 1
+            for index, part in enumerate(parts):
+                following = [*part, *batch.part(4, index, count)][1 : len(part) + 1]
+                assert [batch.after(share, count) for share in part] == following
+
+
+class Augmented:
+    def __len__(self):
+        return 50
+
+    def __getitem__(self, index):
+        return index + (random.random() + np.random.rand() + torch.rand(1).item()) / 3
+
+
+def test_samples_and_random_numbers_do_not_depend_on_membership_or_workers():
+    options = {"global_batch_size": 6, "seed_micro_batches": True, "seed": 5}
+    alone = run(lambda: DataLoader(Augmented(), 2, shuffle=True), [1] * 9, **options)
+    changing = [2, 4, 1, 3, 3, 2, 1, 4, 2]
+    assert run(lambda: DataLoader(Augmented(), 2, shuffle=True, num_workers=1), changing, **options) == alone
+    assert sorted(map(int, indices(alone)[:50])) == list(range(50))
+    assert len({batch[-1] for step in alone for batch in step}) == 27
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        ({"global_batch_size": 10, "group_world_size": 2}, "global_batch_size=10.*8 or 16"),
+        ({"global_batch_size": 0}, "global_batch_size is 0"),
+        ({"global_batch_size": 8.0}, "global_batch_size is 8.0"),
+        ({"global_batch_size": 8, "batches_per_step": 2}, "batches_per_step"),
+    ],
+)
+def test_a_size_that_does_not_fit_is_rejected(options, named):
+    with pytest.raises(UsageError, match=named):
+        ElasticLoader(Steps(), DataLoader(range(40), 4), **options)
+
+
+def test_peeking_loads_each_batch_once_and_ends_with_the_step():
+    manager, loaded = Steps(), []
+    source = DataLoader(range(40), 2, collate_fn=lambda batch: loaded.append(batch) or batch)
+    batches = ElasticLoader(manager, source, global_batch_size=4).micro_batches()
+    assert batches.peek() == batches.peek() == list(batches) == loaded == [[0, 1], [2, 3]]
+    manager.should_commit()
+    with pytest.raises(UsageError, match="micro_batches"):
+        batches.peek()
+
+
+@pytest.mark.parametrize("generator", [None, torch.Generator()])
+def test_a_weighted_sampler_gives_all_replicas_one_order(generator):
+    def loader():
+        return DataLoader(range(4), 2, sampler=WeightedRandomSampler([0, 1, 1, 8], 60, generator=generator))
+
+    drawn = indices(run(loader, [1] * 60))
+    assert indices(run(loader, [3, 1, 2] * 10)) == drawn
+    assert drawn[:60] != drawn[60:] and 0 not in drawn and drawn.count(3) > 80
+
+
+class Buckets:
+    """Batches of different sizes, rotated in each epoch."""
+
+    def __len__(self):
+        return 3
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def __iter__(self):
+        batches = [[0, 1, 2], [3], [4, 5]]
+        return iter(batches[self.epoch :] + batches[: self.epoch])
+
+
+def test_a_batch_sampler_keeps_its_batches():
+    steps = run(lambda: DataLoader(range(6), batch_sampler=Buckets()), [2, 1, 2])
+    assert [batch[:-1] for step in steps for batch in step] == [[0, 1, 2], [3], [4, 5], [3], [4, 5]]
+    with pytest.raises(UsageError, match="Buckets"):
+        ElasticLoader(Steps(), DataLoader(range(6), batch_sampler=Buckets()), global_batch_size=6)
