@@ -19,7 +19,7 @@ from lightning.pytorch.strategies import SingleDeviceStrategy
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
 from procguard.adapters.lightning.checkpoint_file import OURS, WholeFiles, is_written
-from procguard.adapters.lightning.loops import TrainingLoops
+from procguard.adapters.lightning.internals import TrainingLoops
 from procguard.adapters.lightning.refusals import COUNTED_IN_BATCHES, refuse_what_cannot_work
 from procguard.adapters.lightning.shared_folder import share_folder
 from procguard.adapters.lightning.train_loader import TrainLoader

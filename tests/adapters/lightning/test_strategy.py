@@ -29,7 +29,7 @@ from lightning.pytorch.plugins import AsyncCheckpointIO, TorchCheckpointIO
 from torch.utils.data import DataLoader
 
 from procguard.adapters.lightning import ProcGuardStrategy
-from procguard.adapters.lightning.loops import TrainingLoops
+from procguard.adapters.lightning.internals import TrainingLoops
 from procguard.adapters.torch import trainer_manager
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # Lightning has many to give, of its own and of torch's
