@@ -36,17 +36,48 @@ def attributes(tree):
     }
 
 
+def upstream_bases(cls, framework):
+    return [base for base in cls.__mro__ if base.__module__.startswith(framework)]
+
+
+def private_names(tree, inherited):
+    """Yield private names that belong to another object, or that a class inherits from the framework."""
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Attribute) and (ast.unparse(node.value) != "self" or node.attr in inherited):
+            name = node.attr
+        elif isinstance(node, ast.alias) or (isinstance(node, ast.FunctionDef) and node.name in inherited):
+            name = node.name
+        elif isinstance(node, ast.Constant):
+            name = str(node.value)
+        else:
+            continue
+        if re.fullmatch(r"_[A-Za-z]\w*", name):
+            yield name
+
+
+def test_private_names_are_confined_to_one_module(framework, modules):
+    users = {}
+    for module, tree in modules.items():
+        classes = [getattr(module, node.name) for node in tree.body if isinstance(node, ast.ClassDef)]
+        files = {inspect.getfile(base) for cls in classes for base in upstream_bases(cls, framework)}
+        source = "".join(Path(file).read_text("utf-8") for file in files)
+        if names := set(private_names(tree, set(re.findall(r"(?:def |self\.)(_\w+)", source)))):
+            users[module.__name__.rpartition(".")[2]] = names
+    assert set(users) == {"internals"}, users
+
+
 def test_overridden_methods_exist_upstream(framework, modules):
-    """A method is an override if it calls ``super()``, or if its own class never uses it."""
+    """A method is an override if it calls ``super()``, or if the adapter never uses it."""
     overrides = []
+    called = {name for tree in modules.values() for owner, name in attributes(tree) if owner != "super()"}
     for module, tree in modules.items():
         for node in tree.body:
             if not isinstance(node, ast.ClassDef):
                 continue
             base, used = getattr(module, node.name).__base__, attributes(node)
-            if base.__module__.startswith(framework):
+            if upstream_bases(base, framework):
                 names = {each.name for each in node.body if isinstance(each, ast.FunctionDef)}
-                overrides += [(base, name) for name in names if ("self", name) not in used]
+                overrides += [(base, name) for name in names if name not in called]
                 overrides += [(base, name) for owner, name in used if owner == "super()"]
     assert overrides
     missing = {name for base, name in overrides if not hasattr(base, name)}

@@ -1,30 +1,66 @@
-"""The counters of Lightning's training loops (epochs, batches, steps), which a replica that heals takes over.
+"""Everything that depends on Lightning's private names: its loops, counters, callbacks and CSV logger.
 
-Lightning restores them from a checkpoint before training begins. A replica heals in the middle of a step,
+Lightning restores counters from a checkpoint before training begins. A replica heals in the middle of a step,
 with all loops running. It is to have the others' counters as they were when that step began, and on top what
 it has counted itself since then.
 """
 
 from __future__ import annotations
 
+import csv
 import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
+from lightning.pytorch.callbacks import BaseFinetuning, ModelCheckpoint, Timer
+from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.loggers.csv_logs import ExperimentWriter
 from lightning.pytorch.loops.loop import _Loop
 from lightning.pytorch.loops.progress import _BaseProgress
+from lightning.pytorch.strategies import SingleDeviceStrategy
+
+from procguard.adapters.lightning.checkpoint_file import OURS, WholeFiles
 
 STEPPED = "batches_that_stepped"
 """What loggers count."""
 OPTIMIZER = "epoch_loop.automatic_optimization.optim_progress"
+NOT_HEALED = ("loops", "hyper_parameters", "hparams_name", "hparams_type", "datamodule_hyper_parameters")
+"""Parts of a checkpoint that each replica has of its own."""
+METRICS = "callback_metrics"
+"""In what heals others, the last ones: of a validation that the newcomer was not there for."""
+
+
+class BaseStrategy(SingleDeviceStrategy):
+    """Gives public names to the private parts of ``Strategy``."""
+
+    _checkpoint_io: Any
+
+    def use_device(self, device: Any) -> None:
+        self._root_device = device
+
+    def _setup_model(self, model: Any) -> Any:
+        return self.wrap_model(model)
+
+    @property
+    def checkpoint_io(self) -> Any:
+        if self._checkpoint_io is None:
+            self._checkpoint_io = WholeFiles()
+        return super().checkpoint_io
+
+    @checkpoint_io.setter
+    def checkpoint_io(self, plugin: Any) -> None:
+        if getattr(plugin, "checkpoint_io", plugin) is None:  # an AsyncCheckpointIO, as a rule
+            plugin.checkpoint_io = WholeFiles()
+        self._checkpoint_io = plugin
 
 
 class TrainingLoops:
     """Of one ``Trainer``."""
 
     def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
         self._fit = trainer.fit_loop
         self._epoch = trainer.fit_loop.epoch_loop
         self._progress = dict(_progress(self._fit))
@@ -47,14 +83,20 @@ class TrainingLoops:
         optimizer = self._epoch.automatic_optimization.optim_progress.optimizer
         optimizer.zero_grad.load_state_dict(self._at_step[OPTIMIZER]["optimizer"]["zero_grad"])
 
-    def is_of_training(self, metric: str, *, after_validation: bool, each_step: bool = False) -> bool:
-        """Whether who reads it finds what was logged while training, where a validation may log it, too.
+    @property
+    def is_logging(self) -> bool:
+        return bool(self._trainer._logger_connector.should_update_logs)
 
-        Args:
-            after_validation: it is read then; else when an epoch ends, or after ``each_step``.
-        """
-        trained, trainer = _logged(self._epoch._results, metric), self._epoch.trainer
-        if not trained or not trainer.enable_validation or each_step:
+    @property
+    def validates_by_time(self) -> bool:
+        return self._trainer._val_check_time_interval is not None
+
+    def monitors_training(self, reader: Any, is_plateau: bool) -> bool:
+        """Whether a plateau scheduler or ``EarlyStopping`` would read a value that training logged."""
+        metric, trainer = reader.monitor, self._trainer
+        trained = _logged(self._epoch._results, metric)
+        after_validation = not is_plateau and not reader._check_on_train_epoch_end
+        if not trained or not trainer.enable_validation or (is_plateau and reader.interval == "step"):
             return bool(trained)
         validates_last = trainer.val_check_interval == 1.0 and trainer.check_val_every_n_epoch == 1
         if not after_validation and (not validates_last or any(each.on_epoch for each in trained)):
@@ -74,6 +116,51 @@ class TrainingLoops:
             theirs[STEPPED] + self._epoch._batches_that_stepped - self._at_step[STEPPED]
         )
         self._at_step = theirs
+
+    def healing_state(self) -> dict[str, Any]:
+        """All that a checkpoint has, and the counters as they were when the step began."""
+        state: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
+        return {name: part for name, part in state.items() if name not in NOT_HEALED} | {
+            OURS: self.state_dict(),
+            METRICS: dict(self._trainer._logger_connector._callback_metrics),
+        }
+
+    def heal(self, state: dict[str, Any]) -> None:
+        trainer, connector = self._trainer, self._trainer._checkpoint_connector
+        for callback in trainer.checkpoint_callbacks:  # all write to the same place
+            if "dirpath" in (theirs := state["callbacks"].get(callback.state_key, {})):
+                callback.dirpath = theirs["dirpath"]
+            callback._last_global_step_saved = state["global_step"]  # by them, not amid a step
+        connector._loaded_checkpoint = state
+        connector.restore_datamodule()
+        connector.restore_model()
+        connector.restore_callbacks()
+        for callback in trainer.callbacks:
+            if isinstance(callback, BaseFinetuning):  # has the others' parameter groups for the optimizer
+                callback.on_fit_start(trainer, trainer.lightning_module)
+        connector.restore_precision_plugin_state()
+        connector.restore_optimizers_and_schedulers()
+        connector._loaded_checkpoint = {}
+        trainer._logger_connector._callback_metrics.update(state[METRICS])
+        self.load_state_dict(state[OURS])
+
+    def patch_callbacks(self, stop_all: Callable[[], None], is_taken: Callable[[Any, bool], bool]) -> None:
+        """Make the time limit and the names of checkpoints the same on all replicas."""
+
+        def check_time(timer: Any, trainer: Any) -> None:
+            if timer.time_remaining() <= 0 and self._fit._can_stop_early:
+                stop_all()
+
+        for each in self._trainer.callbacks:
+            if isinstance(each, Timer):
+                each._check_time_remaining = partial(check_time, each)
+            if isinstance(each, ModelCheckpoint):
+                each.file_exists = lambda path, _, each=each: is_taken(path, each._fs.exists(path))
+
+    def restore_callbacks(self) -> None:
+        for callback in self._trainer.callbacks:
+            vars(callback).pop("_check_time_remaining", None)
+            vars(callback).pop("file_exists", None)
 
     def validate_within(self, context: Callable[[], AbstractContextManager[None]]) -> None:
         """Have each validation run in one, from before its loaders start their workers."""
@@ -107,7 +194,9 @@ class TrainingLoops:
     def fetch(self) -> Any:
         """The next batch, as the training loop gets it."""
         batch, _, _ = next(self._fit._combined_loader)
-        return batch
+        batch = self._trainer.precision_plugin.convert_input(batch)
+        batch = self._trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
+        return self._trainer.strategy.batch_to_device(batch, dataloader_idx=0)
 
     def accumulate(self, batch: Any, ahead: int, optimizer: Any) -> None:
         """Run ``training_step`` and ``backward`` on a batch that comes so many before the present one."""
@@ -118,6 +207,35 @@ class TrainingLoops:
     def _counters(self) -> dict[str, Any]:
         found = {name: _numbers(progress) for name, progress in self._progress.items()}
         return found | {STEPPED: self._epoch._batches_that_stepped}
+
+
+class SharedMetrics(ExperimentWriter):
+    """The ``metrics.csv`` of a ``CSVLogger``, to which one replica after another adds its lines."""
+
+    def _check_log_dir_exists(self) -> None:
+        """Lightning's would delete what the others have written."""
+
+    def save(self) -> None:
+        """Under the columns that are there, and new ones."""
+        if self.metrics and self._fs.isfile(self.metrics_file_path):
+            with self._fs.open(self.metrics_file_path, "r", newline="") as file:
+                self.metrics_keys = next(csv.reader(file), [])
+        super().save()
+
+
+def share_folder(trainer: Any) -> None:
+    """Let this replica write where others do, now or later."""
+    from lightning.pytorch.cli import SaveConfigCallback
+
+    for logger in trainer.loggers:
+        if isinstance(logger, CSVLogger) and not isinstance(logger._experiment, SharedMetrics):
+            shared: Any = SharedMetrics(logger.log_dir)
+            if logger._experiment is not None:  # hyperparameters were logged before the training
+                vars(shared).update(vars(logger._experiment))
+            logger._experiment = shared
+    for callback in trainer.callbacks:
+        if isinstance(callback, SaveConfigCallback):  # of LightningCLI; all write the same
+            callback.overwrite = True
 
 
 def _progress(loop: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:

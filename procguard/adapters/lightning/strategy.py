@@ -14,18 +14,16 @@ from functools import partial
 from typing import Any
 
 import torch
-from lightning.pytorch.callbacks import BaseFinetuning, ModelCheckpoint, Timer
-from lightning.pytorch.strategies import SingleDeviceStrategy
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
-from procguard.adapters.lightning.checkpoint_file import OURS, WholeFiles, is_written
-from procguard.adapters.lightning.internals import TrainingLoops
+from procguard.adapters.lightning.checkpoint_file import OURS, is_written
+from procguard.adapters.lightning.internals import METRICS, BaseStrategy, TrainingLoops, share_folder
 from procguard.adapters.lightning.refusals import COUNTED_IN_BATCHES, refuse_what_cannot_work
-from procguard.adapters.lightning.shared_folder import share_folder
 from procguard.adapters.lightning.train_loader import TrainLoader
 from procguard.adapters.torch import DistributedDataParallel, ElasticLoader, Manager
 from procguard.adapters.torch.trainer_manager import (
     PATIENCE,
+    CheckpointWriter,
     Succession,
     evaluation,
     join_for_trainer,
@@ -34,17 +32,12 @@ from procguard.adapters.torch.trainer_manager import (
 )
 from procguard.errors import UsageError
 
-NOT_HEALED = ("loops", "hyper_parameters", "hparams_name", "hparams_type", "datamodule_hyper_parameters")
-"""Parts of a checkpoint that each replica has of its own."""
-METRICS = "callback_metrics"
-"""In what heals others, the last ones: of a validation that the newcomer was not there for."""
-
 
 class _StepVoided(Exception):
     """The gradients are not to be applied. Raised through the optimizer, which has changed nothing yet."""
 
 
-class ProcGuardStrategy(SingleDeviceStrategy):
+class ProcGuardStrategy(BaseStrategy):
     """A fault-tolerant Lightning strategy. Each replica is one process with its own ``Trainer``.
 
     Example::
@@ -60,7 +53,6 @@ class ProcGuardStrategy(SingleDeviceStrategy):
     """
 
     strategy_name = "procguard"
-    _checkpoint_io: Any
 
     def __init__(self, min_replica_size: int = 1, *, pg: Any = None, seed: int = 0, **manager: Any) -> None:
         super().__init__()
@@ -71,7 +63,7 @@ class ProcGuardStrategy(SingleDeviceStrategy):
         self._devices: list[torch.device] | None = None
         self._manager: Manager | None = None
         self._loops: TrainingLoops
-        """While there is a Manager."""
+        self._writer: CheckpointWriter
         self._loaders: list[TrainLoader] = []
         self._batch: Any = None
         """What ``training_step`` is to have instead of what the loop gives it."""
@@ -79,12 +71,6 @@ class ProcGuardStrategy(SingleDeviceStrategy):
         """Whether this step has been voided, and is taken again."""
         self._logged_replicas = 0
         self._resumed: dict[str, Any] | None = None
-        self._saved: list[tuple[Any, ...]] = []
-        """Checkpoints of the last step, as long as they may be ours to write."""
-        self._named: set[str] = set()
-        """Where this replica has saved since the last step."""
-        self._succession: Succession | None = None
-        """Of those, if some were due; until the next step has committed."""
 
     @property
     def manager(self) -> Manager:
@@ -107,7 +93,8 @@ class ProcGuardStrategy(SingleDeviceStrategy):
                 f"ProcGuardStrategy supports one device per replica (got {len(devices)}); start one process "
                 "per device, with Trainer(devices=[k])"
             )
-        self._devices, self._root_device = devices, torch.device(devices[0])
+        self._devices = devices
+        self.use_device(torch.device(devices[0]))
 
     def setup_environment(self) -> None:
         super().setup_environment()
@@ -129,25 +116,22 @@ class ProcGuardStrategy(SingleDeviceStrategy):
         self._loops = TrainingLoops(trainer)
         self._manager = join_for_trainer(
             self._heal,
-            self._healing_state,
+            self._loops.healing_state,
             self.root_device,
             self._min_replica_size,
             self._pg,
             each_its_own=["callbacks", METRICS],
             **self._arguments,
         )
+        self._writer = CheckpointWriter(self._manager, self._is_written, self._take_rank)
         self._loops.validate_within(partial(evaluation, self._manager, self.root_device))
 
-    def _setup_model(self, model: Any) -> Any:
+    def wrap_model(self, model: Any) -> Any:
         return model if self._manager is None else DistributedDataParallel(self._manager, model)
 
     def on_train_start(self) -> None:
         """Go on in the data where the checkpoint was, if there was one."""
-        for callback in self._trainer.callbacks:
-            if isinstance(callback, Timer):  # Lightning's own answer would stop this replica alone
-                callback._check_time_remaining = partial(self._stop_all_in_time, callback)
-            if isinstance(callback, ModelCheckpoint):
-                callback.file_exists = partial(self._is_taken, callback)
+        self._loops.patch_callbacks(self._stop_all, self._is_taken)
         saved, self._resumed = self._resumed, None
         if saved is None and not self._loops.epochs_done:
             return
@@ -157,20 +141,16 @@ class ProcGuardStrategy(SingleDeviceStrategy):
             saved = {OURS: {"step": self._trainer.global_step, "batches_committed": batches}}
         resume(self.manager, saved[OURS])
 
-    def _stop_all_in_time(self, timer: Timer, trainer: Any) -> None:
-        """Each replica has a clock of its own: whose time is up first has all stop after the same step."""
-        if timer.time_remaining() <= 0 and trainer.fit_loop._can_stop_early:
-            self.manager.request_stop("job", "the Trainer's time limit was reached")
+    def _stop_all(self) -> None:
+        self.manager.request_stop("job", "the Trainer's time limit was reached")
 
     def teardown(self) -> None:
         self._resumed = None  # a validation may have loaded it
         if self._manager is not None:
-            for callback in self._trainer.callbacks:
-                vars(callback).pop("_check_time_remaining", None)
-                vars(callback).pop("file_exists", None)
+            self._loops.restore_callbacks()
             self._manager.shutdown()
+            del self._writer
         self._manager, self._loaders = None, []
-        self._saved, self._named, self._succession = [], set(), None
         super().teardown()
 
     # --- data ---------------------------------------------------------------------------------------
@@ -193,7 +173,7 @@ class ProcGuardStrategy(SingleDeviceStrategy):
     def _after_batch(self) -> None:
         """The quorum stands: who writes and logs, and does the epoch end with this step?"""
         manager = self.manager
-        self._take_rank(Succession(manager).rank)
+        self._writer.elect()
         done = manager.batches_committed() + manager.num_participants()
         epochs = min(each.loader.sampler.order.epochs_before(done) for each in self._loaders)
         self._loops.tell_last(self._has_all_batches and epochs > self._loops.epochs_done)
@@ -216,7 +196,7 @@ class ProcGuardStrategy(SingleDeviceStrategy):
     def _log_replicas(self) -> None:
         """When there are others, or the loggers write: ``log`` takes a fifth of a small model's step."""
         replicas = self.manager.num_participants()
-        if replicas != self._logged_replicas or self._trainer._logger_connector.should_update_logs:
+        if replicas != self._logged_replicas or self._loops.is_logging:
             self.lightning_module.log("replicas", float(replicas), prog_bar=True)
             self._logged_replicas = replicas
 
@@ -250,13 +230,13 @@ class ProcGuardStrategy(SingleDeviceStrategy):
                 "every batch"
             )
         self._refuse_own_metrics()
-        self._write_what_is_ours()  # word of their writer's death may have come after the quorum without it
+        self._writer.flush()
         if not self.manager.should_commit():
             raise _StepVoided
         self.model.step_counted()
         if self.manager.should_stop():
             self._trainer.should_stop = True
-        self._saved, self._named, self._succession = [], set(), None
+        self._writer.clear()
         return loss
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
@@ -275,17 +255,13 @@ class ProcGuardStrategy(SingleDeviceStrategy):
         for each in (*plateaus, *self._trainer.early_stopping_callbacks):
             is_plateau = each in plateaus
             who = "ReduceLROnPlateau" if is_plateau else "EarlyStopping"
-            if self._trainer._val_check_time_interval is not None:
+            if self._loops.validates_by_time:
                 raise UsageError(
                     f"{who} does not support a time-based val_check_interval, because replicas would "
                     "validate at different steps; specify a number of batches: "
                     f"Trainer({COUNTED_IN_BATCHES['val_check_interval']})"
                 )
-            after_validation = not is_plateau and not each._check_on_train_epoch_end
-            each_step = is_plateau and each.interval == "step"
-            if self._loops.is_of_training(
-                each.monitor, after_validation=after_validation, each_step=each_step
-            ):
+            if self._loops.monitors_training(each, is_plateau):
                 raise UsageError(
                     f"{who} monitors {each.monitor!r}, a training metric that differs between replicas. "
                     "Monitor a metric that validation_step logs"
@@ -302,48 +278,19 @@ class ProcGuardStrategy(SingleDeviceStrategy):
 
     def _begin_again(self, optimizer: Any) -> Any:
         """Do all of the step but its last batch, which is returned."""
-        self._write_what_is_ours()  # now: the next quorum may be long in coming
+        self._writer.flush()
         self._batch, ahead = None, self._trainer.accumulate_grad_batches
         while True:
-            batch, ahead = self._fetch(), ahead - 1
+            batch, ahead = self._loops.fetch(), ahead - 1
             if self._has_all_batches:
                 return batch
             self._loops.accumulate(batch, ahead, optimizer)
 
-    def _fetch(self) -> Any:
-        batch = self.precision_plugin.convert_input(self._loops.fetch())
-        batch = self.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
-        return self.batch_to_device(batch, dataloader_idx=0)
-
     # --- state --------------------------------------------------------------------------------------
 
-    def _healing_state(self) -> dict[str, Any]:
-        """All that a checkpoint has, and the counters as they were when the step began."""
-        state: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
-        return {name: part for name, part in state.items() if name not in NOT_HEALED} | {
-            OURS: self._loops.state_dict(),
-            METRICS: dict(self._trainer._logger_connector._callback_metrics),
-        }
-
     def _heal(self, state: dict[str, Any]) -> None:
-        for callback in self._trainer.checkpoint_callbacks:  # all write to the same place
-            if "dirpath" in (theirs := state["callbacks"].get(callback.state_key, {})):
-                callback.dirpath = theirs["dirpath"]
-            callback._last_global_step_saved = state["global_step"]  # by them, not amid a step
-        connector = self._trainer._checkpoint_connector
-        connector._loaded_checkpoint = state
-        connector.restore_datamodule()
-        connector.restore_model()
-        connector.restore_callbacks()
-        for callback in self._trainer.callbacks:
-            if isinstance(callback, BaseFinetuning):  # has the others' parameter groups for the optimizer
-                callback.on_fit_start(self._trainer, self.lightning_module)
-        connector.restore_precision_plugin_state()
-        connector.restore_optimizers_and_schedulers()
-        connector._loaded_checkpoint = {}
-        self._trainer._logger_connector._callback_metrics.update(state[METRICS])
-        self._loops.load_state_dict(state[OURS])
-        self._saved, self._named, self._succession = [], set(), None
+        self._loops.heal(state)
+        self._writer.clear()
 
     @property
     def is_global_zero(self) -> bool:
@@ -357,53 +304,22 @@ class ProcGuardStrategy(SingleDeviceStrategy):
                 warn_of_nothing_saved(filepath)
             return
         checkpoint[OURS] = self._manager.state_dict()
-        if self._succession is None:
-            self._succession = Succession(self._manager, self._is_all_written)
-        self._saved.append((checkpoint, filepath, storage_options))
-        self._named.add(str(filepath))
-        self._write_what_is_ours()
+        self._writer.save(
+            filepath, partial(self.checkpoint_io.save_checkpoint, checkpoint, filepath, storage_options)
+        )
 
-    def _write_what_is_ours(self) -> None:
-        """Nothing was committed since, so it is still what to write."""
-        if not self._saved or self._succession is None or not self._succession.is_ours():
-            return
-        self._take_rank(0)  # what follows, such as removing older ones, is ours, too
-        self._succession.has_written = True
-        with self.manager.pause_progress("checkpoint"):
-            for checkpoint, filepath, storage_options in self._saved:
-                self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options)
-        self._saved.clear()
-
-    def _is_taken(self, callback: ModelCheckpoint, filepath: Any, trainer: Any) -> bool:
+    def _is_taken(self, filepath: Any, exists: bool) -> bool:
         """Whether a checkpoint needs another name. Lightning asks the first replica alone, and the others
         would take that of an earlier training's."""
-        if str(filepath) in self._named:
-            return True
-        return callback._fs.exists(filepath) and not is_written(filepath, self.manager.state_dict())
+        return str(filepath) in self._writer.requested or (exists and not self._is_written(filepath))
 
-    def _is_all_written(self) -> bool:
-        return all(is_written(filepath, self.manager.state_dict()) for _, filepath, _ in self._saved)
+    def _is_written(self, filepath: Any) -> bool:
+        return is_written(filepath, self.manager.state_dict())
 
     def on_train_end(self) -> None:
         """See the last checkpoint written."""
-        succession = self._succession or Succession(self.manager)
-        if self._saved:
-            succession.await_writer(self._arguments.get("timeout", PATIENCE))
-            self._write_what_is_ours()
+        self._writer.finish(self._arguments.get("timeout", PATIENCE))
         self.checkpoint_io.teardown()  # or others would hear that we left while it writes in the background
-        self._take_rank(0 if succession.is_first_alive() else succession.rank)
-
-    @property
-    def checkpoint_io(self) -> Any:
-        if self._checkpoint_io is None:
-            self._checkpoint_io = WholeFiles()
-        return super().checkpoint_io
-
-    @checkpoint_io.setter
-    def checkpoint_io(self, plugin: Any) -> None:
-        if getattr(plugin, "checkpoint_io", plugin) is None:  # an AsyncCheckpointIO, as a rule
-            plugin.checkpoint_io = WholeFiles()
-        self._checkpoint_io = plugin
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
         checkpoint: dict[str, Any] = super().load_checkpoint(checkpoint_path, weights_only)

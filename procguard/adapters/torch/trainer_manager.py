@@ -159,6 +159,62 @@ class Succession:
         return not self._manager.hears_of_peers() and (peer.replica_id, peer.incarnation) not in present
 
 
+class CheckpointWriter:
+    """Has one replica write each checkpoint, and keeps it until the next commit in case that replica fails.
+
+    Args:
+        is_written: whether a path holds a complete checkpoint of the current step.
+        on_rank: receives the number of replicas ahead of this one. The replica with rank 0 writes and logs.
+    """
+
+    def __init__(
+        self, manager: Manager, is_written: Callable[[Any], bool], on_rank: Callable[[int], None]
+    ) -> None:
+        self._manager, self._is_written, self._on_rank = manager, is_written, on_rank
+        self.clear()
+
+    def clear(self) -> None:
+        """Forget the previous step's checkpoints, because the training state has changed."""
+        self.requested: set[str] = set()
+        self.pending: dict[Any, Callable[[], None]] = {}
+        self._succession: Succession | None = None
+
+    def elect(self) -> None:
+        """Take this replica's rank in the current quorum."""
+        self._on_rank(Succession(self._manager).rank)
+
+    def save(self, path: Any, write: Callable[[], None]) -> None:
+        """Call ``write`` now, later or never, depending on the replicas ahead of this one."""
+        self._succession = self._succession or Succession(
+            self._manager, lambda: all(map(self._is_written, self.pending))
+        )
+        self.requested.add(str(path))
+        self.pending[path] = write
+        self.flush()
+
+    def flush(self) -> None:
+        """Write the pending checkpoints if it is this replica's turn.
+
+        Call before waiting for a quorum, and again before a commit, because a failure notification may arrive
+        after the quorum that excludes the failed writer.
+        """
+        if self.pending and self._succession is not None and self._succession.is_ours():
+            self._on_rank(0)
+            self._succession.has_written = True
+            pending, self.pending = self.pending, {}
+            with self._manager.pause_progress("checkpoint"):
+                for write in pending.values():
+                    write()
+
+    def finish(self, timeout: timedelta) -> None:
+        """Wait for the last checkpoint, and choose the replica that saves files after training."""
+        succession = self._succession or Succession(self._manager)
+        if self.pending:
+            succession.await_writer(timeout)
+            self.flush()
+        self._on_rank(0 if succession.is_first_alive() else succession.rank)
+
+
 def is_there(path: Path) -> bool:
     """Whether another replica has put it there. The listing makes NFS look, which else remembers for up to a
     minute that it was not."""

@@ -1,8 +1,8 @@
 """ProcGuard for Transformers: ``ProcGuardTrainer`` in the place of ``Trainer``, with the same arguments.
 
 Each replica is a process with a trainer of its own, of one device. ``trainer`` has what differs from
-Transformers' own; open it first. ``epochs`` ends epochs where the data does, ``weights`` and ``progress`` are
-what a replica that heals takes over, ``refusals`` what cannot work.
+Transformers' own; open it first. ``epochs`` ends epochs where the data does, ``internals`` has the private
+names of Transformers, ``weights`` is what a replica heals, ``refusals`` what cannot work.
 """
 
 from __future__ import annotations

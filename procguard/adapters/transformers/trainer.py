@@ -8,37 +8,33 @@ optimizer, the schedule, callbacks, ``global_step``) needs no change.
 from __future__ import annotations
 
 import json
-import os
-import shutil
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from torch import Generator
-from torch.utils.data import DataLoader
-from transformers import Trainer
-from transformers.trainer import TRAINER_STATE_NAME
-from transformers.trainer_utils import rotate_checkpoints
-
 from procguard.adapters.torch import DistributedDataParallel, ElasticLoader, Manager
 from procguard.adapters.torch.trainer_manager import (
-    PATIENCE,
+    CheckpointWriter,
     Succession,
     evaluation,
-    is_there,
     join_for_trainer,
     resume,
     warn_of_nothing_saved,
 )
-from procguard.adapters.transformers.epochs import Epochs, ToldBefore
-from procguard.adapters.transformers.progress import progress_of, take_over
+from procguard.adapters.transformers.epochs import Epochs
+from procguard.adapters.transformers.internals import (
+    OURS,
+    BaseTrainer,
+    Stopped,
+    is_complete,
+    progress_of,
+    take_over,
+)
 from procguard.adapters.transformers.refusals import refuse_what_cannot_work
 from procguard.adapters.transformers.weights import Weights
 from procguard.errors import UsageError
 
-OURS = "procguard_state.json"
-"""The Manager's state, in a checkpoint."""
 PROGRESS = "progress of the trainer"
 """Its key in what heals others; with blanks, which no part of a model has in its name."""
 NOT_ONCE = (
@@ -48,11 +44,7 @@ NOT_ONCE = (
 )
 
 
-class _Stopped(Exception):
-    """The last step did not count, and none comes after it."""
-
-
-class ProcGuardTrainer(Trainer):
+class ProcGuardTrainer(BaseTrainer):
     """A fault-tolerant ``transformers.Trainer``. Each replica is one process with its own trainer.
 
     Example::
@@ -86,18 +78,10 @@ class ProcGuardTrainer(Trainer):
         self._replicas = replicas
         self._pg = pg
         self._arguments = manager or {}
-        self._manager: Manager | None = None
-        self._loader: ElasticLoader
         self._reducer: Any = None
         self._parts_left = 0
         """Batches of this step that are still to come."""
         self._writes = True
-        self._saved: tuple[Any, Any, Path] | None = None
-        """The checkpoint of the last step and where it goes, as long as it may be ours to write."""
-        self._succession: Succession | None = None
-        """Of that checkpoint, if one was due; until the next step has committed."""
-        self._own_folder: str | None = None
-        """While a checkpoint is written: where."""
         super().__init__(*args, **kwargs)
 
     @property
@@ -120,6 +104,7 @@ class ProcGuardTrainer(Trainer):
             each_its_own=[PROGRESS],
             **self._arguments,
         )
+        self._writer = CheckpointWriter(self._manager, partial(is_complete, self._manager), self._take_rank)
         persistent = self.args.dataloader_persistent_workers
         # Those of an evaluation would draw on where the last one ended, and a replica that heals made fewer.
         self.args.dataloader_persistent_workers = False
@@ -128,7 +113,8 @@ class ProcGuardTrainer(Trainer):
         finally:
             self.args.dataloader_persistent_workers = persistent
             self._manager.shutdown()
-            self._manager = self._reducer = self._saved = self._succession = None
+            self._manager = self._reducer = None
+            del self._writer
 
     def hyperparameter_search(self, *args: Any, **kwargs: Any) -> Any:
         raise UsageError(
@@ -169,10 +155,7 @@ class ProcGuardTrainer(Trainer):
             max_steps,
         )
 
-    def _prepare_for_training(
-        self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: Any
-    ) -> Any:
-        prepared = super()._prepare_for_training(max_steps, self._loader, resume_from_checkpoint)
+    def on_prepared(self, resume_from_checkpoint: Any) -> None:
         # Its hooks on the parameters do all; the trainer is to see the model that it knows.
         self._reducer = DistributedDataParallel(self.manager, self.model)
         if resume_from_checkpoint is not None:
@@ -180,18 +163,17 @@ class ProcGuardTrainer(Trainer):
             batches = step * (self._replicas or 1)  # of a checkpoint that Trainer has written
             saved = {"step": step, "batches_committed": batches}
             resume(self.manager, json.loads(path.read_text()) if path.exists() else saved)
-        return prepared
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
         """Begin a step, and fetch what it is to have."""
         if self._parts_left:
             raise UsageError(NOT_ONCE)
-        self._write_what_is_ours()  # now: the next quorum may be long in coming
+        self._writer.flush()
         self._parts_left = self.args.gradient_accumulation_steps
         batches = [self._loader.take() for _ in range(self._parts_left)]
-        self._writes = Succession(self.manager).rank == 0
+        self._writer.elect()
         self.state.is_world_process_zero = self._writes
-        count = self._get_num_items_in_batch(batches, device)
+        count = self.count_items(batches, device)
         if self.args.average_tokens_across_devices and count is not None:
             count = count.float()
             self.manager.allreduce(count).wait()  # with the mean, each token weighs the same in the gradient
@@ -205,30 +187,17 @@ class ProcGuardTrainer(Trainer):
             return loss
         while not self._commits():
             if self.manager.should_stop():  # nobody may ever come to another one
-                raise _Stopped
+                raise Stopped
             model.zero_grad()
             batches, count = self.get_batch_samples(None, 0, self.args.device)
             for batch in batches:
                 loss = self._forward_and_backward(model, batch, count)
         self._reducer.step_counted()
-        self._saved = self._succession = None
+        self._writer.clear()
         return loss
 
-    def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
-        # Batches come from get_batch_samples, so Trainer gets an empty loader to fast-forward on resume.
-        # With its own generator, iterating over it leaves the global random state unchanged.
-        kwargs["train_dataloader"] = DataLoader([], generator=Generator())
-        try:
-            super()._run_epoch(*args, **kwargs)
-        except ToldBefore:
-            pass
-        except _Stopped:
-            self.control.should_training_stop = True
-            if self._succession is None:  # else it is written, or another replica may be writing it
-                self._save_checkpoint(kwargs["model"], kwargs["trial"])
-
     def _commits(self) -> bool:
-        self._write_what_is_ours()  # word of its writer's death may have come after the quorum without it
+        self._writer.flush()
         return self.manager.should_commit()
 
     def _forward_and_backward(self, model: Any, inputs: Any, num_items_in_batch: Any) -> Any:
@@ -263,12 +232,15 @@ class ProcGuardTrainer(Trainer):
         for name, part in self._parts().items():
             part.load_state_dict(state[name])
         take_over(self, state[PROGRESS])
-        self._saved = self._succession = None
+        self._writer.clear()
 
     def _parts(self) -> dict[str, Any]:
         parts = {"model": Weights(self.model), "optimizer": self.optimizer, "schedule": self.lr_scheduler}
         scaler = self.accelerator.scaler
         return parts if scaler is None else parts | {"scaler": scaler}
+
+    def _take_rank(self, rank: int) -> None:
+        self._writes = rank == 0
 
     def is_world_process_zero(self) -> bool:
         """Whether this replica writes checkpoints and logs. Another one takes over when it is gone."""
@@ -279,93 +251,3 @@ class ProcGuardTrainer(Trainer):
             super().save_model(output_dir, _internal_call)
         elif self._manager is None:
             warn_of_nothing_saved(output_dir or self.args.output_dir)
-
-    def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        if self._manager is None:
-            super()._save_checkpoint(model, trial)
-            return
-        folder = Path(self._get_output_dir(trial))
-        if self.state.best_global_step:
-            best = folder / f"checkpoint-{self.state.best_global_step}"
-            is_being_written = self.state.best_global_step == self.state.global_step
-            if is_being_written or best.exists():
-                self.state.best_model_checkpoint = str(best)
-        place = folder / f"checkpoint-{self.state.global_step}"
-        self._saved = model, trial, place
-        self._succession = Succession(self._manager, partial(self._is_written, place))
-        self._write_what_is_ours()
-
-    def _write_what_is_ours(self) -> None:
-        """Nothing was committed since the checkpoint was due, so it is still what to write."""
-        if self._saved is None or self._succession is None or not self._succession.is_ours():
-            return
-        (model, trial, place), self._saved = self._saved, None
-        self._writes = self._succession.has_written = True
-        with self.manager.pause_progress("checkpoint"):
-            self._write(model, trial, place)
-            limit, best = self.args.save_total_limit, self.state.best_model_checkpoint
-            rotate_checkpoints(str(place.parent), limit, best, use_mtime=True)
-            if self.args.push_to_hub:
-                self._push_from_checkpoint(str(place))
-
-    def _write(self, model: Any, trial: Any, place: Path) -> None:
-        """In a folder of this replica's own until it is whole: it may die, and others may write the same."""
-        folder = place.parent / f".procguard-{self.manager.replica_id()}"
-        shutil.rmtree(folder, ignore_errors=True)  # an earlier life has died in it
-        best, self._own_folder = self.state.best_model_checkpoint, str(folder)
-        try:
-            super()._save_checkpoint(model, trial)
-            self.state.best_model_checkpoint = best  # if it is this one, Trainer has named its present place
-            self.state.save_to_json(str(folder / place.name / TRAINER_STATE_NAME))
-            (folder / place.name / OURS).write_text(json.dumps(self.manager.state_dict()))
-            self._put_in_place(folder / place.name, place)
-        finally:
-            self._own_folder = None
-            shutil.rmtree(folder, ignore_errors=True)
-
-    def _put_in_place(self, checkpoint: Path, place: Path) -> None:
-        """Unless another replica has done so."""
-        if self._is_written(place):
-            return
-        with suppress(FileNotFoundError):
-            os.replace(place, checkpoint.with_name("of an earlier training"))
-        try:
-            os.replace(checkpoint, place)
-        except OSError:
-            if not self._is_written(place):  # by one that was faster
-                raise
-
-    def _is_written(self, place: Path) -> bool:
-        """Whether the checkpoint is there, and not an earlier training's."""
-        path = place / OURS
-        return is_there(place) and path.exists() and path.read_text() == json.dumps(self.manager.state_dict())
-
-    def _get_output_dir(self, trial: Any) -> str:
-        return self._own_folder or super()._get_output_dir(trial)
-
-    def _push_from_checkpoint(self, checkpoint_folder: str) -> None:
-        """Only from its place: it is read in the background."""
-        if self._own_folder is None:
-            super()._push_from_checkpoint(checkpoint_folder)
-
-    def _finalize_training(self, *args: Any) -> Any:
-        """Keep the last checkpoint beside the best one. By it the others know that it was written, and a
-        training that was stopped goes on from it."""
-        self._see_last_checkpoint_written()
-        limit, self.args.save_total_limit = self.args.save_total_limit, None
-        try:
-            return super()._finalize_training(*args)
-        finally:
-            self.args.save_total_limit = limit
-
-    def _see_last_checkpoint_written(self) -> None:
-        succession = self._succession or Succession(self.manager)
-        if self._saved is not None:
-            succession.await_writer(self._arguments.get("timeout", PATIENCE))
-            self._write_what_is_ours()
-        self._writes = succession.is_first_alive()
-
-    def _load_best_model(self) -> None:
-        """Unless it is the present one, whose checkpoint may be in the making."""
-        if Path(self.state.best_model_checkpoint).name != f"checkpoint-{self.state.global_step}":
-            super()._load_best_model()

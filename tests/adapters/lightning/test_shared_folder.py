@@ -18,7 +18,7 @@ from lightning.pytorch.cli import SaveConfigCallback
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
-from procguard.adapters.lightning.shared_folder import share_folder
+from procguard.adapters.lightning.internals import share_folder
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # Lightning has many to give, of its own and of torch's
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import copy
 import csv
 import importlib.util
+import uuid
 from collections import Counter
-from collections.abc import Iterator
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -79,11 +79,16 @@ def trainer(folder: Path, **arguments: Any) -> Any:
     return lightning.Trainer(strategy=ProcGuardStrategy(), accelerator="cpu", **(usual | arguments))
 
 
-@pytest.fixture(autouse=True)
-def lighthouse(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+@pytest.fixture(scope="module")
+def lighthouse():
     with Lighthouse("--port=0").listening() as running:
-        monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", f"127.0.0.1:{running.port}")
-        yield
+        yield f"127.0.0.1:{running.port}"
+
+
+@pytest.fixture(autouse=True)
+def job(lighthouse, monkeypatch):
+    monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", lighthouse)
+    monkeypatch.setenv("PROCGUARD_JOB_ID", uuid.uuid4().hex)
 
 
 @pytest.mark.parametrize("parts", [1, 2])
@@ -168,7 +173,7 @@ def test_what_another_replica_has_written_is_left_to_it(
     first, ranks = FirstReplica(monkeypatch), []
 
     def write_and_leave(seconds: float) -> None:
-        for checkpoint, path, _ in training.strategy._saved:
+        for checkpoint, path, _ in (write.args for write in training.strategy._writer.pending.values()):
             torch.save(checkpoint | {"writer": "the first"}, path)
         first.ends(LEFT)
 
@@ -195,7 +200,7 @@ def test_all_replicas_leave_an_earlier_trainings_checkpoints_alone(
     (tmp_path / "last.ckpt").write_bytes(b"of an earlier training")
 
     def write_and_leave(seconds: float) -> None:
-        for checkpoint, path, _ in training.strategy._saved:
+        for checkpoint, path, _ in (write.args for write in training.strategy._writer.pending.values()):
             names.append(Path(path).name)
             torch.save(checkpoint, path)
         first.ends(LEFT)

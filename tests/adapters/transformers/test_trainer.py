@@ -5,8 +5,8 @@ from __future__ import annotations
 import importlib.util
 import json
 import time
+import uuid
 from collections import Counter
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -35,7 +35,7 @@ from transformers import EarlyStoppingCallback, TrainerCallback, TrainingArgumen
 
 from procguard.adapters.torch import ProcessGroupGloo, trainer_manager
 from procguard.adapters.transformers import ProcGuardTrainer
-from procguard.adapters.transformers.progress import progress_of, take_over
+from procguard.adapters.transformers.internals import progress_of, take_over
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # Transformers has some to give, of its own and of torch's
 
@@ -98,11 +98,16 @@ class Trainer(ProcGuardTrainer):  # type: ignore[misc]
         super()._save_checkpoint(model, trial)
 
 
-@pytest.fixture(autouse=True)
-def lighthouse(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+@pytest.fixture(scope="module")
+def lighthouse():
     with Lighthouse("--port=0").listening() as running:
-        monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", f"127.0.0.1:{running.port}")
-        yield
+        yield f"127.0.0.1:{running.port}"
+
+
+@pytest.fixture(autouse=True)
+def job(lighthouse, monkeypatch):
+    monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", lighthouse)
+    monkeypatch.setenv("PROCGUARD_JOB_ID", uuid.uuid4().hex)
 
 
 @pytest.fixture
@@ -223,6 +228,7 @@ def test_tokens_count_alike_whichever_replica_has_them(tmp_path: Path) -> None:
         trainer.model_accepts_loss_kwargs, trainer._loss_shifts_labels = True, False
         replica.start_quorum()
         trainer._manager, trainer._loader = replica, Tokens(2 + 4 * rank)
+        trainer._writer = trainer_manager.CheckpointWriter(replica, bool, trainer._take_rank)
         _, tokens = trainer.get_batch_samples(None, 1, trainer.args.device)
         return float(tokens)
 

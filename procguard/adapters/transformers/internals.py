@@ -1,0 +1,168 @@
+"""Everything that depends on the private names of Transformers' ``Trainer``."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from contextlib import suppress
+from dataclasses import fields
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from torch import Generator
+from torch.utils.data import DataLoader
+from transformers import Trainer
+from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer_callback import ExportableState
+from transformers.trainer_utils import rotate_checkpoints
+
+from procguard.adapters.torch import ElasticLoader, Manager
+from procguard.adapters.torch.trainer_manager import PATIENCE, CheckpointWriter, is_there
+from procguard.adapters.transformers.epochs import ToldBefore
+
+OURS = "procguard_state.json"
+"""The Manager's state, in a checkpoint."""
+COUNTED_FROM = ("_initial_global_step", "_globalstep_last_logged")
+"""From where the trainer counts the steps over which it averages its losses."""
+OWN = {"is_local_process_zero", "is_world_process_zero", "stateful_callbacks"}
+"""Fields of ``TrainerState`` that each replica has of its own, or that are made anew for each checkpoint."""
+
+
+class Stopped(Exception):
+    """Training stops after a step that did not commit."""
+
+
+class BaseTrainer(Trainer):
+    """Overrides the private methods that run an epoch and write a checkpoint."""
+
+    _manager: Manager | None = None
+    _loader: ElasticLoader
+    _writer: CheckpointWriter
+    _own_folder: str | None = None
+
+    def count_items(self, batches: list[Any], device: Any) -> Any:
+        return self._get_num_items_in_batch(batches, device)
+
+    def _prepare_for_training(
+        self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: Any
+    ) -> Any:
+        prepared = super()._prepare_for_training(max_steps, self._loader, resume_from_checkpoint)
+        self.on_prepared(resume_from_checkpoint)
+        return prepared
+
+    def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
+        # Batches come from get_batch_samples, so Trainer gets an empty loader to fast-forward on resume.
+        # With its own generator, iterating over it leaves the global random state unchanged.
+        kwargs["train_dataloader"] = DataLoader([], generator=Generator())
+        try:
+            super()._run_epoch(*args, **kwargs)
+        except ToldBefore:
+            pass
+        except Stopped:
+            self.control.should_training_stop = True
+            if not self._writer.requested:  # else it is written, or another replica may be writing it
+                self._save_checkpoint(kwargs["model"], kwargs["trial"])
+
+    def _save_checkpoint(self, model: Any, trial: Any) -> None:
+        if self._manager is None:
+            super()._save_checkpoint(model, trial)
+            return
+        folder = Path(self._get_output_dir(trial))
+        if self.state.best_global_step:
+            best = folder / f"checkpoint-{self.state.best_global_step}"
+            is_being_written = self.state.best_global_step == self.state.global_step
+            if is_being_written or best.exists():
+                self.state.best_model_checkpoint = str(best)
+        place = folder / f"checkpoint-{self.state.global_step}"
+        self._writer.save(place, partial(self._write, model, trial, place))
+
+    def _write(self, model: Any, trial: Any, place: Path) -> None:
+        """In a folder of this replica's own until it is whole: it may die, and others may write the same."""
+        folder = place.parent / f".procguard-{self.manager.replica_id()}"
+        shutil.rmtree(folder, ignore_errors=True)  # an earlier life has died in it
+        best, self._own_folder = self.state.best_model_checkpoint, str(folder)
+        try:
+            super()._save_checkpoint(model, trial)
+            self.state.best_model_checkpoint = best  # if it is this one, Trainer has named its present place
+            self.state.save_to_json(str(folder / place.name / TRAINER_STATE_NAME))
+            _publish(self.manager, folder / place.name, place)
+        finally:
+            self._own_folder = None
+            shutil.rmtree(folder, ignore_errors=True)
+        rotate_checkpoints(str(place.parent), self.args.save_total_limit, best, use_mtime=True)
+        if self.args.push_to_hub:
+            self._push_from_checkpoint(str(place))
+
+    def _get_output_dir(self, trial: Any) -> str:
+        return self._own_folder or super()._get_output_dir(trial)
+
+    def _push_from_checkpoint(self, checkpoint_folder: str) -> None:
+        """Only from its place: it is read in the background."""
+        if self._own_folder is None:
+            super()._push_from_checkpoint(checkpoint_folder)
+
+    def _finalize_training(self, *args: Any) -> Any:
+        """Keep the last checkpoint beside the best one. By it the others know that it was written, and a
+        training that was stopped goes on from it."""
+        self._writer.finish(self._arguments.get("timeout", PATIENCE))
+        limit, self.args.save_total_limit = self.args.save_total_limit, None
+        try:
+            return super()._finalize_training(*args)
+        finally:
+            self.args.save_total_limit = limit
+
+    def _load_best_model(self) -> None:
+        """Unless it is the present one, whose checkpoint may be in the making."""
+        if Path(self.state.best_model_checkpoint).name != f"checkpoint-{self.state.global_step}":
+            super()._load_best_model()
+
+
+def _publish(manager: Manager, checkpoint: Path, place: Path) -> None:
+    """Move a checkpoint into place, unless another replica has done so."""
+    (checkpoint / OURS).write_text(json.dumps(manager.state_dict()))
+    if is_complete(manager, place):
+        return
+    with suppress(FileNotFoundError):
+        os.replace(place, checkpoint.with_name("of an earlier training"))
+    try:
+        os.replace(checkpoint, place)
+    except OSError:
+        if not is_complete(manager, place):  # by one that was faster
+            raise
+
+
+def is_complete(manager: Manager, place: Path) -> bool:
+    """Whether the checkpoint is there, and not an earlier training's."""
+    path = place / OURS
+    return is_there(place) and path.exists() and path.read_text() == json.dumps(manager.state_dict())
+
+
+def progress_of(trainer: Any) -> str:
+    """As JSON, which is what Transformers keeps it in."""
+    names = [each.name for each in fields(trainer.state) if each.name not in OWN]
+    state = {name: getattr(trainer.state, name) for name in names}
+    callbacks = [callback.state()["attributes"] for callback in _stateful(trainer)]
+    return json.dumps([state, callbacks], default=_plain)
+
+
+def take_over(trainer: Any, progress: str) -> None:
+    """Go on from what ``progress_of`` gave on another replica, which has the same callbacks."""
+    state, callbacks = json.loads(progress)
+    missed_steps = state["global_step"] - trainer.state.global_step
+    for name in COUNTED_FROM:
+        if name in vars(trainer):
+            vars(trainer)[name] += missed_steps
+    vars(trainer.state).update(state)
+    for callback, attributes in zip(_stateful(trainer), callbacks, strict=True):
+        vars(callback).update(attributes)
+
+
+def _plain(logged: Any) -> Any:
+    """Of a tensor, or of one of NumPy's numbers."""
+    return logged.tolist()
+
+
+def _stateful(trainer: Any) -> list[Any]:
+    return [each for each in trainer.callback_handler.callbacks if isinstance(each, ExportableState)]
