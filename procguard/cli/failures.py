@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from procguard.admin.query import as_json
-from procguard.cli import incidents, worker_failures
+from procguard.cli import health, incidents, worker_failures
 from procguard.cli.failure_sources import REPORTS_MAX, Known, KnowsFailures, ask_all, find_sources
 from procguard.cli.find_guard import guard_flags, not_empty
 from procguard.cli.guard_verbs import width_of_terminal
@@ -109,6 +109,7 @@ def _as_json(known: Known) -> dict[str, Any]:
                 "job_id": job.job_id,
                 "cost": as_json(job.cost),
                 "incidents": [{**as_json(one), "at": known.at - one.age_s} for one in job.incidents],
+                "health": as_json(job.health),
             }
             for job in known.jobs
         ]
@@ -122,9 +123,14 @@ def _print(known: Known, count: int) -> None:
         click.echo("No jobs at this lighthouse")
     for job in known.jobs or ():
         click.echo(f"Job {printable(job.job_id)}: {incidents.summary(job)}")
+        if job.health:
+            click.echo(f"The job has been {printable(health.headline(job.health))}")
         told = incidents.worth_telling(job.incidents)
         rows = [incidents.row(one, known.at) for one in told[-count:]]
         _print_table(incidents.HEADINGS, rows, incidents.NUMBERS)
+        if job.health:
+            rows = [tuple(map(printable, row)) for row in health.incident_rows(job.health, known.at)]
+            _print_table(health.HEADINGS, rows[-count:])
     if known.failures is not None:
         shown = known.failures[:count]
         kept = f"The guard recorded {incidents.counted(len(known.failures), 'failure')}"

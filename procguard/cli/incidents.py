@@ -106,6 +106,12 @@ def summary(job: JobView) -> str:
     if cost.training_ratio is None:
         return f"{who}. No training steps recorded yet."
     observed = span(cost.observed_s)
+    if job.health and job.health.goodput is not None:
+        loss = lost(cost.steps_lost, cost.seconds_lost, " and ")
+        parts = [who if loss == "nothing" else f"{who}, at a cost of {loss}"]
+        if job.health.stalled_s:
+            parts.append(f"The job was stalled for {span(job.health.stalled_s)}")
+        return ". ".join([*parts, f"Goodput over {observed} was {share(job.health.goodput)}."])
     if not cost.steps_lost and cost.seconds_lost < 0.001:
         return f"{who}. Nothing was lost in {observed} of training."
     return (

@@ -20,10 +20,8 @@ from datetime import datetime
 import click
 
 from procguard.admin.query import VARIABLE, Target, as_json, ask, exchange, find, parsed, timeout_of
-from procguard.env import (
-    Address,
-    parse_name,
-)
+from procguard.cli import health
+from procguard.env import Address, parse_name
 from procguard.errors import LighthouseError
 from procguard.system.logs import printable
 from procguard.system.text import listed, span, table
@@ -50,6 +48,7 @@ _NUMBERS = (2, 3, 4)
 """Columns of the members' table that are aligned to the right."""
 _TROUBLED_FIRST = (MemberState.SUSPECT, MemberState.FAILED, MemberState.ALIVE, MemberState.LEFT)
 _WAITING = "  Waiting: "
+_HEALTH = "  Health: "
 JOB_LINES_MIN = 4
 """What it is called, its quorum, what it waits for, and that there is more."""
 
@@ -88,15 +87,19 @@ def _in_short(job: JobView, size: os.terminal_size, jobs_count: int) -> list[str
     room = max((size.lines - 2) // jobs_count - 1, JOB_LINES_MIN)
     lines = list(_wrapped(_job_lines(job), size.columns))
     if len(lines) > room:
-        members = sorted(job.members, key=lambda member: _TROUBLED_FIRST.index(member.state))
+        members = sorted(job.members, key=_urgency)
         lines = list(_wrapped(_job_lines(job._replace(members=tuple(members))), size.columns))
     return _first_of(lines, room)
+
+
+def _urgency(member: MemberView) -> tuple[int, bool]:
+    return _TROUBLED_FIRST.index(member.state), not (member.quarantine or member.straggler)
 
 
 def _wrapped(lines: Iterable[str], columns: int) -> Iterator[str]:
     """What a job waits for names the missing at its end, and is not cut as other lines are."""
     for line in lines:
-        if line.startswith(_WAITING):
+        if line.startswith((_WAITING, _HEALTH)):
             yield from textwrap.wrap(line, max(columns, 20), subsequent_indent="    ", break_on_hyphens=False)
         else:
             yield line
@@ -110,6 +113,8 @@ def _first_of(lines: list[str], room: int) -> list[str]:
 def _job_lines(job: JobView) -> Iterator[str]:
     if not job.members:
         yield f"Job {job.job_id}: no replicas remain; see `procguard failures`"
+        if job.health:
+            yield f"{_HEALTH}{health.headline(job.health)}"
         return
     alive = f"{sum(member.state is MemberState.ALIVE for member in job.members)} of {len(job.members)}"
     if job.run:
@@ -117,6 +122,9 @@ def _job_lines(job: JobView) -> Iterator[str]:
         yield from _run_lines(job.run)
     else:
         yield f"Job {job.job_id}: {alive} replicas alive, a quorum needs {job.min_replicas}"
+        if job.health:
+            yield f"{_HEALTH}{health.headline(job.health)}"
+            yield f"  Progress: {health.progress(job.health)}"
         yield from _quorum_lines(job)
     yield ""
     rows = [row for member in job.members for row in _member_rows(member)]
@@ -124,6 +132,11 @@ def _job_lines(job: JobView) -> Iterator[str]:
     for member in job.members:
         if member.stop_reason:
             yield f"  {member.replica_id} will stop after its next step ({member.stop_reason})"
+    yield from (f"  {problem}" for problem in health.member_problems(job))
+    if job.health and job.health.stack and job.health.waited_for:
+        yield ""
+        yield f"  Stack of {job.health.waited_for[0]}"
+        yield from (f"    {line}" for line in job.health.stack.splitlines())
     if job.notices:
         yield ""
         yield "  Recent notifications"
@@ -161,7 +174,7 @@ def _quorum_lines(job: JobView) -> Iterator[str]:
 def _member_rows(member: MemberView) -> Iterator[tuple[str, ...]]:
     """One row for a replica of one rank; for a larger group one of the whole, and one for each rank."""
     single = member.group_world_size == 1
-    state = (member.replica_id, member.state.name.lower(), span(member.in_state_s))
+    state = (member.replica_id, health.member_state(member), span(member.in_state_s))
     if single and member.ranks:
         yield (*state, *_rank_cells(member.ranks[0], str(member.incarnation)))
         return

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any
 
-from procguard.cli import incidents, worker_failures
+from procguard.cli import health, incidents, worker_failures
 from procguard.cli.incidents import clock, counted
 from procguard.system.logs import printable
 from procguard.wire.snapshot_messages import IncidentView, JobView, MemberState
@@ -46,8 +46,10 @@ MEANINGS = """\
 - **Lost**: steps that were discarded or repeated from a checkpoint, and the time without lasting progress.
   Overlapping failures show the same loss, which the job total counts once.
 - **Rejoined**: the time until the replica was up to date again, and the steps committed in that time.
-- The time **spent training** is measured from the first quorum or the last lighthouse restart. It does not
-  account for reduced throughput while a replica is missing or healing."""
+- **Goodput** is productive replica time divided by the replica time of the full job, since the first quorum
+  or the last lighthouse restart. Stalls, failed steps and missing replicas lower it.
+- Earlier lighthouse versions report the time **spent training** instead, which ignores stalls and missing
+  replicas."""
 
 
 def report_page(
@@ -72,7 +74,7 @@ def report_page(
         parts += _job(job, now)
     if failures is not None:
         parts += _workers(failures, reports)
-    if any(job.incidents for job in jobs or ()):
+    if any(job.incidents or (job.health and job.health.incidents) for job in jobs or ()):
         parts.append(MEANINGS)
     return "\n\n".join(parts)
 
@@ -85,6 +87,7 @@ def _job(job: JobView, now: float) -> Iterator[str]:
     yield f"## Job {_escaped(job.job_id)}"
     yield incidents.summary(job)
     yield _present(job)
+    yield from _health(job, now)
     told = incidents.worth_telling(job.incidents)
     if told:
         yield "### Incidents"
@@ -99,6 +102,20 @@ def _job(job: JobView, now: float) -> Iterator[str]:
         yield _table(("Cause", "Failures", "Replicas"), _causes(failed))
         yield "### Most frequent failures"
         yield _table(("Replica or machine", "Failures"), _most(failed))
+
+
+def _health(job: JobView, now: float) -> Iterator[str]:
+    if job.health is None:
+        return
+    yield _escaped(f"The job has been {health.headline(job.health)}.")
+    if problems := [_item(problem) for problem in health.member_problems(job)]:
+        yield "\n".join(problems)
+    if job.health.stack and job.health.waited_for:
+        yield f"Stack of {_escaped(job.health.waited_for[0])}:"
+        yield _block([printable(line) for line in job.health.stack.splitlines()])
+    if job.health.incidents:
+        yield "### Stalls and quarantines"
+        yield _table(health.HEADINGS, health.incident_rows(job.health, now))
 
 
 def _present(job: JobView) -> str:

@@ -10,7 +10,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from procguard.guard.control.snapshot import GuardSnapshot, GuardState, WorkerSnapshot
 from procguard.process.exits import WorkerState
-from procguard.wire.snapshot_messages import JobView, MemberState, Snapshot
+from procguard.wire.snapshot_messages import HealthState, JobView, MemberState, Snapshot
 
 
 def exposition(guard: GuardSnapshot | None, lighthouse: Snapshot | None, *, has_lighthouse: bool) -> bytes:
@@ -110,6 +110,8 @@ def _lighthouse_metrics(snapshot: Snapshot | None, has_lighthouse: bool) -> Iter
         notices.add_metric([job.job_id], job.seq)
     yield from (members, size, age, notices)
     yield from _cost_metrics(snapshot.jobs)
+    yield from _health_metrics(snapshot.jobs)
+    yield from _replica_metrics(snapshot.jobs)
 
 
 def _cost_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
@@ -128,3 +130,42 @@ def _cost_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
             if cost.training_ratio is not None:
                 ratio.add_metric([job.job_id], cost.training_ratio)
     yield from (failures, departures, steps, lost, ratio)
+
+
+def _health_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
+    states = _gauge("job_health", "1 for the current health state of the job.", "job_id", "state")
+    metrics = {
+        "step": _gauge("job_step", "Number of committed steps.", "job_id"),
+        "commit_age_s": _gauge("job_last_commit_age_seconds", "Time since the last commit.", "job_id"),
+        "step_s": _gauge("job_step_seconds", "Typical time per step.", "job_id"),
+        "goodput": _gauge("job_goodput_ratio", "Productive share of the full job's replica time.", "job_id"),
+        "failed_steps": _counter("job_failed_steps", "Attempted steps that did not commit.", "job_id"),
+        "quarantines": _counter("job_quarantines", "Times that a replica was quarantined.", "job_id"),
+    }
+    for job in jobs:
+        if job.health is None:
+            continue
+        for state in HealthState:
+            states.add_metric([job.job_id, state.name.lower()], float(state is job.health.state))
+        for field, metric in metrics.items():
+            if (value := getattr(job.health, field)) is not None:
+                metric.add_metric([job.job_id], value)
+    yield from (states, *metrics.values())
+
+
+def _replica_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
+    names = "job_id", "replica_id"
+    compute = _gauge("replica_compute_seconds", "Typical time per step, without waiting.", *names)
+    quarantined = _gauge("replica_quarantined", "1 if the replica is quarantined.", *names)
+    cost = _gauge("replica_straggler_cost_ratio", "Share of each step spent waiting for a straggler.", *names)
+    for job in jobs:
+        for member in job.members:
+            if job.health is None or member.state > MemberState.SUSPECT:
+                continue
+            labels = [job.job_id, member.replica_id]
+            quarantined.add_metric(labels, float(member.quarantine is not None))
+            if member.compute_s is not None:
+                compute.add_metric(labels, member.compute_s)
+            if member.straggler is not None:
+                cost.add_metric(labels, member.straggler.cost)
+    yield from (compute, quarantined, cost)

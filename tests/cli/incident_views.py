@@ -7,11 +7,18 @@ from typing import Any
 from procguard.wire.messages import Cause, CauseKind, Incarnation, QuorumId
 from procguard.wire.snapshot_messages import (
     CostView,
+    HealthIncidentKind,
+    HealthIncidentView,
+    HealthState,
+    HealthView,
     IncidentView,
     JobView,
     MemberState,
     MemberView,
+    QuarantineView,
     QuorumView,
+    StragglerView,
+    ThroughputSample,
 )
 
 KILLED = Cause(CauseKind.PROCESS_EXIT, signal=9)
@@ -61,3 +68,35 @@ def job(*incidents: IncidentView, **changes: Any) -> JobView:
         CostView(failures, len(incidents) - failures, 2, 1.3, 724.0, 1 - 1.3 / 724.0),
     )
     return view._replace(**changes)
+
+
+def stalled_job(text="CUDA error"):
+    """Replica b is quarantined with ``text`` as the reason, c is a straggler, and all wait for d."""
+    alive = job().members[0]._replace(compute_s=0.05)
+    members = (
+        alive,
+        alive._replace(replica_id="b", quarantine=QuarantineView(text, 200.0, 2, 4.0)),
+        alive._replace(replica_id="c", compute_s=0.15, straggler=StragglerView(3.0, 0.6)),
+        alive._replace(replica_id="d"),
+    )
+    steps = [190] * 25 + [60] * 23 + [0] * 12
+    health = HealthView(
+        HealthState.STALLED,
+        "the other replicas are waiting for d",
+        in_state_s=115.0,
+        step=1234,
+        commit_age_s=120.0,
+        step_s=0.16,
+        failed_steps=7,
+        goodput=0.625,
+        stalled_s=120.0,
+        waited_for=("d",),
+        stack=f'File "data.py", line 88, in load_batch\n  {text}',
+        history=tuple(ThroughputSample(590.0 - 10 * n, 10.0, count, 4) for n, count in enumerate(steps)),
+        incidents=(
+            HealthIncidentView(2, HealthIncidentKind.STALL, "d", "waiting for d", 1234, 120.0, None),
+            HealthIncidentView(1, HealthIncidentKind.QUARANTINE, "b", text, 900, 300.0, 40.0),
+        ),
+        quarantines=1,
+    )
+    return job(incident(2, "a"), members=members, health=health)

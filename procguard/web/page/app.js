@@ -5,17 +5,18 @@ import { now } from "./clock.js";
 import { forget, outcomes, VERBS } from "./commands.js";
 import { showKeys } from "./dialogs.js";
 import { clean, count, counted, timeOfDay } from "./format.js";
+import { JobCharts } from "./job_charts.js";
 import { FailurePanel, RowPanel } from "./panel.js";
 import { sentenceOf } from "./sentence.js";
 import { drawHistories } from "./sparkline.js";
 import { onChange, startFollowing, store } from "./store.js";
-import { CalmHeadline, Summary } from "./summary.js";
+import { CalmHeadline, problemOf, Summary } from "./summary.js";
 import { Table, tell } from "./table.js";
 import { timelineOf } from "./timeline.js";
 import { Timeline } from "./timeline_view.js";
 
 const FIRST_LOOK_S = 1;
-const TONES = [["bad", "unhealthy"], ["busy", "pending"], ["good", "running"], ["idle", "inactive"]];
+const TONES = [["bad", "unhealthy"], ["busy", "pending or slow"], ["good", "running"], ["idle", "inactive"]];
 
 /** In the top bar, so that nothing moves when it says more. */
 function Connection({ connection: { state, since, reason } }) {
@@ -130,7 +131,7 @@ class App extends Component {
     const selected = all.filter((row) => view.selected.has(row.key));
     const panel = this.panel(rows);
     const last = this.entries.find((entry) => entry.kind === "failure");
-    showOutside(connection.state === "live" ? sentence.tone : "idle", counts.bad, connection.state);
+    showOutside(connection.state === "live" ? sentence.tone : "idle", problemOf(jobs, counts.bad), connection.state);
     return html`<div class=${`page${connection.state === "lost" ? " stale" : ""}`}>
       <header class="top">
         <span class="brand"><img src="static/icons/good.svg" alt="" width="18" height="18" />ProcGuard</span>
@@ -142,6 +143,7 @@ class App extends Component {
         ${connection.state === "refused" && html`<p class="banner" role="alert"><b>Access denied.</b> ${clean(connection.reason)}</p>`}
         ${guard?.warnings?.map((warning) => html`<p class="banner" role="alert"><b>Warning:</b> ${clean(warning)}</p>`)}
         <${Summary} rows=${all} sentence=${sentence} last=${last} open=${this.open} />
+        <${JobCharts} jobs=${jobs} />
         ${isKnown && all.length > 0 ? html`<section class="table" aria-label="Workers and replicas">
           <div class="tools">
             <input type="search" placeholder="Filter" aria-label="Filter by name, state, host or reason" ref=${(input) => (this.search = input)}
@@ -174,8 +176,8 @@ function isOf({ name, incident }, { name: rowName, rank }) {
 const opened = () => decodeURIComponent(location.hash.slice(1)) || null;
 
 /** The tab's title and icon, for those who look at another page. */
-function showOutside(tone, bad, connection) {
-  const state = connection === "lost" ? "not live" : bad ? `${count(bad)} unhealthy` : "";
+function showOutside(tone, problem, connection) {
+  const state = connection === "lost" ? "not live" : problem;
   const title = state ? `${state} · ProcGuard` : "ProcGuard";
   if (document.title !== title) document.title = title;
   const icon = document.querySelector("link[rel=icon]");

@@ -12,6 +12,19 @@ const WAITS = {
   quorum_stands: "new replicas join at the next step boundary",
 };
 
+export const HEALTH_TONES = { starting: "busy", training: "good", paused: "busy", degraded: "busy", stalled: "bad", finished: "idle" };
+
+/** `{state, tone, why}` for a live replica that blocks or slows its job, and otherwise null. */
+export function conditionOf(member, health = null) {
+  const { quarantine, straggler } = member;
+  if (member.state !== "alive") return null;
+  if (quarantine) return { state: "quarantined", tone: "bad", why: clean(quarantine.reason) };
+  if (health?.waited_for.includes(member.replica_id)) return { state: "blocking", tone: "bad", why: "the other replicas are waiting for it" };
+  if (!straggler) return null;
+  const why = `${straggler.factor.toFixed(1)}x the median compute time; the other replicas wait for ${Math.round(100 * straggler.cost)} % of each step`;
+  return { state: "straggler", tone: "busy", why };
+}
+
 export const stepOf = (job) => Math.max(0, ...job.members.map((member) => member.step));
 
 /** Why a job has no quorum, in words; empty where it waits for none. */

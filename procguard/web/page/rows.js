@@ -2,6 +2,7 @@
 // process. Pure, but for what it remembers from one call to the next.
 
 import { amount, clean, replicaName } from "./format.js";
+import { conditionOf } from "./jobs.js";
 
 const STATE_WORDS = { exhausted: "gave up" };
 const TONES = {
@@ -100,7 +101,7 @@ function ranksOf(jobs, at) {
     for (const member of job.members) {
       const many = member.group_world_size > 1;
       const name = replicaName(member.replica_id);
-      const whole = { job: job.job_id, member, since: at - member.in_state_s, jobs: jobs.length };
+      const whole = { job: job.job_id, member, since: at - member.in_state_s, jobs: jobs.length, condition: conditionOf(member, job.health) };
       for (const rank of member.ranks) {
         const key = `${job.job_id}/${member.replica_id}/${rank.group_rank}`;
         ranks.set(key, {
@@ -132,7 +133,8 @@ function merged(worker, rank, host) {
     worker,
     rank,
   };
-  return worker ? { ...row, ...ofWorker(worker, rank) } : { ...row, ...ofMember(rank) };
+  const whole = { ...row, ...(worker ? ofWorker(worker, rank) : ofMember(rank)) };
+  return whole.tone === "good" && rank?.condition ? { ...whole, ...rank.condition, since: null } : whole;
 }
 
 function phaseOf(rank) {

@@ -11,7 +11,7 @@ import { troubleOf } from "./rows.js";
 export function sentenceOf({ guard, recovery, jobs, hasGuard }, rows) {
   const own = hasGuard && rows.some((row) => row.id !== null) ? rows.filter((row) => row.id !== null) : rows;
   const noun = own.some((row) => row.id !== null) ? "worker" : own.some((row) => row.rank.member.group_world_size > 1) ? "rank" : "replica";
-  const up = own.filter((row) => row.tone === "good" || row.state === "suspect");
+  const up = own.filter((row) => row.tone === "good" || row.state === "suspect" || row.state === "straggler");
   const share = `${count(up.length)} of ${counted(own.length, noun)} running`;
   if (guard?.state === "gave_up") {
     return { tone: "bad", parts: [{ bad: "The guard gave up" }], reason: clean(guard.reason) || "unknown reason" };
@@ -20,6 +20,12 @@ export function sentenceOf({ guard, recovery, jobs, hasGuard }, rows) {
     return { tone: "busy", parts: ["The guard is shutting down"], reason: clean(guard.reason) || "all workers are stopped" };
   }
   if (recovery) return recovering(recovery, own, share);
+  const inState = (state) => jobs.find((job) => job.health?.state === state);
+  const stalled = inState("stalled");
+  if (stalled) {
+    const parts = [{ bad: `${clean(stalled.job_id)} is stalled` }, ` at step ${count(stalled.health.step)}`];
+    return { tone: "bad", parts, reason: clean(stalled.health.reason) };
+  }
   if (!own.length) return { tone: "idle", parts: [hasGuard ? "No workers yet" : "No replicas yet"] };
   const bad = own.filter((row) => row.tone === "bad").sort((a, b) => troubleOf(a) - troubleOf(b));
   if (bad.length) return { tone: "bad", parts: [...troubled(bad), ` · ${share}`], reason: bad[0].why };
@@ -34,6 +40,10 @@ export function sentenceOf({ guard, recovery, jobs, hasGuard }, rows) {
   }
   const stuck = jobs.find((job) => waitInWords(job.waiting));
   if (stuck) return { tone: "busy", parts: [`${share} · ${clean(stuck.job_id)} is waiting for a quorum`], reason: waitInWords(stuck.waiting) };
+  const impaired = inState("degraded") ?? inState("paused") ?? inState("starting");
+  if (impaired) {
+    return { tone: "busy", parts: [`${share} · ${clean(impaired.job_id)} is ${impaired.health.state}`], reason: clean(impaired.health.reason) };
+  }
   return { tone: busy.length ? "busy" : "good", parts: [share] };
 }
 

@@ -3,7 +3,7 @@
 import { html } from "./vendor/htm-preact.js";
 import { Age } from "./clock.js";
 import { clean, count, counted, span } from "./format.js";
-import { stepOf, waitInWords } from "./jobs.js";
+import { HEALTH_TONES, stepOf, waitInWords } from "./jobs.js";
 import { store } from "./store.js";
 
 const CALM_MS = 500;
@@ -35,13 +35,19 @@ export class CalmHeadline {
 /** Who is in trouble, without the numbers that always change. */
 const aboutOf = ({ tone, parts }) => [tone, ...parts.map((part) => part.row?.key ?? part.bad ?? "")].join("/");
 
+/** The main problem in a word or two, or an empty string. */
+export function problemOf(jobs, bad) {
+  const state = ["stalled", "degraded"].find((one) => jobs.some((job) => job.health?.state === one));
+  return bad && state !== "stalled" ? `${count(bad)} unhealthy` : (state ?? "");
+}
+
 export function Summary({ rows, sentence, last, open }) {
   const { jobs, lighthouse } = store;
   const bad = rows.filter((row) => row.tone === "bad").length;
   const isSilent = lighthouse?.address && !lighthouse.reachable;
   return html`<div class="summary">
     <h1><span class=${`dot ${sentence.tone}`}></span><span class="words"><${Parts} parts=${sentence.parts} open=${open} /></span></h1>
-    <p class="unseen" role="status">${bad ? `${count(bad)} unhealthy` : "All healthy"}</p>
+    <p class="unseen" role="status">${problemOf(jobs, bad) || "All healthy"}</p>
     <${Reason} sentence=${sentence} last=${last} open=${open} />
     ${jobs.length > 0 && html`<ul class="jobs" aria-label="Jobs">
       ${jobs.map((job) => html`<${Job} key=${job.job_id} job=${job} />`)}</ul>`}
@@ -73,15 +79,18 @@ function Reason({ sentence, last, open }) {
 function Job({ job }) {
   const alive = job.members.filter((member) => member.state === "alive").length;
   const wait = waitInWords(job.waiting);
-  const { cost } = job;
+  const { cost, health } = job;
+  const percent = (ratio) => `${(Math.floor(ratio * 1000) / 10).toFixed(1)} %`;
   const incidents = cost && [cost.failures && counted(cost.failures, "failure"), cost.departures && counted(cost.departures, "departure")].filter(Boolean);
   return html`<li><b>${clean(job.job_id)}</b>
-    <span>step ${count(stepOf(job))}</span>
+    ${health && html`<span class=${HEALTH_TONES[health.state]} title=${clean(health.reason)}>${health.state} for ${span(health.in_state_s, true)}</span>`}
+    <span>step ${count(health?.step ?? stepOf(job))}</span>
     <span>${alive} of ${counted(job.members.length, "replica")} alive</span>
     ${job.quorum && html`<span title=${job.quorum.replica_ids.map(clean).join(", ")}>quorum of ${job.quorum.replica_ids.length}</span>`}
     ${wait && html`<span class="busy">waiting for a quorum, ${wait}</span>`}
     ${job.divergence && html`<span class="bad">diverged: ${clean(job.divergence.divergence.words)}</span>`}
     ${incidents?.length > 0 && html`<span>${incidents.join(" and ")} cost ${span(cost.seconds_lost)} and ${counted(cost.steps_lost, "step")}</span>`}
-    ${cost && cost.training_ratio !== null && html`<span title="Effective training time ratio">trained ${(Math.floor(cost.training_ratio * 1000) / 10).toFixed(1)} % of the time</span>`}
+    ${health && health.goodput !== null && html`<span title="Stalls, failed steps and missing replicas lower it">goodput ${percent(health.goodput)}</span>`}
+    ${!health && cost && cost.training_ratio !== null && html`<span title="Effective training time ratio">trained ${percent(cost.training_ratio)} of the time</span>`}
   </li>`;
 }

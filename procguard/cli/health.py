@@ -1,0 +1,73 @@
+"""Describes a job's health for ``procguard status``, ``failures`` and ``report``.
+
+The results contain text from trainers. Callers escape it for their output format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from procguard.cli.incidents import clock, counted, share
+from procguard.system.text import span
+from procguard.wire.snapshot_messages import HealthView, JobView, MemberState, MemberView
+
+HEADINGS = ("When", "Event", "Replica", "Step", "Duration", "Reason")
+
+
+def headline(health: HealthView) -> str:
+    """Return, for example, ``stalled for 12.0 s: waiting for replica b``."""
+    reason = f": {health.reason}" if health.reason else ""
+    return f"{health.state.name.lower()} for {span(health.in_state_s)}{reason}"
+
+
+def progress(health: HealthView) -> str:
+    """Return the last commit, the step time, and the goodput, as far as they are known."""
+    if health.commit_age_s is None:
+        parts = ["no commit yet"]
+    else:
+        parts = [f"step {health.step} committed {span(health.commit_age_s)} ago"]
+    if health.step_s is not None:
+        parts.append(f"{span(health.step_s)} per step")
+    if health.failed_steps:
+        parts.append(counted(health.failed_steps, "failed step"))
+    if health.goodput is not None:
+        parts.append(f"goodput {share(health.goodput)}")
+    return ", ".join(parts)
+
+
+def member_state(member: MemberView) -> str:
+    """Return the state to display. The lighthouse counts quarantined replicas and stragglers as alive."""
+    if member.state is MemberState.ALIVE and (member.quarantine or member.straggler):
+        return "quarantined" if member.quarantine else "straggler"
+    return member.state.name.lower()
+
+
+def member_problems(job: JobView) -> Iterator[str]:
+    """Yield one sentence for each quarantined replica and each straggler."""
+    for member in job.members:
+        if member.state > MemberState.SUSPECT:
+            continue
+        if quarantine := member.quarantine:
+            retry_in_s = quarantine.retry_in_s
+            outlook = "it will exit" if retry_in_s is None else f"next probe in {span(retry_in_s)}"
+            yield f"{member.replica_id} is quarantined ({outlook}): {quarantine.reason}"
+        elif straggler := member.straggler:
+            yield (
+                f"{member.replica_id} is a straggler: {straggler.factor:.1f}x the median compute time; the "
+                f"other replicas wait for {straggler.cost * 100:.0f} % of each step"
+            )
+
+
+def incident_rows(health: HealthView, now: float) -> list[tuple[str, ...]]:
+    """Return the stalls, quarantines and bad batches, oldest first. ``now`` is in Unix seconds."""
+    return [
+        (
+            clock(now - incident.age_s),
+            incident.kind.name.lower().replace("_", " "),
+            incident.replica_id or "-",
+            str(incident.step),
+            "ongoing" if incident.duration_s is None else span(incident.duration_s),
+            incident.reason,
+        )
+        for incident in reversed(health.incidents)
+    ]

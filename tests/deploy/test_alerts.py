@@ -1,0 +1,60 @@
+"""The shipped Prometheus rules pass their tests and use metrics that ProcGuard exposes."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import subprocess
+
+import pytest
+import yaml
+
+from procguard.web.metrics import exposition
+from procguard.wire.snapshot_messages import Snapshot
+from tests.cli.incident_views import stalled_job
+from tests.guard.fake_guard import FakeCommands
+from tests.lighthouse.running import REPOSITORY
+from tests.lighthouse.scenario import SETTINGS
+
+DIRECTORY = REPOSITORY / "deploy" / "prometheus"
+RULES = yaml.safe_load((DIRECTORY / "alerts.yaml").read_text())["groups"][0]["rules"]
+needs_promtool = pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed")
+
+
+def scrape():
+    snapshot = Snapshot(7, 600.0, SETTINGS, (stalled_job(),), ())
+    return exposition(FakeCommands().status(), snapshot, has_lighthouse=True).decode()
+
+
+@needs_promtool
+def test_rules_pass_their_unit_tests():
+    assert all(rule["alert"] in (DIRECTORY / "alerts_test.yaml").read_text() for rule in RULES)
+    subprocess.run(["promtool", "test", "rules", "alerts_test.yaml"], cwd=DIRECTORY, check=True, timeout=120)
+
+
+@needs_promtool
+def test_metrics_follow_prometheus_conventions():
+    subprocess.run(["promtool", "check", "metrics"], input=scrape(), text=True, check=True, timeout=120)
+
+
+def test_rules_use_exposed_series():
+    text = scrape()
+    for rule in RULES:
+        for name, labels in re.findall(r"(procguard_\w+)(?:\{(.*?)\})?", rule["expr"]):
+            assert re.search(rf"^{name}\b.*{labels}", text, re.MULTILINE), rule["alert"]
+
+
+@pytest.mark.parametrize(
+    "sample",
+    [
+        'procguard_job_health{job_id="train",state="stalled"} 1.0',
+        'procguard_job_health{job_id="train",state="training"} 0.0',
+        'procguard_job_step{job_id="train"} 1234.0',
+        'procguard_job_last_commit_age_seconds{job_id="train"} 120.0',
+        'procguard_job_failed_steps_total{job_id="train"} 7.0',
+        'procguard_replica_quarantined{job_id="train",replica_id="b"} 1.0',
+        'procguard_replica_compute_seconds{job_id="train",replica_id="c"} 0.15',
+    ],
+)
+def test_health_metrics_have_the_snapshots_values(sample):
+    assert sample in scrape().splitlines()
