@@ -233,6 +233,9 @@ def test_scripts_see_names_and_plain_values() -> None:
         "waiting": False,
         "cause": cause,
         "stop_reason": "",
+        "compute_s": None,
+        "straggler": None,
+        "quarantine": None,
     }
     assert job["notices"][0]["notice"]["cause"] == cause
 
