@@ -207,10 +207,10 @@ class GroupClient:
         where = self._lookup(timeout_s)
         if where is None:
             return
-        if self._transport is not None and where == self._where:
-            self._transport.reconnect()
-            return
         if self._transport is not None:
+            self._transport.reconnect()  # drops undelivered requests, for which close() would wait
+            if where == self._where:
+                return
             self._transport.close()
         self._where, self._transport = where, self._connect(*where)
 

@@ -126,6 +126,8 @@ def test_a_server_that_has_moved_is_found(stage: Stage) -> None:
     assert stage.client.vote(LIFE, 2, True, 10.0)
     assert stage.connected == [("node0", 1), ("node0", 2)]
     assert stage.clock.now < began_at + 0.5, "after two repetitions"
+    old = stage.wires[0]
+    assert (old.reconnects, old.is_closed) == (1, True), "closing must not wait for the undelivered vote"
 
 
 def test_a_server_that_stays_where_it_is_is_connected_to_afresh(stage: Stage) -> None:
