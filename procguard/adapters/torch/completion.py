@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 WAIT_S = 0.05
 """Inside torch, in one go. The interpreter's end may have to wait for it."""
@@ -96,10 +96,8 @@ class CompletionWatcher:
                 _log.debug("aborting a torch backend failed", exc_info=True)
         with self._launching:
             left += filter(None, [self._begun.get() for _ in range(self._begun.qsize())])
-        while not all(operation.is_free() for operation in left):
-            time.sleep(ABANDONED_POLL_S)
-        with interpreter_exit.hold_off():
-            self._abort = _nothing  # destroys the backend
+        held, self._abort = [self._abort], _nothing
+        release_when(lambda: all(operation.is_free() for operation in left), held)
 
     def _await(self, operation: Operation) -> bool:
         """Tell of its end; False when the backend was closed before that."""
@@ -110,6 +108,14 @@ class CompletionWatcher:
                 operation.wait(WAIT_S)
         _tell(operation)
         return True
+
+
+def release_when(is_free: Callable[[], bool], held: list[Any]) -> None:
+    """Keep a backend in ``held`` until its abandoned operations have ended, then destroy it. Blocks."""
+    while not is_free():
+        time.sleep(ABANDONED_POLL_S)
+    with interpreter_exit.hold_off():
+        held.clear()
 
 
 def _tell(operation: Operation) -> None:

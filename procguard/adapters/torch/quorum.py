@@ -118,12 +118,15 @@ class TorchQuorum:
             reason = f"allreduce of {self.place} failed: {first_line(problem)}"
             self.end(CollectiveError(reason, self.place.quorum_id))
 
+    def claim(self, task: Task) -> bool:
+        """Take over the duty to settle a task. Returns False if it has been settled or failed meanwhile."""
+        with self._lock:
+            return self._tasks.pop(task, False) is None
+
     def finish(self, task: Task) -> None:
         """Give the result to the caller, unless the task has been failed meanwhile."""
-        with self._lock:
-            if task not in self._tasks:
-                return
-            del self._tasks[task]
+        if not self.claim(task):
+            return
         payload, task.payload = task.payload, None  # who knows the task for a while yet need not hold it
         try:
             task.future.set_result(None if payload is None else payload.deliver())

@@ -1,20 +1,10 @@
-"""Frees whoever is blocked in a torchft process group when a notice names a member of its quorum.
+"""Makes a torchft process group abortable when a member of its quorum fails.
 
-Gloo's own abort does not: a ``wait()`` that is blocked in it ends at its timeout, and the process group's
-destructor waits for that too. So a collective of ``ProcessGroupGloo`` is waited for here, in Python, on two
-things at once: its future, or the break. What was abandoned goes on by itself to its end, therefore
+Gloo's own abort frees no waiter. So collectives and connection attempts of torchft's ``ProcessGroupGloo``
+become tasks of a ``TorchQuorum``, like those of ProcGuard's own groups: an abort fails them immediately, and
+the caller's tensors are written only on success. ``send`` and ``recv`` have no future and end by timeout.
 
-- it works on tensors of its own, whose content reaches the caller's only when it has completed in time: a
-  gradient is never written to behind the back of the next step;
-- what it needs (above all the backend, whose destructor waits for it) is kept until then by a thread of its
-own.
-
-Connecting (``reconfigure``) can block likewise, in the store or in Gloo, and is freed likewise. ``send`` and
-``recv`` have no future in Gloo; they end by its timeout.
-
-A process group of another kind frees its waiters when it is aborted (NCCL), or when the process in which it
-works is killed (torchft's "Baby" groups), which is all that is done to it here. Only process groups that
-belong to a Manager are touched, each by itself.
+Other groups free their waiters when they are aborted (NCCL) or their subprocess is killed ("Baby" groups).
 """
 
 from __future__ import annotations
@@ -24,7 +14,7 @@ import os
 import socket
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future, InvalidStateError
+from concurrent.futures import Future
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
@@ -34,7 +24,11 @@ import torch
 import torch.distributed as dist
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
-from procguard.wire.messages import QuorumId
+from procguard.adapters.collective.fenced_group import Place, Task, fresh
+from procguard.adapters.torch.completion import release_when
+from procguard.adapters.torch.futures import ManagedFuture
+from procguard.adapters.torch.quorum import TorchQuorum
+from procguard.errors import CollectiveAborted
 
 _log = logging.getLogger(__name__)
 
@@ -51,13 +45,12 @@ INTO_OUTPUTS = (
 """Both kinds have the tensors that they write to as their first argument."""
 WITHOUT_TENSORS = ("barrier",)
 WRAPPERS_MAX = 10
-_NONE = -1
 
 _configuring = threading.local()
 """``aborting``: the one whose process group this thread is configuring."""
 
 
-class QuorumBroken(RuntimeError):
+class QuorumBroken(CollectiveAborted, RuntimeError):
     """A member of the quorum has failed, so this collective cannot complete."""
 
 
@@ -75,11 +68,11 @@ class AbortableGroup:
         self._pg = pg
         self._innermost: Any = _innermost(pg)
         self._lock = threading.RLock()
-        self._current = _NONE
-        self._ended = _NONE
-        """The last quorum that is over; their ids only grow."""
-        self._waits: dict[Future[Any], None] = {}
-        self._works: dict[AbortableWork, None] = {}
+        self._quorum = TorchQuorum(Place(-1, 0, ()), 0.0)
+        self._ended = -1
+        """The last quorum that was aborted. Quorum IDs only grow."""
+        self._running: set[Task] = set()
+        """The collectives that the current backend has not finished."""
         self.begun = 0
         pg.reconfigure = partial(self._reconfigure, pg.reconfigure)
         if isinstance(self._innermost, gloo):
@@ -94,48 +87,43 @@ class AbortableGroup:
         """End the collectives of that quorum, now and in future. From any thread."""
         with self._lock:
             self._ended = max(self._ended, quorum_id)
-            if self._current != quorum_id:
+            quorum, running = self._quorum, self._running
+            if quorum.place.quorum_id != quorum_id:
                 return
-            error = self._error()
-            backend = getattr(self._innermost, "_pg", None)
-            works, waits = list(self._works), list(self._waits)
-            self._works.clear()
-        for wait in waits:
-            with suppress(InvalidStateError):  # it has just ended by itself
-                wait.set_exception(error)
-        _keep_until_done(backend, [work for work in works if work.abandon(error)])
+            held = [getattr(self._innermost, "_pg", None)]
+        error = QuorumBroken(f"a member of {quorum.place} has failed", quorum_id)
+        quorum.end(error)
         with self._lock:
-            if self._current == quorum_id:
+            if self._quorum is quorum:
                 _abort(self._innermost, error)  # a wrapper would let go of what it wraps, for good
+        _start("abandoned", release_when, lambda: not running, held)
 
     def run_abortably(self, call: Callable[..., T], *arguments: Any) -> T:
         """What the call returns, or ``QuorumBroken`` as soon as its quorum is; the call then ends alone."""
-        done: Future[T] = Future()
-        with self._lock:
-            self._check()
-            self._waits[done] = None
-        threading.Thread(
-            target=_complete, args=(done, call, *arguments), name="procguard-torchft-connect", daemon=True
-        ).start()
-        try:
-            return done.result()
-        finally:
-            with self._lock:
-                self._waits.pop(done, None)
+        quorum, task = self._quorum, Task()
+        quorum.register(task)
+        if not task.future.done():
+            _start("connect", _settle, quorum, task, partial(call, *arguments))
+        result: T = task.future.result()
+        return result
 
     def _reconfigure(self, original: Callable[[Any], Any], opts: Any) -> Any:
         with self._lock:
-            self._current = opts.uuid
-            self._check()
+            self._quorum, self._running = TorchQuorum(Place(opts.uuid, 0, ()), 0.0), set()
+        self._check_ended(opts.uuid)
         _configuring.aborting = self
         try:
             work = original(opts)
         finally:
             _configuring.aborting = None
-        if self._is_over():  # since then: there was no group yet that could be aborted
-            self.abort(opts.uuid)
-            raise self._error()
+        self._check_ended(opts.uuid)  # an abort in the meantime may have found no backend yet
         return work
+
+    def _check_ended(self, quorum_id: int) -> None:
+        if quorum_id <= self._ended:
+            self.abort(quorum_id)
+        if self._quorum.error is not None:
+            raise fresh(self._quorum.error)
 
     def _allreduce(self, original: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
         """Begin an all-reduce, which is how torchft's Manager trains."""
@@ -145,17 +133,7 @@ class AbortableGroup:
     def _errored(self, original: Callable[[], Any]) -> Any:
         """What torchft's Manager asks before it commits: what was aborted may have left anything in its
         tensors, and not all groups say so."""
-        return original() or (self._error() if self._is_over() else None)
-
-    def _is_over(self) -> bool:
-        return _NONE != self._current <= self._ended
-
-    def _check(self) -> None:
-        if self._is_over():
-            raise self._error()
-
-    def _error(self) -> QuorumBroken:
-        return QuorumBroken(f"a member of quorum {QuorumId.of_packed(self._current)} has failed")
+        return original() or self._quorum.error
 
     def _run(self, name: str, original: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
         """Start a collective; its work can be broken."""
@@ -163,21 +141,31 @@ class AbortableGroup:
         if not _are_ours(tensors):
             return original(*arguments, **named)
         private = tree_map_only(torch.Tensor, _twin if name in IN_PLACE else torch.empty_like, tensors)
-        work = AbortableWork(tensors, private, self._finished)
+        task = Task()
         with self._lock:
-            self._check()
-            self._works[work] = None
+            quorum, running = self._quorum, self._running
+            running.add(task)
+
+        def deliver(_: object) -> list[torch.Tensor]:
+            with torch.no_grad():
+                tree_map(_copy, tensors, private)
+            return list(tree_leaves(tensors))
+
+        def ended(future: Any) -> None:
+            _settle(quorum, task, future.wait, deliver)
+            running.discard(task)
+
         try:
-            work.follow(original(*private, *arguments[len(tensors) :], **named))
+            if quorum.error is not None:
+                raise fresh(quorum.error)
+            inner = original(*private, *arguments[len(tensors) :], **named)
+            quorum.register(task)
+            work = AbortableWork(task.future, tensors, inner)
+            inner.get_future().add_done_callback(ended)
         except BaseException:
-            self._finished(work)
-            work.inner_done.set()  # there is nothing to wait for
+            running.discard(task)
             raise
         return work
-
-    def _finished(self, work: AbortableWork) -> None:
-        with self._lock:
-            self._works.pop(work, None)
 
 
 class NativeGroup:
@@ -213,49 +201,31 @@ def make_abortable(pg: Any, gloo: Any) -> AbortableGroup | NativeGroup:
 
 
 class AbortableWork(dist._Work):  # type: ignore[misc, name-defined]
-    """A collective that can be abandoned.
+    """Presents a task's future as a torch ``Work``, and keeps the backend's own work alive."""
 
-    Args:
-        outputs: the caller's tensors.
-        private: those that the collective works on.
-        finished: told once it is over, unless it was abandoned.
-    """
-
-    def __init__(self, outputs: Any, private: Any, finished: Callable[[AbortableWork], None]) -> None:
+    def __init__(self, future: Future[Any], outputs: Any, inner: Any) -> None:
         super().__init__()
-        self._outputs = outputs
-        self._private = private
-        self._finished = finished
-        self._lock = threading.Lock()
-        self._over = False
-        self._error: Exception | None = None
-        self._ended = threading.Event()
-        self._future: torch.futures.Future[Any] = torch.futures.Future()
-        self.inner: Any = None
-        self.inner_done = threading.Event()
-
-    def follow(self, inner: Any) -> None:
-        """This is the collective."""
-        self.inner = inner
-        inner.get_future().add_done_callback(self._inner_done)
+        self._outcome, self._outputs, self._inner = future, outputs, inner
+        self._future = ManagedFuture(future, [])
+        ended = self._ended = threading.Event()
+        future.add_done_callback(lambda _: ended.set())  # after the torch future has run its callbacks
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Return when it has completed. Raises what went wrong, or ``TimeoutError``."""
         limit_s = timeout.total_seconds() if timeout is not None else None
         if not self._ended.wait(limit_s or None):  # 0 is torch's way to say: as long as it takes
             raise TimeoutError(f"the collective did not complete within {timeout}")
-        if self._error is not None:
-            raise self._error
+        self._outcome.result()
         return True
 
     def is_completed(self) -> bool:
         return self._ended.is_set()
 
     def is_success(self) -> bool:
-        return self._ended.is_set() and self._error is None
+        return self._ended.is_set() and self.exception() is None
 
-    def exception(self) -> Exception | None:
-        return self._error
+    def exception(self) -> BaseException | None:
+        return self._outcome.exception() if self._outcome.done() else None
 
     def synchronize(self) -> None:
         self.wait()
@@ -265,44 +235,6 @@ class AbortableWork(dist._Work):  # type: ignore[misc, name-defined]
 
     def result(self) -> list[torch.Tensor]:
         return list(tree_leaves(self._outputs))
-
-    def abandon(self, error: Exception) -> bool:
-        """End it for those who wait; False if it has ended. From any thread."""
-        return self._end(error)
-
-    def _inner_done(self, future: Any) -> None:
-        try:
-            future.wait()
-        except Exception as error:  # noqa: BLE001  # the backend's; whoever waits hears of it
-            self._end(error)
-        else:
-            self._end(None)
-        self._finished(self)
-        self.inner_done.set()
-
-    def _end(self, error: Exception | None) -> bool:
-        with self._lock:
-            if self._over:
-                return False
-            if error is None:
-                error = self._deliver()
-            self._over = True
-            self._error = error
-        if error is None:
-            self._future.set_result(self.result())
-        else:
-            self._future.set_exception(error)  # type: ignore[arg-type]  # torch types it as a result
-        self._ended.set()
-        return True
-
-    def _deliver(self) -> Exception | None:
-        """Let the caller's tensors have what came out of it."""
-        try:
-            with torch.no_grad():
-                tree_map(_copy, self._outputs, self._private)
-        except Exception as error:  # noqa: BLE001  # say, the caller resized it; whoever waits hears of it
-            return error
-        return None
 
 
 def create_store_client(original: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
@@ -365,26 +297,19 @@ def _copy(output: torch.Tensor, private: torch.Tensor) -> torch.Tensor:
     return output.detach().copy_(private)
 
 
-def _complete(done: Future[Any], call: Callable[..., Any], *arguments: Any) -> None:
+def _settle(
+    quorum: TorchQuorum, task: Task, wait: Callable[[], Any], deliver: Callable[[Any], Any] = lambda x: x
+) -> None:
+    """Give a task the outcome of ``wait``, unless its quorum was aborted first."""
+    is_claimed = False
     try:
-        result = call(*arguments)
-    except BaseException as error:  # noqa: BLE001  # for whoever waits, if there still is one
-        with suppress(InvalidStateError):
-            done.set_exception(error)
-        return
-    with suppress(InvalidStateError):  # abandoned: what was made is let go of, here
-        done.set_result(result)
+        result = wait()
+        if is_claimed := quorum.claim(task):
+            task.future.set_result(deliver(result))
+    except BaseException as error:  # noqa: BLE001  # raised to the caller that waits, if there still is one
+        if is_claimed or quorum.claim(task):
+            task.future.set_exception(error)
 
 
-def _keep_until_done(backend: Any, works: list[AbortableWork]) -> None:
-    """Hold a backend until the works in it are done, in a thread that has time for its destructor."""
-    if not works:
-        return
-
-    def keep(kept: list[Any]) -> None:
-        for work in works:
-            work.inner_done.wait()
-        kept.clear()
-
-    _log.info("%d collectives were abandoned and will time out in the background", len(works))
-    threading.Thread(target=keep, args=([backend],), name="procguard-torchft-abandoned", daemon=True).start()
+def _start(name: str, call: Callable[..., None], *arguments: Any) -> None:
+    threading.Thread(target=call, args=arguments, name=f"procguard-torchft-{name}", daemon=True).start()
