@@ -543,7 +543,7 @@ class TrainerProcess:
         replica = Replica(
             rules, self.name, "host", cast("Any", self.pg), cast("Any", self._checkpoints),
             self._load, self._save, self._join, lambda name: TaskWorker(self.computer),
-            StateCheck(self.plan.check_state_every, heals=True),
+            StateCheck(self.plan.check_state_every, heals=True), self.world.clock,
         )  # fmt: skip
         self.replica = replica
         replica.on_failure(lambda notice: self.sees.told(self, notice))

@@ -134,7 +134,7 @@ class RankMember:
                 self._rounds.for_quorum()
                 self._rounds.formed()
             quorum = this.quorum = this.quorum or self._form(this, asks)
-            machine.begin(this)
+            machine.begin(this, self._clock())
             membership.update_status(step=asks.step, phase=Phase.COMPUTE)
             if last is not None and is_same_formation(quorum, last.quorum):
                 result = replace(last.result, max_step=asks.step)
@@ -198,7 +198,7 @@ class RankMember:
                 ) from error
             self._rounds.judged()
             if self._machine.round is not None:
-                self._machine.finish(self._machine.round, verdict)
+                self._machine.finish(self._machine.round, verdict, self._clock())
             self._origin.judge(step, commits, verdict)
             membership.update_status(step=self._origin.step)
             return verdict

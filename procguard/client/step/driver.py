@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
@@ -30,13 +31,21 @@ from procguard.client.step.state_check import StateCheck
 from procguard.client.step.stop import scope_of
 from procguard.client.step.train_state import DEFAULT_PART, Phases, TrainState
 from procguard.client.step.work import ManagedWork, positive_or
-from procguard.errors import CheckpointError, CollectiveAborted, CollectiveError, UsageError, without_frames
+from procguard.errors import (
+    CheckpointError,
+    CollectiveAborted,
+    CollectiveError,
+    QuorumForgone,
+    UsageError,
+    without_frames,
+)
 from procguard.system.threads import JobThread, RunsJobs
 from procguard.wire.messages import Phase, Quorum, StopScope
 
 _log = logging.getLogger(__name__)
 
 CLOSE_TIMEOUT_S = 5.0
+STOP_POLL_S = 0.25
 VOTE_TIMEOUTS = 2
 """A rank may come late to a collective, wait for it until it times out, and only then vote."""
 
@@ -63,7 +72,9 @@ class StepDriver:
         join: Callable[[FailureObserver], Membership],
         start_worker: Callable[[str], RunsJobs] = JobThread,
         state_check: StateCheck | None = None,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
+        self._clock = clock
         self._options = options
         self._replica_id = replica_id
         self._pid = os.getpid()
@@ -139,7 +150,7 @@ class StepDriver:
         this.queued = QueuedWork()
         if not this.standing:
             this.formed = self._request(this)
-        machine.begin(this)
+        machine.begin(this, self._clock())
         if this.standing and not self._abort.goes_on(step):  # invalidated before this round was current
             self._reopen()
         self._phases.expect_steps(True)
@@ -207,7 +218,7 @@ class StepDriver:
         if machine.is_grouped:
             with self._phases.during(Phase.COLLECTIVE):
                 commits = self._membership.vote(this.number, commits, VOTE_TIMEOUTS * limit.total_seconds())
-        machine.finish(this, commits)
+        machine.finish(this, commits, self._clock())
         if commits:
             self._state.commit(this.quorum.quorum_id.packed, len(machine.contributors(this)))
             self._progress.step(self._committed_step())
@@ -255,8 +266,8 @@ class StepDriver:
     def should_stop(self) -> bool:
         """Return whether the step that just ended was the last. If so, save and call ``shutdown``.
 
-        All ranks that stop together see True after the same step. A replica that is waiting for a quorum
-        stops on its own, with the state of the last committed step.
+        All ranks that stop together see True after the same step. A replica that is waiting for a quorum or
+        a busy peer stops on its own, with the state of the last committed step.
         """
         return self._machine.stop.is_agreed
 
@@ -359,8 +370,20 @@ class StepDriver:
             self._end_step(last.quorum)
 
     def _request_stop(self, scope: StopScope, reason: str) -> None:
-        self._machine.stop.want(scope, reason)
-        self._membership.update_status(stops=self._machine.stop.wanted[0])
+        stop = self._machine.stop
+        if not stop.wanted[0]:  # call_later takes a lock, which a signal handler must not
+            self._quorum_thread.submit(partial(self._call_later, 0.0, partial(self._watch_stop, None, 0.0)))
+        stop.want(scope, reason)
+        self._membership.update_status(stops=stop.wanted[0])
+
+    def _watch_stop(self, seen: Round | None, waited_s: float) -> None:
+        """Until the stop is agreed on, time the pending collectives. Runs on the failure thread."""
+        this = self._round if self._round is not None and self._round.pending else None
+        waited_s = waited_s + STOP_POLL_S if this is seen else 0.0
+        if this is not None and self._machine.abandons(this, waited_s):
+            self._fail(this, QuorumForgone("stop requested while waiting for a peer to reach the step"))
+        if not self._machine.stop.is_agreed:
+            self._call_later(STOP_POLL_S, partial(self._watch_stop, this, waited_s))
 
     def _end_step(self, quorum: Quorum) -> bool:
         """Return whether the members of this quorum have just agreed to stop."""

@@ -5,7 +5,7 @@ in what happened and carry out the decisions::
 
     next_round -> begin -> [replaces* -> plan -> adopt] -> [loaded] -> vote -> finish
 
-The training loop owns the machine. Only the methods in the section on requests run on the quorum thread.
+The training loop owns the machine. Section headings name the methods that run on other threads.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from enum import Enum
 from typing import Any, NamedTuple
 
 from procguard.client.step.heal_plan import RecoveryPlan, recovery_plan
-from procguard.client.step.process_group import Work
 from procguard.client.step.stop import StopAgreement
-from procguard.errors import CollectiveAborted, CollectiveMismatch, ProcGuardError, UsageError
+from procguard.client.step.work import AwaitedFuture
+from procguard.errors import CollectiveAborted, CollectiveMismatch, ProcGuardError, QuorumForgone, UsageError
 from procguard.wire.divergence import StateSum
 from procguard.wire.messages import Notice, Participant, Quorum, QuorumId, StopScope
 
@@ -29,6 +29,8 @@ MISMATCHES_MAX = 3
 """Mismatched collectives without a commit in between, after which the training loop is considered wrong."""
 LOADS_MAX = 3
 """Consecutive failures of the user's ``load_state_dict``, after which the error is raised."""
+STOP_WAIT_S = 2.0
+"""How much longer than a whole step a stopping replica waits for a peer that has not reached the step."""
 
 _FORMED: Future[None] = Future()
 _FORMED.set_result(None)
@@ -86,6 +88,7 @@ class Round:
     """The training loop waits for the quorum and heals before it computes."""
     may_read_state: bool = True
     """The training loop is blocked, or guards its state itself, so the quorum thread may read the state."""
+    began_at: float = 0.0
     queued: Any = None
     """The ``QueuedWork`` that must finish before the state is read."""
 
@@ -107,7 +110,7 @@ class Round:
     is_known: bool = False
     """The quorum has formed and is in use."""
     contributors: tuple[int, ...] | None = None
-    pending: list[Work] = field(default_factory=list)
+    pending: list[AwaitedFuture] = field(default_factory=list)
     has_reduced: bool = False
     has_healed: bool = False
     has_committed: bool = False
@@ -168,6 +171,8 @@ class StepMachine:
         self.stop = StopAgreement(replica_id)
         self._mismatches = self._failed_loads = 0
         self._heals_first = False
+        self._step_times_s = (0.0, 0.0)
+        """The durations of the last two committed steps."""
         self._last: tuple[Quorum, RecoveryPlan] | None = None
         """The last quorum that was adopted. Owned by the quorum thread."""
 
@@ -196,8 +201,9 @@ class StepMachine:
         this.blocks = not self.options.use_async_quorum or (self._heals_first and not this.reuses)
         return this
 
-    def begin(self, this: Round) -> None:
+    def begin(self, this: Round, now: float) -> None:
         """Make a planned round the current one."""
+        this.began_at = now
         self.round = this
         self.steps_begun += 1
 
@@ -302,13 +308,17 @@ class StepMachine:
         present = plan.replica_world_size if plan.initial else len(self.contributors(this))
         return error is None and not this.behind and present >= self.options.min_replica_size
 
-    def finish(self, this: Round, commits: bool) -> None:
+    def finish(self, this: Round, commits: bool, now: float) -> None:
         """Record the group's decision."""
+        if commits:
+            self._step_times_s = self._step_times_s[1], now - this.began_at
         this.has_committed = commits
         self._mismatches = 0 if commits else self._mismatches + isinstance(this.error, CollectiveMismatch)
 
     def check_retries(self, this: Round, failures: int) -> None:
         """Raise if training should not continue after this many consecutive failed steps."""
+        if isinstance(this.error, QuorumForgone):
+            return
         if self._mismatches >= MISMATCHES_MAX:
             self._mismatches = 0
             raise UsageError(f"the replicas repeatedly called different collectives: {this.error}")
@@ -317,6 +327,18 @@ class StepMachine:
                 f"{failures} steps in a row did not commit, more than max_retries={allowed} allows; the last "
                 f"error was: {this.error}"
             )
+
+    # --- stop, on the failure thread ----------------------------------------------------------------
+
+    def abandons(self, this: Round, waited_s: float) -> bool:
+        """Return whether a replica that is stopping should give up a round with collectives pending so long.
+
+        In a standing quorum, a peer that is saving or evaluating has not begun the step, and a collective is
+        where the others wait for it. Giving up moves that wait to a quorum request, which a stop cuts short.
+        The ranks of a group need a real quorum to agree on a stop, so they would gain nothing.
+        """
+        awaits_peer = this.standing and not any(work.done() for work in tuple(this.pending))
+        return awaits_peer and waited_s >= STOP_WAIT_S + min(self._step_times_s)
 
 
 def is_same_formation(one: Quorum, other: Quorum) -> bool:

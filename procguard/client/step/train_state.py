@@ -193,7 +193,7 @@ class Phases:
 
     def __init__(self, update_status: Callable[[Phase, int], None]) -> None:
         self._update_status = update_status
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler may report progress
         self._under_way: Counter[Phase] = Counter()
         self._told = Phase.COMPUTE
         self._progress_count = 0

@@ -7,9 +7,11 @@ from typing import Literal
 import numpy as np
 import pytest
 
+from procguard.client.step.driver import STOP_POLL_S
+from procguard.client.step.machine import STOP_WAIT_S
 from procguard.errors import QuorumForgone, UsageError
 from procguard.wire.messages import Participant, Quorum, StopScope
-from tests.client.fakes import FakeMembership, life, notice
+from tests.client.fakes import Clock, FakeMembership, life, notice
 from tests.client.step.test_replica import Stage, alike, no_thread_is_left, of, peer  # noqa: F401 - a fixture
 from tests.client.step.test_standing import regroup, standing, take_step
 
@@ -189,6 +191,49 @@ def test_who_has_never_had_a_quorum_has_nothing_to_save() -> None:
     stage = Stage()
     stopped_while_waiting(stage)
     assert not stage.replica.is_participating()
+
+
+def waiting_in_collective(step_s=0.0):
+    """Return a replica that was asked to stop while its collectives wait in a standing quorum."""
+    stage = Stage(5, max_retries=0)
+    clock = stage.replica._clock = Clock()
+    for answers in ([standing(1, *alike("b"))], []):
+        stage.start(*answers)
+        clock.advance(step_s)
+        take_step(stage)
+    stage.replica.start_quorum()
+    stage.replica.allreduce(np.ones(2))
+    stage.replica.request_stop()
+    stage.replica._quorum_thread.submit(lambda: None).result(60)
+    return stage
+
+
+def let_pass(stage, seconds):
+    for _ in range(round(seconds / STOP_POLL_S)):
+        stage.membership.later.pop()[1]()
+
+
+@pytest.mark.parametrize("step_s", [0.0, 30.0])
+def test_a_stopping_replica_leaves_a_collective_that_takes_longer_than_a_step(step_s):
+    stage = waiting_in_collective(step_s)
+    let_pass(stage, step_s + STOP_WAIT_S)
+    assert stage.replica.errored() is None
+    let_pass(stage, STOP_POLL_S)
+    assert isinstance(stage.replica.errored(), QuorumForgone)
+    assert not stage.replica.should_commit(), "and max_retries=0 does not raise"
+    stopped_while_waiting(stage)
+    assert stage.replica.current_step() == 7
+    let_pass(stage, STOP_POLL_S)
+    assert stage.membership.later == []
+
+
+def test_a_stopping_replica_finishes_a_slow_step_that_all_peers_have_reached():
+    stage = waiting_in_collective()
+    stage.pg.complete()
+    stage.replica.allreduce(np.ones(2))
+    let_pass(stage, 10 * STOP_WAIT_S)
+    stage.pg.complete()
+    assert stage.replica.should_commit()
 
 
 def test_other_scopes_are_refused() -> None:
