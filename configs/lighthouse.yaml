@@ -51,6 +51,28 @@ thread_heartbeat_timeout_ms: 5000
 # Time allowed to reconnect (milliseconds). Less than heartbeat_timeout_ms. Default 300.
 disconnect_grace_ms: 300
 
+# --- Gray failures (docs/guides/gray-failures.md) ---
+
+# Report a job as stalled after this long without a committed step (milliseconds). Default 0: learned from the
+# job's step times.
+stall_timeout_ms: 0
+
+# Quarantine a replica after it caused this many failed steps. 0 disables quarantine. Default 3.
+quarantine_after: 3
+
+# Wait before a quarantined replica's first probe (milliseconds). Doubles after each failed probe.
+# Default 2000.
+quarantine_backoff_ms: 2000
+
+# Number of failed probes after which a replica exits with code 94. Default 5.
+quarantine_probes: 5
+
+# Quarantine stragglers if the job would be faster without them. Default false.
+evict_stragglers: false
+
+# URL to which failures, stalls and quarantines are posted as JSON. Default null: none.
+webhook_url: null
+
 # --- State, dashboard, and logging ---
 
 # Stores the lighthouse's start counter. Each lighthouse needs its own. Default null: under the user's state

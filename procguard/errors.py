@@ -64,6 +64,10 @@ class QuorumForgone(LighthouseError):
         self.all_wait = all_wait
 
 
+class ReplicaQuarantined(LighthouseError):
+    """This replica kept failing in quarantine and will not be readmitted. Its node should be replaced."""
+
+
 class RendezvousTimeout(LighthouseError, TimeoutError):
     """The rendezvous did not complete within the join timeout."""
 

@@ -13,6 +13,7 @@ from procguard.errors import (
     QuorumTimeout,
     RendezvousTimeout,
     ReplicaGroupLost,
+    ReplicaQuarantined,
     UsageError,
 )
 
@@ -37,6 +38,6 @@ def code_for(error: BaseException) -> int:
     """Return the exit code for a program that terminates with ``error``."""
     if isinstance(error, UsageError):
         return USAGE
-    if isinstance(error, NodeUnfit):
+    if isinstance(error, (NodeUnfit, ReplicaQuarantined)):
         return UNFIT_NODE
     return LOST_PEERS if isinstance(error, _PEERS_LOST) else FAILED

@@ -16,8 +16,10 @@ import logging
 import os
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple
+from urllib.parse import urlsplit
 
 from pydantic import (
     AfterValidator,
@@ -39,6 +41,7 @@ from procguard.errors import ConfigError
 _log = logging.getLogger(__name__)
 
 DURATION_MS_MAX = 24 * 60 * 60 * 1000
+PROBLEMS_MAX = 25
 REPLICAS_MAX = 100_000
 INTERVALS_PER_TIMEOUT_MIN = 3  # so that neither one lost beat nor two look like a death
 
@@ -64,6 +67,17 @@ def _directory(path: object) -> object:
     raise ValueError("must be the path of a directory")
 
 
+def _http_url(text: str | None) -> str | None:
+    if text is None:
+        return None
+    with suppress(ValueError):
+        url = urlsplit(text)
+        is_plain = text.isascii() and text.isprintable() and " " not in text
+        if url.scheme in ("http", "https") and url.hostname and url.port != 0 and is_plain:
+            return text
+    raise ValueError("must be an http:// or https:// URL, such as https://alerts.example.com/procguard")
+
+
 Milliseconds = Annotated[int, Field(ge=1, le=DURATION_MS_MAX)]
 
 
@@ -83,6 +97,12 @@ class LighthouseConfig(BaseModel):
     disconnect_grace_ms: Milliseconds = 300
     join_timeout_ms: Milliseconds = 60_000
     standing_lease_ms: Annotated[int, Field(ge=0, le=DURATION_MS_MAX)] = 45_000
+    stall_timeout_ms: Annotated[int, Field(ge=0, le=DURATION_MS_MAX)] = 0  # 0: learned
+    quarantine_after: Annotated[int, Field(ge=0, le=1000)] = 3  # 0: never
+    quarantine_backoff_ms: Milliseconds = 2000
+    quarantine_probes: Annotated[int, Field(ge=1, le=1000)] = 5
+    evict_stragglers: bool = False
+    webhook_url: Annotated[str | None, AfterValidator(_http_url)] = None
     state_dir: Annotated[Path | None, BeforeValidator(_directory)] = None
     http_port: Annotated[int, Field(ge=0, le=PORT_MAX)] = 0  # 0: no page
     http_host: Annotated[str, AfterValidator(_bind_address)] = "127.0.0.1"
@@ -161,7 +181,8 @@ def load_lighthouse_config(
         problems += _misfits(source)  # each source alone: what a later one hides is wrong all the same
         settings.update(source)
     if problems:
-        raise ConfigError("\n".join(problems))
+        more = [f"and {len(problems) - PROBLEMS_MAX} more errors"] * (len(problems) > PROBLEMS_MAX)
+        raise ConfigError("\n".join(problems[:PROBLEMS_MAX] + more))
     try:
         return LighthouseConfig.model_validate(_values(settings))
     except ValidationError as error:

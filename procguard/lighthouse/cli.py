@@ -35,10 +35,12 @@ from procguard.exit_codes import USAGE
 from procguard.lighthouse.core import Core
 from procguard.lighthouse.epoch_file import EpochFile, default_directory, first_epoch
 from procguard.lighthouse.events import LighthouseOptions
+from procguard.lighthouse.health.records import HealthOptions
 from procguard.lighthouse.page_process import page_process
 from procguard.lighthouse.service import Service
 from procguard.system.logs import written_log
 from procguard.system.promptness import run_promptly, stay_in_memory
+from procguard.system.webhook import Webhook
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
 from procguard.transport.zmq.key_files import read_server
 from procguard.wire.codec import WIRE
@@ -101,6 +103,17 @@ def _setting(key: str, text: str) -> Callable[[Callable[..., Any]], Callable[...
     "How long replicas keep training while the lighthouse is unreachable. Use 0 to request a quorum "
     "for every step.",
 )
+@_setting(
+    "stall_timeout_ms",
+    "Report a job as stalled after this long without a committed step. By default it is learned.",
+)
+@_setting(
+    "quarantine_after", "Quarantine a replica after it caused this many failed steps. Use 0 to disable."
+)
+@_setting("quarantine_backoff_ms", "Wait before a quarantined replica's first probe. It doubles each time.")
+@_setting("quarantine_probes", "Number of failed probes after which a replica exits with code 94.")
+@_setting("evict_stragglers", "Quarantine stragglers if the job would be faster without them.")
+@_setting("webhook_url", "URL to which failures, stalls and quarantines are posted as JSON.")
 @_setting("state_dir", "Directory that stores the lighthouse's generation number (epoch) across restarts.")
 @_setting("http_port", "Port for the dashboard and HTTP API. Use 0 to disable them.")
 @_setting(
@@ -146,10 +159,14 @@ def _serve(config: LighthouseConfig) -> None:
             config.min_replicas,
             transport.notice_port,
             bool(state and state.restarted),
+            _health_options(config),
         )
         core = Core(options, epoch, time.monotonic())
         stay_in_memory()
-        service = Service(core, transport, state.persist if state else lambda epoch: None)
+        alert = None
+        if config.webhook_url:
+            alert = stack.enter_context(contextlib.closing(Webhook(config.webhook_url))).send
+        service = Service(core, transport, state.persist if state else lambda epoch: None, alert=alert)
         with _stop_signals(transport.wake) as received:
             _announce(config, transport, epoch)
             folder = state.path.parent if state else None
@@ -196,6 +213,16 @@ def _cluster_settings(config: LighthouseConfig) -> Settings:
         config.disconnect_grace_ms / 1000,
         config.join_timeout_ms / 1000,
         config.standing_lease_ms / 1000,
+    )
+
+
+def _health_options(config: LighthouseConfig) -> HealthOptions:
+    return HealthOptions(
+        config.stall_timeout_ms / 1000,
+        config.quarantine_after,
+        config.quarantine_backoff_ms / 1000,
+        config.quarantine_probes,
+        config.evict_stragglers,
     )
 
 

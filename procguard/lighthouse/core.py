@@ -6,7 +6,8 @@ many have asked. Deadlines are checked only when a turn ends, after the inbox wa
 heartbeat is in the inbox has not failed.
 
 The parts: ``join_requests`` lets members in, ``leases`` finds those that are silent, ``member_list`` knows
-them all and ends them, ``quorum.requests`` forms quorums, ``rendezvous`` the rounds of elastic agents.
+them all and ends them, ``quorum.requests`` forms quorums, ``rendezvous`` the rounds of elastic agents, and
+``health`` handles replicas that are alive but prevent commits.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from procguard.lighthouse.events import (
     TopicUnsubscribed,
     TurnEnded,
 )
+from procguard.lighthouse.health.monitor import HealthMonitor
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.join_requests import JoinRequests
 from procguard.lighthouse.leases import Leases
@@ -36,6 +38,7 @@ from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.quorum.requests import QuorumRequests
 from procguard.lighthouse.rendezvous.requests import RendezvousRequests
 from procguard.lighthouse.timers import Timer, Timers, return_timeout_s
+from procguard.wire.diagnosis_messages import Diagnosis
 from procguard.wire.messages import (
     AnswerWanted,
     Beacon,
@@ -78,7 +81,12 @@ class Core:
         self.members = MemberList(self._ids, self.timers, self._outbox)
         self._leases = Leases(options.settings, self.members, self.timers, self._outbox)
         self._joins = JoinRequests(options, self.members, self._leases, self._ids, self.timers, self._outbox)
-        self._quorums = QuorumRequests(options.settings, self.members, self._ids, self.timers, self._outbox)
+        self._health = HealthMonitor(
+            options.health, options.settings.join_timeout_s, epoch, self.members, self.timers, self._outbox
+        )
+        self._quorums = QuorumRequests(
+            options.settings, self.members, self._ids, self.timers, self._outbox, self._health
+        )
         self.rendezvous = RendezvousRequests(
             options.settings, self.members, self._leases, self._ids, self.timers, self._outbox
         )
@@ -90,6 +98,7 @@ class Core:
             Leave: self.members.leave,
             Obituary: self.members.obituary,
             Resync: self._resync,
+            Diagnosis: self._health.diagnosed,
             Lookup: self._lookup,
             NodeReport: self.rendezvous.report,
             StoreRequest: self.rendezvous.store,
@@ -207,8 +216,11 @@ class Core:
             else:
                 self._expire(timer, subject, now)
         if beacon_due:
+            jobs = [job for job in self.members.jobs.values() if job.job_id not in self.rendezvous.runs]
+            self._health.check(jobs, now)
             for job in self.members.jobs.values():
                 self._quorums.watch_standing(job, now)
+                self._quorums.answer_quarantined(job, now)
         self._end_batch(now)
         if beacon_due:
             self._beacon(now)
@@ -217,7 +229,7 @@ class Core:
         if timer is Timer.REQUEST:
             self._quorums.expire(subject, now)
         elif timer is Timer.JOIN:
-            subject.join_timeout_expired = True
+            subject.join_timeout_expired = not self._health.is_transferring(subject, now)
             self.members.changed(subject.job_id)
         elif timer is Timer.CALL_OFF:
             self._quorums.call_off(subject)
@@ -225,7 +237,7 @@ class Core:
             self.rendezvous.has_waited(subject)
         elif timer is Timer.TRIAL:
             self.rendezvous.judge(subject)
-        elif timer is Timer.NODES_RETURN:
+        elif timer is Timer.NODES_RETURN or timer is Timer.BACKOFF:
             self.members.changed(subject.job_id)
         elif timer is Timer.RETURN:
             self._joins.expire(subject, now)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from procguard.lighthouse.health.records import HealthOptions
 from procguard.wire.messages import Beacon, NoticeBatch, Settings
 from procguard.wire.protocol import Message
 
@@ -25,6 +26,7 @@ class LighthouseOptions(NamedTuple):
     notice_port: int
     restarted: bool
     """An earlier lighthouse used the same state directory: its members may be about to come back."""
+    health: HealthOptions = HealthOptions()
 
 
 class MessageReceived(Struct, frozen=True):
@@ -92,6 +94,8 @@ class Log(Struct, frozen=True):
     text: str
     job_id: str = ""
     replica_id: str = ""
+    event: dict[str, object] | None = None
+    """Also post this to the webhook."""
 
 
 Effect = SendMessage | Publish | PersistEpoch | Log
@@ -117,6 +121,20 @@ class Outbox:
 
     def log(self, text: str, job_id: str = "", replica_id: str = "", level: int = logging.INFO) -> None:
         self.effects.append(Log(level, text, job_id, replica_id))
+
+    def alert(
+        self,
+        event: str,
+        text: str,
+        job_id: str,
+        replica_id: str,
+        step: int,
+        level: int = logging.WARNING,
+        **more: str,
+    ) -> None:
+        """Log an incident and post it to the webhook."""
+        fields = {"event": event, "job_id": job_id, "replica_id": replica_id, "step": step, "text": text}
+        self.effects.append(Log(level, text, job_id, replica_id, {**fields, **more}))
 
     def later(self, work: Callable[..., None], *arguments: Any) -> None:
         """Do this when the next step begins, unless that tells what follows from a batch of messages: nobody

@@ -75,7 +75,8 @@ class JoinRequests:
             return
         job = self._members.jobs.get(hello.job_id)
         if job is None:
-            job = self._members.jobs[hello.job_id] = Job(hello.job_id, self._min_replicas(hello))
+            job = Job(hello.job_id, self._min_replicas(hello), self._options.health.stall_timeout_s)
+            self._members.jobs[hello.job_id] = job
         self._admit(peer, hello, job, now)
 
     def _rejection(self, hello: Hello) -> Rejected | None:

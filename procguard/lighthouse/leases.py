@@ -51,8 +51,9 @@ class Leases:
         slot.step = beat.step
         if slot.group_rank == 0 and beat.step != member.step:
             member.step = beat.step
-            incidents = self._members.jobs[member.job_id].incidents
-            incidents.stepped(member.replica_id, beat.step, member.answer, now)
+            job = self._members.jobs[member.job_id]
+            job.incidents.stepped(member.replica_id, beat.step, member.answer, now)
+            job.saw_step(member, beat.step, now)
         if peer:
             slot.listener_peer = peer
         if member.state is _SUSPECT:
@@ -188,6 +189,9 @@ class Leases:
 
     def _progress(self, slot: Slot, beat: Heartbeat, now: float) -> None:
         """Let the progress timeout run anew while the trainer computes, and not at all otherwise."""
+        if beat.phase is Phase.HEAL and slot.phase is Phase.HEAL:
+            slot.healed_at = now
+        slot.compute_us, slot.nonfinite_steps = beat.compute_us, beat.nonfinite_steps
         slot.progress = beat.progress
         slot.phase = beat.phase
         if beat.phase is Phase.COMPUTE and slot.progress_timeout_s > 0:

@@ -7,7 +7,6 @@ whoever saw its process exit, ``Kill`` of an operator. ``leases`` finds the memb
 
 from __future__ import annotations
 
-import logging
 from typing import Any
 
 from procguard.lighthouse.events import Outbox
@@ -190,6 +189,7 @@ class MemberList:
         notice = Notice(member.replica_id, member.incarnation, cause, member.step)
         job = self.jobs[member.job_id]
         job.notices.add(notice)
+        job.note_end(member, notice, now)
         if job.standing is not None:
             job.standing.ended(member.replica_id, member.incarnation, cause.kind)
         self.changed(member.job_id)
@@ -199,18 +199,17 @@ class MemberList:
 
     def _log_end(self, member: Member, cause: Cause, slot: Slot | None, step: int) -> None:
         name = f"Replica {member.replica_id}"
-        level = logging.WARNING
         if cause.kind is CauseKind.LEFT:
             how = str(cause).removeprefix("left")
-            level = logging.INFO
             text = f"{name} left at step {step}{how}, notifying the other replicas"
+            self._outbox.log(text, member.job_id, member.replica_id)
         else:
             verb = "timed out" if cause.kind is CauseKind.HEARTBEAT_TIMEOUT else "failed"
             where = ""
             if slot is not None:
                 where = f" (pid {slot.process.pid} on {slot.process.host}, step {step})"
             text = f"{name} {verb}: {cause}{where}, sending failure notification"
-        self._outbox.log(text, member.job_id, member.replica_id, level)
+            self._outbox.alert("replica_failed", text, member.job_id, member.replica_id, step)
 
     def note_incidents(self, job: Job, batch: NoticeBatch, last: QuorumClaim | None, now: float) -> None:
         """Begin an incident for each notice that was published. ``last``: the job's quorum at that time."""

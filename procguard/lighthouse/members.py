@@ -11,9 +11,12 @@ from __future__ import annotations
 
 from collections import deque
 from enum import Enum, auto
+from math import inf
 from operator import attrgetter
 from typing import NamedTuple
 
+from procguard.lighthouse.health.progress import Progress
+from procguard.lighthouse.health.records import JobHealth, MemberHealth
 from procguard.lighthouse.incidents.log import IncidentLog
 from procguard.lighthouse.notices import NoticeLog
 from procguard.lighthouse.quorum.rules import Waiting
@@ -24,6 +27,7 @@ from procguard.wire.messages import (
     Divergence,
     Hello,
     Incarnation,
+    Notice,
     Participant,
     Phase,
     Quorum,
@@ -99,13 +103,16 @@ class Slot:
     """One rank of a member: its process, and the listener that speaks for it. Compared by identity."""
 
     __slots__ = (
+        "compute_us",
         "earlier",
         "group_rank",
+        "healed_at",
         "heartbeat_at",
         "listener_peer",
         "member",
         "min_grace_s",
         "min_timeout_s",
+        "nonfinite_steps",
         "phase",
         "process",
         "progress",
@@ -137,6 +144,9 @@ class Slot:
         self.progress = 0
         self.step = 0
         self.heartbeat_at = now
+        self.compute_us = self.nonfinite_steps = 0
+        self.healed_at = -inf
+        """When its state transfer last made progress."""
 
     def update(self, hello: Hello, peer: bytes) -> None:
         """Record what a Hello says of the process; a listener's also says where that is reached."""
@@ -163,6 +173,7 @@ class Member:
         "group_run",
         "group_world_size",
         "has_asked",
+        "health",
         "idle_since",
         "incarnation",
         "job_id",
@@ -226,6 +237,16 @@ class Member:
         self.stop_reason = ""
         self.stop_told_at: int | None = None
         """The step at which all its ranks read so in a quorum, or it did not wait for one."""
+        self.health = MemberHealth()
+
+    @property
+    def compute_s(self) -> float:
+        """The usual compute time of its slowest rank. 0: unknown."""
+        return max([slot.compute_us for slot in self.slots.values()], default=0) / 1e6
+
+    @property
+    def nonfinite_steps(self) -> int:
+        return max([slot.nonfinite_steps for slot in self.slots.values()], default=0)
 
     @property
     def live(self) -> bool:
@@ -279,12 +300,13 @@ class Member:
 class Job:
     """A namespace with its own members, quorum and notices; jobs on one lighthouse never meet."""
 
-    def __init__(self, job_id: str, min_replicas: int) -> None:
+    def __init__(self, job_id: str, min_replicas: int, stall_timeout_s: float = 0.0) -> None:
         self.job_id = job_id
         self.min_replicas = min_replicas
         self.members: dict[str, Member] = {}
         self.notices = NoticeLog()
         self.incidents = IncidentLog()
+        self.health = JobHealth(Progress(stall_timeout_s))
         self.previous: QuorumClaim | None = None
         """The last quorum."""
         self.claimed = False
@@ -318,6 +340,31 @@ class Job:
     def live(self) -> list[Member]:
         """Alive and suspect members, sorted by replica id."""
         return sorted([m for m in self.members.values() if m.state <= _SUSPECT], key=_REPLICA_ID)
+
+    def saw_step(self, member: Member, step: int, now: float) -> None:
+        """Record a member's step. It shows a commit only if the member is in the last quorum."""
+        progress = self.health.progress
+        if (step <= progress.step and progress.has_started) or member.answer is not self.health.quorum:
+            return
+        if member.answer is not None:
+            progress.saw(step, now)
+        elif self.previous is not None and (member.replica_id, member.incarnation) in self.previous.members:
+            if progress.has_started:
+                progress.saw(step, now)
+            else:
+                progress.resume(step, len(self.previous.members), now)
+
+    def note_end(self, member: Member, notice: Notice, now: float) -> None:
+        """Update the job's health for a member that has failed or left."""
+        progress, quarantine = self.health.progress, member.health.quarantine
+        if quarantine is not None:
+            quarantine.incident.ended_at = now
+        elif member.answer is not None and member.answer is self.health.quorum:
+            if notice.left_in_good_order:
+                progress.saw(notice.step, now)
+                progress.replica_left()
+            else:
+                progress.disturb()
 
     def has_ended(self, replica_id: str, incarnation: Incarnation) -> bool:
         """Whether that incarnation is known to have failed or left."""

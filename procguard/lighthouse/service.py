@@ -100,6 +100,7 @@ class Service:
         persist_epoch: makes an epoch durable; its ``StateError`` is logged, and the lighthouse goes on.
         clock: monotonic seconds.
         pause: sleeps for so many seconds.
+        alert: takes each incident for the webhook; must not block.
     """
 
     def __init__(
@@ -109,7 +110,9 @@ class Service:
         persist_epoch: Callable[[int], None],
         clock: Callable[[], float] = time.monotonic,
         pause: Callable[[float], None] = time.sleep,
+        alert: Callable[[dict[str, object]], None] | None = None,
     ) -> None:
+        self._alert = alert
         self._core = core
         self._transport = transport
         self._persist_epoch = persist_epoch
@@ -305,6 +308,8 @@ class Service:
         for effect in self._log_lines:
             fields = {"job_id": effect.job_id, "replica_id": effect.replica_id}
             logger.log(effect.level, "%s", effect.text, extra={"fields": fields})
+            if effect.event is not None and self._alert is not None:
+                self._alert({**effect.event, "time": time.time()})
         self._log_lines.clear()
 
 

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from procguard.lighthouse.health.assessment import cost_view, health_view
 from procguard.lighthouse.members import Job, Member, Slot
-from procguard.wire.messages import Reason, Settings
+from procguard.wire.messages import Reason, Settings, clipped
 from procguard.wire.snapshot_messages import (
     Counter,
     DivergenceView,
     JobView,
     MemberView,
     NoticeView,
+    QuarantineView,
     QuorumView,
     RankView,
     RunView,
@@ -64,8 +66,9 @@ def _job(job: Job, run: RunView | None, now: float) -> JobView:
         tuple([NoticeView(now - when, notice) for when, notice in job.notices.newest(NOTICES_SHOWN_MAX)]),
         DivergenceView(now - job.diverged_at, job.divergence) if job.divergence else None,
         job.incidents.views(now),
-        job.incidents.cost(now),
+        cost_view(job, now),
         run,
+        None if run else health_view(job, now),
     )
 
 
@@ -81,7 +84,19 @@ def _member(member: Member, now: float) -> MemberView:
         member.request is not None,
         member.cause,
         member.stop_reason if member.live else "",
+        (member.compute_s or None) if member.live else None,
+        member.health.straggler if member.live else None,
+        _quarantine(member, now),
     )
+
+
+def _quarantine(member: Member, now: float) -> QuarantineView | None:
+    quarantine = member.health.quarantine
+    if quarantine is None or not member.live:
+        return None
+    retry_in_s = None if quarantine.is_final else max(0.0, quarantine.probe_at - now)
+    age_s = now - quarantine.incident.began_at
+    return QuarantineView(clipped(quarantine.blame.reason), age_s, member.health.strikes, retry_in_s)
 
 
 def _rank(slot: Slot, now: float) -> RankView:

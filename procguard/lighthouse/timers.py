@@ -54,6 +54,8 @@ class Timer(IntEnum):
     """Of the lighthouse: it has restarted, and members may still come back."""
     BEACON = auto()
     """Of the lighthouse: the next beacon."""
+    BACKOFF = auto()
+    """Of a job: its next quorum is delayed because its steps keep failing."""
 
 
 _MEMBER_TIMERS = (Timer.RETURN, Timer.REQUEST)

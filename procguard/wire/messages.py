@@ -47,6 +47,8 @@ Text = Annotated[str, Meta(max_length=4096)]
 Topic = Annotated[bytes, Meta(max_length=64)]
 Opaque = Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)]
 
+TEXT_MAX = 4096
+
 R = TypeVar("R", bound=tuple[Any, ...])
 
 
@@ -66,6 +68,11 @@ def optional_fields(*names: str) -> Callable[[type[R]], type[R]]:
         return record
 
     return declare
+
+
+def clipped(text: str, length_max: int = TEXT_MAX) -> str:
+    """Return ``text`` as valid UTF-8 that fits into a ``Text`` field."""
+    return text[:length_max].encode(errors="replace").decode()
 
 
 class Incarnation(NamedTuple):
@@ -230,7 +237,7 @@ class StopScope(IntEnum):
     """All replicas of the job."""
 
 
-@optional_fields("stops")
+@optional_fields("stops", "compute_us", "nonfinite_steps")
 class Heartbeat(NamedTuple):
     token: Token
     incarnation: Incarnation
@@ -243,6 +250,10 @@ class Heartbeat(NamedTuple):
     step: UInt63
     stops: StopScope = StopScope.NONE
     """What the trainer wants to end, since it has got a signal, say."""
+    compute_us: UInt63 = 0
+    """Median compute time of its recent steps in microseconds. 0: unknown."""
+    nonfinite_steps: UInt63 = 0
+    """As in ``StepReport``."""
 
 
 class Rank(NamedTuple):
@@ -252,7 +263,44 @@ class Rank(NamedTuple):
     checkpoint_metadata: Text
 
 
-@optional_fields("can_stand", "stops", "stop_reason")
+class Failure(IntEnum):
+    """Why a step failed on one rank. A greater value says more about the cause."""
+
+    NONE = 0
+    PEER = 1
+    """A collective failed or was aborted."""
+    TIMEOUT = 2
+    """A peer did not arrive in time."""
+    HEAL = 3
+    """The state could not be fetched."""
+    LOCAL = 4
+    """The training loop reported an error."""
+
+
+@optional_fields()
+class StepReport(NamedTuple):
+    """A replica's account of its last step, sent with its next quorum request."""
+
+    accepts_probes: bool = False
+    """Its process group's handle is a TCP address that tolerates probes."""
+    quorum: UInt63 = 0
+    """Packed ID of the step's quorum. 0 before the first step and after a trial step."""
+    failure: Failure = Failure.NONE
+    error: Text = ""
+    peer: Text = ""
+    """The replica that did not respond while the process group was connecting, if known."""
+    compute_s: Seconds = 0.0
+    """Time in the step that was not spent waiting or in a declared pause."""
+    timeout_s: Seconds = 0.0
+    nonfinite_steps: UInt63 = 0
+    """Consecutive steps in which its gradients were excluded as non-finite."""
+    has_healed: bool = False
+    batch: UInt63 | None = None
+    """The job-wide number of its batch, if the step failed and a data loader named the samples."""
+    samples: Text = ""
+
+
+@optional_fields("can_stand", "stops", "stop_reason", "report")
 class Participant(NamedTuple):
     """A member as it asks for a quorum, and as the quorum shows it to the others."""
 
@@ -274,6 +322,8 @@ class Participant(NamedTuple):
     stops: StopScope = StopScope.NONE
     stop_reason: Text = ""
     """Why, for people; empty where nobody has said."""
+    report: StepReport | None = None
+    """Only in a request. None from an earlier release."""
 
     @property
     def gave_up_step(self) -> bool:
@@ -403,7 +453,30 @@ class HelloWanted(NamedTuple):
     epoch: UInt63
 
 
-@optional_fields("formation", "lease_s")
+class BadBatch(NamedTuple):
+    """A batch on which steps fail, whichever replica processes it."""
+
+    number: UInt63
+    text: Text
+    is_certain: bool
+    """False if all batches of the step fail, so that the cause may be something else."""
+
+
+@optional_fields()
+class Directive(NamedTuple):
+    """The lighthouse's instructions to replicas that send step reports."""
+
+    quarantine: Text = ""
+    """If not empty, this is not a real quorum. Its only member is quarantined for this reason, and runs a
+    trial step that does not commit."""
+    must_exit: bool = False
+    """The quarantined replica will not be readmitted."""
+    batch_shift: UInt63 = 0
+    """The contributors rotate their batch numbers by this many places."""
+    bad_batches: tuple[BadBatch, ...] = ()
+
+
+@optional_fields("formation", "lease_s", "directive")
 class Quorum(NamedTuple):
     quorum_id: QuorumId
     job_id: Name
@@ -415,6 +488,12 @@ class Quorum(NamedTuple):
     lease_s: Seconds = 0.0
     """If it stands: a member that has not heard the lighthouse for so long asks, whatever the lighthouse has
     been told to give since."""
+    directive: Directive | None = None
+
+    @property
+    def is_trial(self) -> bool:
+        """Whether this only tells a quarantined replica to run a trial step."""
+        return self.directive is not None and bool(self.directive.quarantine)
 
     @property
     def claim(self) -> QuorumClaim:

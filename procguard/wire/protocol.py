@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis
 from procguard.wire.messages import (
     Ack,
     AnswerWanted,
@@ -45,6 +46,7 @@ FromMember = (
     | Drain
     | NodeReport
     | StoreRequest
+    | Diagnosis
 )
 FromLighthouse = (
     Welcome
@@ -63,6 +65,8 @@ FromLighthouse = (
     | RunStatus
     | RoundFormed
     | StoreAnswer
+    | Diagnose
+    | Abort
 )
 Message = FromMember | FromLighthouse
 
@@ -80,6 +84,7 @@ KINDS: dict[int, type[Message]] = {
     11: NodeReport,
     12: StoreRequest,
     13: Drain,
+    14: Diagnosis,
     32: Welcome,
     33: Rejected,
     34: Rejoin,
@@ -96,6 +101,8 @@ KINDS: dict[int, type[Message]] = {
     45: RunStatus,
     46: RoundFormed,
     47: StoreAnswer,
+    48: Diagnose,
+    49: Abort,
 }  # fmt: skip
 """Numbers on the wire. One is never given a second meaning within a protocol version."""
 

@@ -51,6 +51,7 @@ def test_numbers_on_the_wire_are_never_given_away():
         11: "NodeReport",
         12: "StoreRequest",
         13: "Drain",
+        14: "Diagnosis",
         32: "Welcome",
         33: "Rejected",
         34: "Rejoin",
@@ -67,6 +68,8 @@ def test_numbers_on_the_wire_are_never_given_away():
         45: "RunStatus",
         46: "RoundFormed",
         47: "StoreAnswer",
+        48: "Diagnose",
+        49: "Abort",
     }
 
 

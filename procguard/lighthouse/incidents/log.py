@@ -225,6 +225,10 @@ class IncidentLog:
 
     # --- what can be seen
 
+    def observed_s(self, at: float) -> float:
+        """``CostView.observed_s`` as it was at an earlier time of the current run."""
+        return self._observed_s + (0.0 if self._since is None else min(at, self._clock(at)) - self._since)
+
     def may_be_asked_for(self, now: float) -> bool:
         """Whether the job has trained, and a member failed not long ago."""
         failed_at = [incident.told_at for incident in self._incidents if not incident.notice.left]

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Sequence
 
 from procguard.lighthouse.events import Outbox, SendMessage
+from procguard.lighthouse.health.monitor import HealthMonitor
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
@@ -51,8 +52,15 @@ class QuorumRequests:
     """Takes quorum requests, decides for each job, and answers."""
 
     def __init__(
-        self, settings: Settings, members: MemberList, ids: IdSequence, timers: Timers, outbox: Outbox
+        self,
+        settings: Settings,
+        members: MemberList,
+        ids: IdSequence,
+        timers: Timers,
+        outbox: Outbox,
+        health: HealthMonitor,
     ) -> None:
+        self._health = health
         self._settings = settings
         self._members = members
         self._ids = ids
@@ -89,6 +97,7 @@ class QuorumRequests:
             self._withdraw(peer, member, request, now)
             return
         job = self._members.jobs[member.job_id]
+        asks = self._health.requested(job, member, asks, now)
         is_new = member.request is None
         if is_new:
             member.starts_asking(asks, now)
@@ -144,7 +153,7 @@ class QuorumRequests:
         if standing is None:
             return
         standing.see(_step_of(job, standing), now)
-        if any(member.request for member in job.members.values()) or _one_is_to_end(job, standing):
+        if _asking(job) or _one_is_to_end(job, standing):
             self._members.changed(job.job_id)
 
     def call_off_standing(self, job: Job, standing: StandingQuorum, now: float) -> None:
@@ -153,7 +162,7 @@ class QuorumRequests:
 
         To be called before the job's notices are published.
         """
-        asking = [member.request for member in job.members.values() if member.request]
+        asking = _asking(job)
         steps = [asks.step for asks in asking if standing.has(asks.replica_id, asks.incarnation)]
         regroup = None
         if steps:
@@ -175,15 +184,28 @@ class QuorumRequests:
             job.join_timeout_expired,
             quorum_stands=standing is not None and standing.may_go_on(now),
         )
-        live = job.live()
+        live = self._health.eligible(job, now)
         outcome = formed_by_all(
             [m.request if m.state is MemberState.ALIVE else None for m in live], conditions
         ) or decide(self._statuses(job, live, now), job.previous, conditions)
         job.join_timeout_expired = False
-        if isinstance(outcome, Formed):
-            self._form(job, outcome, now)
-        else:
+        if not isinstance(outcome, Formed):
             self._wait(job, outcome, now)
+        elif admitted := self._health.admit(job, outcome.participants, now):
+            self._form(job, Formed(tuple(admitted), outcome.excluded), now)
+        else:
+            self._wait(job, None, now)
+
+    def answer_quarantined(self, job: Job, now: float) -> None:
+        """Tell quarantined members to run a trial step, or to exit."""
+        for member in self._health.due_for_trial(job, now):
+            assert member.request is not None
+            directive = self._health.trial_directive(member)
+            trial = Quorum(
+                QuorumId(0, 0), job.job_id, _with_stops(job, [member.request]), directive=directive
+            )
+            self._answer(job, trial, now)
+            self._timers.stop(Timer.REQUEST, member)
 
     def _wait(self, job: Job, waiting: Waiting | None, now: float) -> None:
         """Note what the next quorum waits for, and for how long it may; None: for nothing any more."""
@@ -265,7 +287,10 @@ class QuorumRequests:
         lease_s = self._settings.standing_lease_s if _can_stand(participants) else 0.0
         job.formations += lease_s > 0
         formation = job.formations if lease_s > 0 else 0
-        quorum = Quorum(quorum_id, job.job_id, participants, formation, lease_s)
+        quorum = Quorum(
+            quorum_id, job.job_id, participants, formation, lease_s, self._health.directive(job, participants)
+        )
+        self._health.formed(job, quorum, now)
         self._answer(job, quorum, now)
 
         job.previous = QuorumClaim(quorum_id, members, formation, lease_s)
@@ -340,10 +365,15 @@ def _is_gone(job: Job) -> bool:
     )
 
 
+def _asking(job: Job) -> list[Participant]:
+    """Return the pending requests of all members that are not in quarantine."""
+    return [m.request for m in job.members.values() if m.request and m.health.quarantine is None]
+
+
 def _one_is_to_end(job: Job, standing: StandingQuorum) -> bool:
-    """Whether an operator wants a member of it to end, which does not know that yet."""
+    """Whether a member of it is to be quarantined, or does not know yet that an operator wants it to end."""
     return any(
-        member.stop_to_tell is not StopScope.NONE
+        member.stop_to_tell is not StopScope.NONE or member.health.eviction is not None
         for member in job.members.values()
         if standing.has(member.replica_id, member.incarnation)
     )

@@ -1,0 +1,182 @@
+"""Derives a job's health state, with its reason, from its commits and from what its members are doing."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from procguard.lighthouse.health.attribution import named
+from procguard.lighthouse.members import Job, Member, Slot
+from procguard.system.text import span
+from procguard.wire.messages import NAMED_MAX, CauseKind, Phase, Reason, clipped
+from procguard.wire.snapshot_messages import CostView, HealthState, HealthView, MemberState
+
+HEALING_S = 10.0
+"""A transfer counts as making progress for this long after its last sign of it."""
+HEALING_MIN_S = 0.3
+"""Progress this soon after a quorum formed may belong to a transfer that fails immediately."""
+FAILURES_TO_SHOW = 3
+_WAITING = frozenset({Phase.QUORUM, Phase.COLLECTIVE, Phase.HEAL})
+
+
+class Assessment(NamedTuple):
+    state: HealthState
+    reason: str = ""
+    waited_for: tuple[str, ...] = ()
+    is_excused: bool = False
+    """The current time does not count toward a stall."""
+
+
+def quorum_members(job: Job) -> list[Member]:
+    """Return the live members of the job's last quorum."""
+    found = [(job.members.get(name), life) for name, life in job.previous.members] if job.previous else []
+    return [member for member, life in found if member and member.live and member.incarnation == life]
+
+
+def busy_ranks(member: Member) -> list[Slot]:
+    """Return the ranks of a member that are not waiting for their peers."""
+    return [] if member.request else [slot for slot in member.slots.values() if slot.phase not in _WAITING]
+
+
+def healing(job: Job, members: Sequence[Member], now: float, within_s: float = HEALING_S) -> list[str]:
+    """Return the members whose state transfer has recently made progress."""
+    since = max(now - within_s, job.health.formed_at + HEALING_MIN_S)
+    return [
+        member.replica_id
+        for member in members
+        if any(slot.phase is Phase.HEAL and slot.healed_at > since for slot in member.slots.values())
+    ]
+
+
+def assess(job: Job, now: float) -> Assessment:
+    """Return the job's health at ``now``."""
+    progress = job.health.progress
+    if not any(member.live for member in job.members.values()):
+        return _without_members(job)
+    if not progress.has_started:
+        return Assessment(HealthState.STARTING, str(job.waiting.message()) if job.waiting else "")
+    members = quorum_members(job)
+    paused = [m.replica_id for m in members if any(slot.phase is Phase.PAUSED for slot in busy_ranks(m))]
+    if paused:
+        return Assessment(HealthState.PAUSED, f"pause declared by {named(paused)}", is_excused=True)
+    if healers := healing(job, members, now):
+        state = HealthState.DEGRADED if progress.has_committed else HealthState.STARTING
+        return Assessment(state, f"transferring the state to {named(healers)}", is_excused=True)
+    gap_s = progress.gap_s(now)
+    if gap_s > progress.stall_after_s:
+        why, waited_for = _stall_cause(job, members)
+        return Assessment(HealthState.STALLED, f"no step committed for {span(gap_s)}: {why}", waited_for)
+    failing = _failing(job)
+    if not progress.has_committed:
+        return Assessment(HealthState.STARTING, failing or "waiting for the first step to commit")
+    if problems := "; ".join(filter(None, [failing, *_shortfalls(job, members)])):
+        return Assessment(HealthState.DEGRADED, problems)
+    return Assessment(HealthState.TRAINING)
+
+
+def _without_members(job: Job) -> Assessment:
+    step = job.health.progress.step
+    ended = sorted(job.members.values(), key=lambda member: member.state_since)
+    last = [member for member in ended if member.health.quarantine is None] or ended
+    if not last and job.health.state is HealthState.STALLED:
+        return Assessment(HealthState.STALLED, "no replica is running; the last one failed")
+    if not last or last[-1].state is MemberState.LEFT:
+        return Assessment(HealthState.FINISHED, f"all replicas have left, at step {step}")
+    reason = f"no replica is running; the last one, {last[-1].replica_id}, failed: {last[-1].cause}"
+    return Assessment(HealthState.STALLED, reason)
+
+
+def _failing(job: Job) -> str:
+    health = job.health
+    if health.cut:
+        links = ", ".join(f"{a} cannot reach {b}" for a, b in sorted(health.cut)[:NAMED_MAX])
+        return f"the data path is cut ({links})"
+    count = health.progress.failed_in_a_row
+    return f"the last {count} steps failed: {health.failure}" if count >= FAILURES_TO_SHOW else ""
+
+
+def _stall_cause(job: Job, members: Sequence[Member]) -> tuple[str, tuple[str, ...]]:
+    if job.standing is not None and job.standing.is_held:
+        return "no heartbeats from any member of the quorum, which may still be training", ()
+    waiting = job.waiting
+    if waiting and waiting.reason is Reason.TOO_FEW_REPLICAS and not waiting.missing:
+        return str(waiting.message()), ()
+    if failing := _failing(job):
+        return failing, ()
+    busy = [member.replica_id for member in members if busy_ranks(member)]
+    if len(busy) == len(members) > 1:
+        return "all replicas are computing or hung", tuple(busy[:NAMED_MAX])
+    if busy:
+        return f"waiting for {named(busy)}", tuple(busy[:NAMED_MAX])
+    if waiting and waiting.have:
+        return str(waiting.message()), waiting.missing[:NAMED_MAX]
+    return "all replicas are waiting in a collective" if members else "no replica has requested a quorum", ()
+
+
+def _shortfalls(job: Job, members: Sequence[Member]) -> list[str]:
+    problems = []
+    live = [member for member in job.members.values() if member.live]
+    for member in live:
+        health = member.health
+        if health.quarantine is not None:
+            problems.append(f"replica {member.replica_id} is quarantined: {health.quarantine.blame.reason}")
+        elif health.straggler is not None:
+            factor, cost = health.straggler
+            problems.append(
+                f"replica {member.replica_id} is a straggler ({factor:.1f}x the median compute time, "
+                f"{cost:.0%} of each step)"
+            )
+    full_size = job.health.progress.full_size
+    if len(members) + sum(member.health.quarantine is not None for member in live) < full_size:
+        problems.insert(0, f"{len(members)} of {full_size} replicas are training")
+    return problems[:NAMED_MAX]
+
+
+def left_gracefully(member: Member) -> bool:
+    cause = member.cause
+    return cause is not None and cause.kind is CauseKind.LEFT and cause.signal is None
+
+
+def stall_cost_s(job: Job, cost: CostView) -> float:
+    """Return the time lost in the current stall that is not already charged to a failure or departure."""
+    stall = job.health.stall
+    if stall is None:
+        return 0.0
+    return max(0.0, (cost.observed_s - stall.observed_s) - (cost.seconds_lost - stall.seconds_lost))
+
+
+def cost_view(job: Job, now: float) -> CostView:
+    """Return what failures, departures and stalls have cost."""
+    cost, settled_s = job.incidents.cost(now), job.health.stall_cost_s
+    stalled_s = settled_s + stall_cost_s(job, cost)
+    if not stalled_s or not cost.observed_s:
+        return cost
+    lost_s = cost.seconds_lost + stalled_s
+    return cost._replace(
+        seconds_lost=lost_s,
+        training_ratio=max(0.0, 1 - lost_s / cost.observed_s),
+        seconds_settled=(cost.seconds_settled or 0.0) + settled_s,
+    )
+
+
+def health_view(job: Job, now: float) -> HealthView:
+    health, progress, stall = job.health, job.health.progress, job.health.stall
+    state, reason, waited_for, _ = assess(job, now)
+    since = health.state_since if state is health.state and health.state_since is not None else now
+    return HealthView(
+        state,
+        clipped(reason),
+        now - since,
+        progress.step,
+        None if progress.committed_at is None else now - progress.committed_at,
+        progress.step_s,
+        progress.stall_after_s,
+        progress.failed_steps,
+        progress.goodput(now),
+        health.stalled_s + (now - stall.incident.began_at if stall else 0.0),
+        waited_for,
+        stall.stack if stall and waited_for[:1] == (stall.stack_of,) else "",
+        health.history.view(now),
+        tuple([incident.view(now) for incident in reversed(health.incidents)]),
+        health.quarantines,
+    )

@@ -1,0 +1,162 @@
+"""Explains a failed step: names the smallest set of replicas that accounts for all the evidence.
+
+One fault makes the step fail on every replica, so most reports describe a consequence. The evidence is
+therefore ranked. A local error explains everything else. Next come links that failed a probe, a replica that
+arrived after its peers had timed out, peers that did not respond, and failed healing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from enum import Enum, auto
+from itertools import combinations
+from typing import NamedTuple
+
+from procguard.system.text import listed, span
+from procguard.wire.messages import NAMED_MAX, Failure, StepReport
+
+LATE_SHARE = 0.75
+"""A replica is late if it computed longer than a peer that timed out, by this share of the peer's timeout."""
+EXACT_COVER_MAX = 12
+"""With more replicas on failed links, the set is chosen greedily and may not be the smallest."""
+
+Link = tuple[str, str]
+"""A replica, and a peer that it could not reach."""
+
+
+class Fault(Enum):
+    ERROR = auto()
+    UNREACHABLE = auto()
+    LATE = auto()
+    CANNOT_HEAL = auto()
+    NONFINITE = auto()
+    STRAGGLER = auto()
+
+
+class Blame(NamedTuple):
+    """Why one replica is held responsible."""
+
+    fault: Fault
+    reason: str
+    peers: tuple[str, ...] = ()
+    """The other ends of its failed links."""
+    compute_limit_s: float | None = None
+    """The compute time below which it would no longer hold up its peers."""
+    is_confirmed: bool = False
+    """A probe has shown the fault, so it need not be repeated."""
+
+
+def attribute(
+    reports: Mapping[str, StepReport],
+    replicas: Sequence[str],
+    failed_probes: Collection[Link] = (),
+    up_to_date: Collection[str] = (),
+) -> dict[str, Blame]:
+    """Return the replicas that caused a step to fail. Empty if the evidence does not single any out.
+
+    Args:
+        reports: what the replicas reported about this step. Earlier releases report nothing.
+        replicas: all members of the step's quorum. Among equal explanations, the last ones are blamed.
+        failed_probes: links on which a probe failed.
+        up_to_date: replicas that hold the current state. A link is not blamed on all of them.
+    """
+    errors = {name: report.error for name, report in reports.items() if report.failure is Failure.LOCAL}
+    if errors:
+        if len(errors) == len(reports):
+            return {}
+        return {name: Blame(Fault.ERROR, f"its steps fail with {error}") for name, error in errors.items()}
+    unanswered = [(name, report.peer) for name, report in reports.items() if report.peer in replicas]
+    blamed = (
+        _unreachable(failed_probes, replicas, up_to_date, is_confirmed=True)
+        or _late(reports)
+        or _unreachable(unanswered, replicas, up_to_date, is_confirmed=False)
+        or _unhealed(reports)
+    )
+    return blamed if 2 * len(blamed) <= len(replicas) else {}
+
+
+def _unreachable(
+    links: Collection[Link], replicas: Sequence[str], up_to_date: Collection[str], *, is_confirmed: bool
+) -> dict[str, Blame]:
+    def keeps_state(names: Collection[str]) -> bool:
+        return not up_to_date or any(name not in names for name in up_to_date)
+
+    blamed = {}
+    for name in smallest_cover(links, replicas, keeps_state):
+        peers = tuple(sorted({a if b == name else b for a, b in links if name in (a, b)}))
+        reason = f"it cannot exchange data with {named(peers)}"
+        blamed[name] = Blame(Fault.UNREACHABLE, reason, peers, is_confirmed=is_confirmed)
+    return blamed
+
+
+def _late(reports: Mapping[str, StepReport]) -> dict[str, Blame]:
+    waiters = [report for report in reports.values() if report.failure is Failure.TIMEOUT]
+    if not waiters:
+        return {}
+    first = min(waiters, key=lambda report: report.compute_s + report.timeout_s)
+    limit_s = first.compute_s + LATE_SHARE * first.timeout_s
+    return {
+        name: Blame(
+            Fault.LATE,
+            f"it computes for {span(report.compute_s)} per step, so its peers time out after "
+            f"{span(first.timeout_s)}",
+            compute_limit_s=limit_s,
+        )
+        for name, report in reports.items()
+        if report.compute_s > limit_s
+    }
+
+
+def _unhealed(reports: Mapping[str, StepReport]) -> dict[str, Blame]:
+    """A failed step also cancels transfers, so healing is only blamed if nothing else went wrong first."""
+    return {
+        name: Blame(Fault.CANNOT_HEAL, f"it cannot heal: {report.error}")
+        for name, report in reports.items()
+        if report.failure is Failure.HEAL
+    }
+
+
+def smallest_cover(
+    links: Collection[Link],
+    order: Sequence[str],
+    is_allowed: Callable[[Collection[str]], bool] = lambda names: True,
+) -> tuple[str, ...]:
+    """Return the smallest allowed set that contains one end of every link, preferring the end of ``order``.
+
+    A collective needs both directions of a link, so the direction does not matter.
+    """
+    edges = {frozenset(link) for link in links}
+    involved = {name for edge in edges for name in edge}
+    names = [name for name in reversed(order) if name in involved]
+    if len(names) > EXACT_COVER_MAX:
+        cover = _greedy_cover(edges, names)
+        return cover if is_allowed(cover) else ()
+    for size in range(1, len(names)):
+        for cover in combinations(names, size):
+            if all(not edge.isdisjoint(cover) for edge in edges) and is_allowed(cover):
+                return cover
+    return ()
+
+
+def _greedy_cover(edges: set[frozenset[str]], names: Sequence[str]) -> tuple[str, ...]:
+    neighbors: dict[str, set[str]] = {name: set() for name in names}
+    for edge in edges:
+        for name in edge:
+            neighbors[name] |= edge - {name}
+    degrees = Counter({name: len(peers) for name, peers in neighbors.items()})
+    cover = []
+    while degrees:
+        name, degree = degrees.most_common(1)[0]
+        if not degree:
+            break
+        cover.append(name)
+        del degrees[name]
+        degrees.subtract([peer for peer in neighbors[name] if peer in degrees])
+    return tuple(cover)
+
+
+def named(names: Sequence[str]) -> str:
+    """``replica a`` or ``replicas a, b``; of many, the first few."""
+    more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+    return f"replica{'s' if len(names) > 1 else ''} {listed(names[:NAMED_MAX])}{more}"

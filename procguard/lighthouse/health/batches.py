@@ -1,0 +1,95 @@
+"""Tells a failure that follows a batch from one that follows a replica.
+
+After a local error, the next quorum rotates the batches among the replicas. If the batch fails on its new
+replica while the first one now succeeds, the data is at fault. If it succeeds there, the first replica is.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from procguard.lighthouse.health.attribution import named
+from procguard.wire.messages import BadBatch, Failure, StepReport, clipped
+
+ATTEMPTS_TO_SUSPECT = 5
+"""Where no replica succeeds, a batch is suspected after failing this often."""
+
+
+@dataclass
+class _Trial:
+    failed_on: set[str] = field(default_factory=set)
+    attempts: int = 0
+
+
+@dataclass
+class Findings:
+    """What one attempt has shown."""
+
+    bad: list[BadBatch] = field(default_factory=list)
+    at_fault: set[str] = field(default_factory=set)
+    """Replicas that failed on a batch which another attempt could process."""
+    excused: set[str] = field(default_factory=set)
+    """Replicas that failed on a bad batch."""
+
+
+class Batches:
+    """The batches of the current step that have failed.
+
+    Attributes:
+        shift: by how many places the next quorum rotates the batches.
+        bad: by batch number.
+    """
+
+    def __init__(self) -> None:
+        self.shift = 0
+        self.bad: dict[int, BadBatch] = {}
+        self._trials: dict[int, _Trial] = {}
+
+    def committed(self) -> set[str]:
+        """Start a new step. Returns the replicas that had failed on a batch which has now been committed."""
+        trials = [trial for batch, trial in self._trials.items() if batch not in self.bad]
+        self.shift, self.bad, self._trials = 0, {}, {}
+        return {name for trial in trials for name in trial.failed_on}
+
+    def review(self, reports: Mapping[str, StepReport], *, can_rotate: bool) -> Findings:
+        """Take in the reports about one failed attempt."""
+        findings = Findings()
+        succeeded = {name for name, report in reports.items() if report.failure is not Failure.LOCAL}
+        for name, report in reports.items():
+            batch = report.batch
+            if name in succeeded:
+                if batch in self._trials and batch not in self.bad:
+                    findings.at_fault |= self._trials.pop(batch).failed_on
+            elif batch is None or not can_rotate:
+                findings.at_fault.add(name)
+            else:
+                trial = self._trials.setdefault(batch, _Trial())
+                trial.failed_on.add(name)
+                trial.attempts += 1
+                self._judge(batch, trial, report, succeeded, len(reports), findings)
+        self.shift = self.shift + 1 if self._trials and can_rotate else 0
+        return findings
+
+    def _judge(
+        self,
+        batch: int,
+        trial: _Trial,
+        report: StepReport,
+        succeeded: set[str],
+        size: int,
+        findings: Findings,
+    ) -> None:
+        known = self.bad.get(batch)
+        is_repeated = trial.attempts >= ATTEMPTS_TO_SUSPECT
+        is_certain = not trial.failed_on.isdisjoint(succeeded) and len(trial.failed_on) > 1
+        is_certain = is_certain or (is_repeated and size == 1)
+        if (is_certain or is_repeated) and (known is None or is_certain > known.is_certain):
+            text = (
+                f"batch {batch} (samples {report.samples}) fails on {named(sorted(trial.failed_on))} with "
+                f"{report.error}"
+            )
+            self.bad[batch] = BadBatch(batch, clipped(text), is_certain)
+            findings.bad.append(self.bad[batch])
+        if batch in self.bad:
+            findings.excused |= trial.failed_on

@@ -1,0 +1,313 @@
+"""Connects health tracking to the core: periodic checks, and the hooks around forming a quorum."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from statistics import median_low
+from weakref import WeakKeyDictionary
+
+from procguard.lighthouse.events import Outbox
+from procguard.lighthouse.health.assessment import (
+    Assessment,
+    assess,
+    busy_ranks,
+    healing,
+    quorum_members,
+    stall_cost_s,
+)
+from procguard.lighthouse.health.attribution import Blame, Fault, Link, attribute
+from procguard.lighthouse.health.probes import Probes, ring_pairs
+from procguard.lighthouse.health.quarantine import Quarantines, can_continue, held, only_holder
+from procguard.lighthouse.health.records import HealthOptions, Stall
+from procguard.lighthouse.health.review import Review, nonfinite_blames
+from procguard.lighthouse.health.stragglers import FACTOR_TO_RECOVER, find_stragglers, worth_evicting
+from procguard.lighthouse.member_list import MemberList
+from procguard.lighthouse.members import Job, Member
+from procguard.lighthouse.timers import Timer, Timers
+from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis
+from procguard.wire.messages import Directive, Excluded, Failure, Participant, Quorum, QuorumId, clipped
+from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
+
+BLOCKED_S = 0.4
+"""The data path is probed when all replicas are waiting and nothing has happened for this long."""
+OVERDUE_S, OVERDUE_STEP_TIMES = 2.0, 3.0
+"""Otherwise it is probed once a step is overdue. A rank that waits for its GPU appears to compute."""
+PROBE_ROUNDS_MAX = 8
+"""Per step. A rank does not accept connections during a collective, and its backlog must not fill up."""
+PROBE_PAUSE_S = 0.5
+TRANSFER_S = 1.0
+"""A transfer that made progress within this time may saturate the network, so it is not probed."""
+STRAGGLING_S, STRAGGLING_STEPS = 5.0, 30
+"""A replica must be a straggler for this long before it is evicted."""
+STACK_REQUEST = 0
+_ALERTING = (HealthState.STALLED, HealthState.DEGRADED)
+
+
+@dataclass
+class _Probing:
+    commits: int = 0
+    rounds: int = 0
+    next_at: float = 0.0
+    is_running: bool = False
+
+
+class HealthMonitor:
+    """Tracks the health of all jobs."""
+
+    def __init__(
+        self,
+        options: HealthOptions,
+        join_timeout_s: float,
+        epoch: int,
+        members: MemberList,
+        timers: Timers,
+        outbox: Outbox,
+    ) -> None:
+        self._options = options
+        self._join_timeout_s = join_timeout_s
+        self._members = members
+        self._timers = timers
+        self._outbox = outbox
+        self._probes = Probes(outbox, count((epoch << 20) + 1).__next__)
+        self._quarantines = Quarantines(options, members, self._probes, outbox)
+        self._review = Review(options, self._quarantines, outbox)
+        self._probing: WeakKeyDictionary[Job, _Probing] = WeakKeyDictionary()
+
+    # --- forming a quorum
+
+    def requested(self, job: Job, member: Member, asks: Participant, now: float) -> Participant:
+        """Record a quorum request. Returns it without its report, which other replicas do not need."""
+        record, report = member.health, asks.report
+        if report is not None:
+            asks = Participant(*asks[:-1])
+        is_new = record.request is None or record.request.round != asks.round
+        record.request, record.report = asks, report
+        if is_new:
+            record.asked_at = now
+            if record.quarantine is not None and report is not None:
+                self._quarantines.note_trial(member, report)
+        job.saw_step(member, asks.step, now)
+        return asks
+
+    def eligible(self, job: Job, now: float) -> list[Member]:
+        """Return the live members that are not in quarantine, sorted by replica ID."""
+        if not job.health.held:
+            return job.live()
+        self._quarantines.release_for_size(job, now)
+        return [member for member in job.live() if member.health.quarantine is None]
+
+    def admit(self, job: Job, participants: Sequence[Participant], now: float) -> list[Participant]:
+        """Return the participants of the quorum that is about to form. Empty if it must not form yet."""
+        health = job.health
+        members = [job.members[participant.replica_id] for participant in participants]
+        holder = only_holder(job, participants)
+        if holder is not None and holder.request is not None:
+            self._quarantines.release(job, holder, "it holds the only up-to-date state", now)
+            members = sorted([*members, holder], key=lambda member: member.replica_id)
+        elif holder is not None and not holder.overdue(now, self._join_timeout_s):
+            return []
+        if not health.is_reviewed:
+            health.is_reviewed = True
+            members = self._review.run(job, members, now)
+        if now < health.form_at:
+            self._timers.start(Timer.BACKOFF, job, now, health.form_at - now)
+            return []
+        return [member.request for member in members if member.request]
+
+    def directive(self, job: Job, participants: Sequence[Participant]) -> Directive | None:
+        """Return the instructions for a quorum, or None if no member would understand them."""
+        reports = [
+            job.members[participant.replica_id].health.report is not None for participant in participants
+        ]
+        if not all(reports):
+            return Directive() if any(reports) else None
+        batches = job.health.batches
+        return Directive(batch_shift=batches.shift, bad_batches=tuple(batches.bad.values()))
+
+    def formed(self, job: Job, quorum: Quorum, now: float) -> None:
+        """Record a quorum. Call it before the members' answers are replaced."""
+        health, last = job.health, job.health.quorum
+        step = max([participant.step for participant in quorum.participants])
+        has_failed = last is not None and any(
+            each.gave_up_step and each.step == step and job.members[each.replica_id].answer is last
+            for each in quorum.participants
+        )
+        health.progress.formed(step, len(quorum.participants), now, after_failure=has_failed)
+        health.quorum, health.formed_at, health.is_reviewed = quorum, now, False
+        if has_failed and job in self._probing:
+            self._probing[job].rounds = min(1, self._probing[job].rounds)
+
+    def trial_directive(self, member: Member) -> Directive:
+        """Return the instructions for a quarantined member."""
+        quarantine = member.health.quarantine
+        assert quarantine is not None
+        return Directive(clipped(quarantine.blame.reason), quarantine.is_final)
+
+    def is_transferring(self, job: Job, now: float) -> bool:
+        """Return whether a member of the last quorum is healing and making progress."""
+        return bool(healing(job, quorum_members(job), now))
+
+    # --- periodic checks
+
+    def check(self, jobs: Sequence[Job], now: float) -> None:
+        """Update the health of these jobs. Called with each beacon."""
+        self._probes.repeat(now)
+        for job in jobs:
+            members = quorum_members(job)
+            self._compare(job, members, now)
+            self._quarantines.check(job, now)
+            self._examine(job, members, now)
+            self._track(job, assess(job, now), now)
+
+    def _compare(self, job: Job, members: Sequence[Member], now: float) -> None:
+        """Find stragglers and replicas with non-finite gradients, and schedule their eviction."""
+        progress = job.health.progress
+        times = {member.replica_id: seconds for member in members if (seconds := member.compute_s)}
+        known = {member.replica_id for member in members if member.health.straggler}
+        found = find_stragglers(times, progress.step_s or 0.0, known)
+        for member in members:
+            member.health.straggler = found.get(member.replica_id)
+            if member.replica_id not in known:
+                member.health.straggler_since = now, progress.commits
+        limit = self._options.quarantine_after
+        blamed = nonfinite_blames({m.replica_id: m.nonfinite_steps for m in members}, limit)
+        if self._options.evict_stragglers and found and len(times) == len(members):
+            limit_s = FACTOR_TO_RECOVER * median_low(times.values())
+            for name in worth_evicting(times, found, progress.step_s or 0.0, len(members) - job.min_replicas):
+                since, commits = job.members[name].health.straggler_since
+                if (
+                    name in found
+                    and now - since >= STRAGGLING_S
+                    and progress.commits - commits >= STRAGGLING_STEPS
+                ):
+                    reason = f"it is a straggler ({found[name].factor:.1f}x the median compute time)"
+                    blamed[name] = Blame(Fault.STRAGGLER, reason, compute_limit_s=limit_s)
+        for member in members:
+            blame = blamed.get(member.replica_id) if limit else None
+            is_safe = blame is not None and can_continue(job, [m for m in members if m is not member])
+            member.health.eviction = blame if is_safe else None
+
+    def _examine(self, job: Job, members: Sequence[Member], now: float) -> None:
+        """Probe the data path if the job does not commit, and abort a step that is stuck on a cut."""
+        health, progress = job.health, job.health.progress
+        if len(members) < 2 or health.quorum is None:
+            return
+        probing = self._probing.setdefault(job, _Probing())
+        if probing.commits != progress.commits:
+            probing.commits, probing.rounds, probing.next_at = progress.commits, 0, 0.0
+        self._abort_if_cut(job, members)
+        if probing.is_running or now < probing.next_at or probing.rounds >= PROBE_ROUNDS_MAX:
+            return
+        if self._is_suspicious(job, members, now) and not healing(job, members, now, TRANSFER_S):
+            probing.is_running = True
+            self._probes.start(ring_pairs(members), partial(self._probed, job, progress.commits), now)
+
+    def _is_suspicious(self, job: Job, members: Sequence[Member], now: float) -> bool:
+        progress = job.health.progress
+        failures = [member.health.report.failure for member in members if member.health.report]
+        if progress.failed_in_a_row > 1 and Failure.LOCAL not in failures:
+            return True
+        waiting = [member for member in members if not busy_ranks(member)]
+        if all(member.request for member in members):
+            return False
+        quiet_s = min(progress.gap_s(now), now - job.health.formed_at)
+        if len(waiting) == len(members):
+            return quiet_s >= BLOCKED_S
+        return progress.has_committed and quiet_s >= max(
+            OVERDUE_S, OVERDUE_STEP_TIMES * (progress.step_s or 0)
+        )
+
+    def _probed(self, job: Job, commits: int, failed: frozenset[Link] | None, now: float) -> None:
+        probing = self._probing[job]
+        probing.is_running = False
+        if commits != job.health.progress.commits:
+            return
+        probing.next_at = now + PROBE_PAUSE_S * 2**probing.rounds
+        probing.rounds += 1
+        if failed is not None:
+            job.health.failed_links, job.health.probed_commits = failed, commits
+            self._abort_if_cut(job, quorum_members(job))
+
+    def _abort_if_cut(self, job: Job, members: Sequence[Member]) -> None:
+        """Free the members from a step that cannot complete, if the job can continue without some of them."""
+        cut, quorum = job.health.cut, job.health.quorum
+        if not cut or quorum is None or not self._options.quarantine_after:
+            return
+        names = [member.replica_id for member in members]
+        current = [member.replica_id for member in members if member.health.is_current]
+        blamed = attribute({}, names, [link for link in cut if set(link) <= set(names)], current)
+        if not blamed or not can_continue(job, [m for m in members if m.replica_id not in blamed]):
+            return
+        later = QuorumId(quorum.quorum_id.epoch, quorum.quorum_id.number + 1)
+        reason = clipped(f"replica {min(blamed)} failed a probe: {blamed[min(blamed)].reason}")
+        for member in members:
+            for slot in () if member.request else member.slots.values():
+                message = (
+                    Abort(quorum.quorum_id, reason) if member.health.report else Excluded(slot.token, later)
+                )
+                self._outbox.send(slot.listener_peer, message)
+
+    def _track(self, job: Job, assessment: Assessment, now: float) -> None:
+        """Record the job's state, its stalls and its throughput."""
+        health, progress, state = job.health, job.health.progress, assessment.state
+        if assessment.is_excused and health.checked_at is not None:
+            progress.pause(now - health.checked_at, now)
+        health.checked_at = now
+        is_over = state is HealthState.FINISHED or not job.members
+        if is_over:
+            progress.end_run()
+            health.history.interrupt()
+        elif progress.has_started:
+            health.history.sample(progress.commits, progress.replicas, progress.step_s or 0.0, now)
+        if state is HealthState.STALLED and not is_over:
+            self._track_stall(job, assessment, now)
+        elif health.stall is not None:
+            health.stall.incident.ended_at = now
+            health.stalled_s += now - health.stall.incident.began_at
+            health.stall_cost_s += stall_cost_s(job, job.incidents.cost(now))
+            health.stall = None
+        if state is not health.state and (state in _ALERTING or health.state in _ALERTING):
+            text = f"Job {job.job_id} is {state.name.lower()}" + (
+                f": {assessment.reason}" * bool(assessment.reason)
+            )
+            level = logging.WARNING if state is HealthState.STALLED else logging.INFO
+            states = {"state": state.name.lower(), "previous_state": health.state.name.lower()}
+            self._outbox.alert("health_changed", text, job.job_id, "", progress.step, level, **states)
+        if state is not health.state or health.state_since is None:
+            health.state, health.state_since = state, now
+
+    def _track_stall(self, job: Job, assessment: Assessment, now: float) -> None:
+        health, name = job.health, "".join(assessment.waited_for[:1])
+        if health.stall is None:
+            gap_s = health.progress.gap_s(now)
+            began_at = now - gap_s if gap_s > health.progress.stall_after_s else now
+            if last := [each.ended_at for each in health.incidents if each.kind is HealthIncidentKind.STALL]:
+                began_at = max(began_at, last[-1] or now)
+            incident = health.add_incident(HealthIncidentKind.STALL, name, assessment.reason, began_at)
+            cost = job.incidents.cost(now)
+            observed_s = job.incidents.observed_s(began_at)
+            health.stall = Stall(incident, observed_s, cost.seconds_settled or 0.0)
+        health.stall.incident.reason = clipped(assessment.reason)
+        member = job.members.get(name)
+        if member is not None and member.health.report is not None:
+            for slot in busy_ranks(member)[:1]:
+                self._outbox.send(slot.listener_peer, Diagnose(STACK_REQUEST, ()))
+
+    def diagnosed(self, peer: bytes, diagnosis: Diagnosis, now: float) -> None:
+        """Handle ``Diagnosis``."""
+        slot = self._members.by_token.get(diagnosis.token)
+        if slot is None or not slot.member.live:
+            return
+        stall = self._members.jobs[slot.member.job_id].health.stall
+        if diagnosis.number != STACK_REQUEST:
+            self._probes.receive(slot, diagnosis, now)
+        elif stall is not None:
+            stall.stack, stall.stack_of = diagnosis.stack, slot.member.replica_id
+
+    def due_for_trial(self, job: Job, now: float) -> list[Member]:
+        """Return the quarantined members that have waited long enough for their next trial step."""
+        return [m for m in held(job) if m.request is not None and now - m.health.asked_at >= BLOCKED_S]

@@ -1,0 +1,100 @@
+"""Has ranks probe the data path to their peers, and collects the results.
+
+Rank N of a replica probes rank N of other replicas, because those are the connections that collectives use.
+A round counts only if every rank has answered and every member is still alive. Partial results could make
+the wrong end of a link look responsible.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+
+from procguard.lighthouse.events import Outbox
+from procguard.lighthouse.health.attribution import Link
+from procguard.lighthouse.members import Member, Slot
+from procguard.wire.diagnosis_messages import PROBED_MAX, Diagnose, Diagnosis
+from procguard.wire.snapshot_messages import MemberState
+
+ROUND_TIMEOUT_S = 6.0
+_DISTANCES = (1, -1, 2, -2, 3, -3, 4, -4)
+
+Finished = Callable[[frozenset[Link] | None, float], None]
+"""Takes the failed links, or None if the round was inconclusive, and the time."""
+
+
+@dataclass
+class _Round:
+    members: set[Member]
+    finished: Finished
+    expires_at: float
+    pending: dict[Slot, dict[str, str]] = field(default_factory=dict)
+    """For each rank that has not answered, its peers' replica IDs by address."""
+    failed: set[Link] = field(default_factory=set)
+
+
+def can_probe(member: Member) -> bool:
+    report = member.health.report
+    return report is not None and report.accepts_probes and member.complete
+
+
+def ring_pairs(members: Sequence[Member]) -> list[tuple[Member, Member]]:
+    """Pair each member with its nearest neighbors in the ring, which in a small job are all others."""
+    pairs = [(a, members[(i + step) % len(members)]) for i, a in enumerate(members) for step in _DISTANCES]
+    return [(a, b) for a, b in dict.fromkeys(pairs) if a is not b]
+
+
+class Probes:
+    """The rounds in progress, of all jobs."""
+
+    def __init__(self, outbox: Outbox, numbers: Callable[[], int]) -> None:
+        self._outbox = outbox
+        self._numbers = numbers
+        self._rounds: dict[int, _Round] = {}
+
+    def start(self, pairs: Iterable[tuple[Member, Member]], finished: Finished, now: float) -> None:
+        """Probe from the first member of each pair to the second, where both support it."""
+        this = _Round(set(), finished, now + ROUND_TIMEOUT_S)
+        for source, target in pairs:
+            if not (can_probe(source) and can_probe(target) and target.health.request):
+                continue
+            this.members |= {source, target}
+            for slot, rank in zip(_ranks(source), target.health.request.ranks, strict=False):
+                peers = this.pending.setdefault(slot, {})
+                if len(peers) < PROBED_MAX:
+                    peers[rank.handle] = target.replica_id
+        if not this.pending:
+            finished(frozenset(), now)
+            return
+        number = self._numbers()
+        self._rounds[number] = this
+        self._outbox.counters["data path probes"] += 1
+        self._send(number, this)
+
+    def receive(self, slot: Slot, diagnosis: Diagnosis, now: float) -> None:
+        this = self._rounds.get(diagnosis.number)
+        peers = this.pending.pop(slot, None) if this else None
+        if this is None or peers is None:
+            return
+        this.failed |= {(slot.member.replica_id, peers[at]) for at in diagnosis.unreachable if at in peers}
+        if not this.pending:
+            del self._rounds[diagnosis.number]
+            is_valid = all(member.state is MemberState.ALIVE for member in this.members)
+            this.finished(frozenset(this.failed) if is_valid else None, now)
+
+    def repeat(self, now: float) -> None:
+        """Repeat the requests that have not been answered, and end the rounds that cannot complete."""
+        for number, this in list(self._rounds.items()):
+            if now < this.expires_at and all(member.live for member in this.members):
+                self._send(number, this)
+            else:
+                del self._rounds[number]
+                this.finished(None, now)
+
+    def _send(self, number: int, this: _Round) -> None:
+        for slot, peers in this.pending.items():
+            self._outbox.send(slot.listener_peer, Diagnose(number, tuple(peers)))
+
+
+def _ranks(member: Member) -> list[Slot]:
+    return [slot for _, slot in sorted(member.slots.items())]

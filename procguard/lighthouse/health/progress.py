@@ -1,0 +1,194 @@
+"""Tracks a job's committed steps: their usual duration, the stall threshold, goodput and throughput history.
+
+Commits are seen through heartbeats and quorum requests, so each time is accurate to one heartbeat interval.
+A *gap* is the time between two observed commits, without declared pauses.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from statistics import median
+from typing import NamedTuple
+
+from procguard.wire.snapshot_messages import ThroughputSample
+
+STALL_FLOOR_S = 10.0
+STALL_STEP_TIMES = 10.0
+STALL_GAP_TIMES = 2.0
+"""Multiple of the second-longest gap. A long gap that recurs is probably a checkpoint or an evaluation."""
+FIRST_STEP_S = 600.0
+"""The stall threshold before the first commit, which may include compilation."""
+WARM_UP_FLOOR_S = 60.0
+WARM_UP_STEPS = 5
+SAMPLE_S = 1.0
+SAMPLES_MAX = 31
+HISTORY_MAX = 240
+
+
+class _Interval(NamedTuple):
+    end: float
+    duration_s: float
+    steps: int
+    replicas: int
+
+
+class History:
+    """Steps per interval. The intervals double in length whenever there are too many."""
+
+    def __init__(self) -> None:
+        self._intervals: list[_Interval] = []
+        self._width_s = SAMPLE_S
+        self._start: tuple[float, int] | None = None
+
+    def sample(self, commits: int, replicas: int, step_s: float, now: float) -> None:
+        if self._start is None:
+            self._start = now, commits
+        duration_s, steps = now - self._start[0], commits - self._start[1]
+        if duration_s < self._width_s or (not steps and duration_s < 2 * step_s):
+            return
+        self._intervals.append(_Interval(now, duration_s, steps, replicas))
+        self._start = now, commits
+        if len(self._intervals) >= HISTORY_MAX:
+            self._width_s *= 2
+            self._intervals = [
+                _Interval(b.end, a.duration_s + b.duration_s, a.steps + b.steps, b.replicas)
+                for a, b in zip(self._intervals[::2], self._intervals[1::2], strict=True)
+            ]
+
+    def interrupt(self) -> None:
+        """Leave out the time until the next sample."""
+        self._start = None
+
+    def view(self, now: float) -> tuple[ThroughputSample, ...]:
+        return tuple([ThroughputSample(now - each.end, *each[1:]) for each in self._intervals])
+
+
+class Progress:
+    """The committed steps of one job.
+
+    Attributes:
+        step: the job's step.
+        commits: steps committed since the lighthouse started, including steps that were repeated.
+        committed_at: when the last commit was seen.
+        has_committed: whether the current run has committed a step.
+        failed_steps: attempts that did not commit.
+        failed_in_a_row: those since the last commit.
+        replicas: size of the current quorum.
+        full_size: replicas that the job has when none is missing.
+    """
+
+    def __init__(self, stall_timeout_s: float = 0.0) -> None:
+        self.step = self.commits = self.failed_steps = 0
+        self.committed_at: float | None = None
+        self._fixed_s = stall_timeout_s
+        self._productive_s = self._available_s = 0.0
+        self.end_run()
+
+    def end_run(self) -> None:
+        """Forget the current run's pace and size. The totals remain."""
+        self.has_committed = False
+        self.failed_in_a_row = self.replicas = self.full_size = 0
+        self._gap_start: float | None = None
+        self._is_disturbed = False
+        self._run_steps = 0
+        self._step_times: deque[float] = deque(maxlen=SAMPLES_MAX)
+        self._sample_s, self._sample_steps = 0.0, 0
+        self._longest_gaps = 0.0, 0.0
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the current run has had a quorum."""
+        return self._gap_start is not None
+
+    def resume(self, step: int, replicas: int, now: float) -> None:
+        """Start tracking a quorum that formed before the lighthouse restarted."""
+        self.step, self.replicas, self.full_size = step, replicas, replicas
+        self._gap_start = now
+
+    def formed(self, step: int, replicas: int, now: float, *, after_failure: bool) -> None:
+        """Record a quorum that starts at ``step``, which may be earlier than the job's step."""
+        self.step, self.replicas = step, replicas
+        self.full_size = max(self.full_size, replicas)
+        if self._gap_start is None:
+            self._gap_start = now
+        if after_failure:
+            self.failed_steps += 1
+            self.failed_in_a_row += 1
+            self._is_disturbed = True
+
+    def disturb(self) -> None:
+        """Count the current gap as lost time instead of learning from it."""
+        self._is_disturbed = True
+
+    def pause(self, duration_s: float, now: float) -> None:
+        """Leave a declared pause out of the current gap."""
+        if self._gap_start is not None:
+            self._gap_start = min(now, self._gap_start + duration_s)
+
+    def saw(self, step: int, now: float) -> None:
+        """Record that a member of the current quorum has reached ``step``."""
+        steps = step - self.step
+        if steps <= 0 or self._gap_start is None:
+            return
+        gap_s = productive_s = now - self._gap_start
+        if self._is_disturbed or (gap_s > self._least_stall_s and gap_s > self.stall_after_s):
+            productive_s = min(gap_s, steps * (self.step_s or 0.0))
+        if not self._is_disturbed:
+            self._learn(gap_s, steps)
+        self._productive_s += productive_s * min(self.replicas, self.full_size)
+        self._available_s += gap_s * self.full_size
+        self.step, self.commits = step, self.commits + steps
+        self._gap_start = self.committed_at = now
+        self.has_committed, self._is_disturbed, self.failed_in_a_row = True, False, 0
+
+    def _learn(self, gap_s: float, steps: int) -> None:
+        self._run_steps += steps
+        if gap_s > self._longest_gaps[1]:
+            longest_s = self._longest_gaps[0]
+            self._longest_gaps = max(longest_s, gap_s), min(longest_s, gap_s)
+        if self._step_times and gap_s > STALL_STEP_TIMES * self._step_times[-1] * steps + SAMPLE_S:
+            self._step_times.append(gap_s / steps)  # on its own, where the median ignores it
+            return
+        self._sample_s += gap_s
+        self._sample_steps += steps
+        if self._sample_s >= SAMPLE_S:
+            self._step_times.append(self._sample_s / self._sample_steps)
+            self._sample_s, self._sample_steps = 0.0, 0
+
+    @property
+    def _least_stall_s(self) -> float:
+        return self._fixed_s or STALL_FLOOR_S
+
+    @property
+    def step_s(self) -> float | None:
+        """The usual time per step."""
+        times = [*self._step_times]
+        if self._sample_steps and len(times) < 3:
+            times.append(self._sample_s / self._sample_steps)
+        return median(times) if len(times) > 2 else min(times, default=None)
+
+    @property
+    def stall_after_s(self) -> float:
+        """The gap above which the job is stalled."""
+        if self._fixed_s:
+            return self._fixed_s
+        step_s = self.step_s
+        if step_s is None:
+            return WARM_UP_FLOOR_S if self.failed_steps else FIRST_STEP_S
+        floor_s = STALL_FLOOR_S if self._run_steps >= WARM_UP_STEPS else WARM_UP_FLOOR_S
+        return max(floor_s, STALL_STEP_TIMES * step_s, STALL_GAP_TIMES * self._longest_gaps[1])
+
+    def gap_s(self, now: float) -> float:
+        """Time since the last commit or the run's first quorum, without declared pauses."""
+        return 0.0 if self._gap_start is None else now - self._gap_start
+
+    def goodput(self, now: float) -> float | None:
+        """Productive replica time as a share of the full job's replica time."""
+        gap_s = self.gap_s(now)
+        lost_s = gap_s if self._is_disturbed or gap_s > self.stall_after_s else 0.0
+        available_s = self._available_s + lost_s * self.full_size
+        return min(1.0, self._productive_s / available_s) if self.commits and available_s > 0 else None
+
+    def replica_left(self) -> None:
+        """Stop expecting a replica that has left gracefully."""
+        self.full_size = max(1, self.full_size - 1)

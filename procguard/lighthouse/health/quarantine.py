@@ -1,0 +1,212 @@
+"""Keeps replicas that prevent commits out of quorums, and readmits them once they pass a probe.
+
+A replica is only quarantined at the moment a quorum forms, by leaving it out. All other members are waiting
+for that same answer, so a quarantine cannot create a second quorum. The remaining replicas must number at
+least ``min_replicas`` and include one with the current state. If that stops being true, the quarantine ends.
+
+A quarantined replica keeps requesting quorums and is told to run *trial steps*: on its own, without
+committing. Their reports, and a probe of the data path, decide whether it is readmitted. Each failed probe
+doubles the wait for the next one. After the last, the replica is told to exit.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from functools import partial
+
+from procguard.lighthouse.events import Outbox
+from procguard.lighthouse.health.assessment import left_gracefully, quorum_members
+from procguard.lighthouse.health.attribution import Blame, Fault, Link
+from procguard.lighthouse.health.probes import Probes
+from procguard.lighthouse.health.records import HealthOptions, Quarantine
+from procguard.lighthouse.member_list import MemberList
+from procguard.lighthouse.members import Job, Member
+from procguard.system.text import span
+from procguard.wire.diagnosis_messages import PROBED_MAX
+from procguard.wire.messages import Failure, Participant, StepReport
+from procguard.wire.snapshot_messages import HealthIncidentKind
+
+CLEAN_STEPS_MIN = 2
+FORGET_STRIKES_S = 600.0
+"""A replica that has trained for this long since its readmission starts with no strikes."""
+BACKOFF_S_MAX = 600.0
+
+
+def mark_current(members: Sequence[Member]) -> None:
+    """Note which members hold the newest state among their most recent requests.
+
+    When a connection breaks during a collective, some members may commit the step and others not. The others
+    stay current, because they can repeat that step.
+    """
+    newest = max([_state(member) for member in members])
+    for member in members:
+        state = _state(member)
+        member.health.is_current = state == newest or (member.health.is_current and state[0] == newest[0] - 1)
+
+
+def _state(member: Member) -> tuple[int, int]:
+    request = member.health.request
+    return (request.step, request.committed_in) if request else (0, 0)
+
+
+def can_continue(job: Job, members: Sequence[Member]) -> bool:
+    """Return whether these members can train without any other."""
+    return len(members) >= max(1, job.min_replicas) and any(member.health.is_current for member in members)
+
+
+def held(job: Job) -> list[Member]:
+    """Return the live members that are in quarantine."""
+    if not job.health.held:
+        return []
+    members = [m for m in job.members.values() if m.live and m.health.quarantine is not None]
+    job.health.held = len(members)
+    return members
+
+
+class Quarantines:
+    """The quarantines of all jobs."""
+
+    def __init__(self, options: HealthOptions, members: MemberList, probes: Probes, outbox: Outbox) -> None:
+        self._options = options
+        self._members = members
+        self._probes = probes
+        self._outbox = outbox
+
+    def impose(
+        self, job: Job, members: list[Member], blamed: Mapping[str, Blame], now: float
+    ) -> list[Member]:
+        """Quarantine as many of the blamed members as is safe. Returns the members that remain."""
+        for member in [member for member in members if member.replica_id in blamed]:
+            others = [other for other in members if other is not member]
+            if can_continue(job, others):
+                self._hold(job, member, blamed[member.replica_id], now)
+                members = others
+        return members
+
+    def _hold(self, job: Job, member: Member, blame: Blame, now: float) -> None:
+        record, health = member.health, job.health
+        if now - record.readmitted_at > FORGET_STRIKES_S:
+            record.strikes = 0
+        incident = health.add_incident(HealthIncidentKind.QUARANTINE, member.replica_id, blame.reason, now)
+        trial_s = record.report.compute_s if record.report else 0.0
+        backoff_s = max(self._options.quarantine_backoff_s, min(trial_s, BACKOFF_S_MAX))
+        record.quarantine = Quarantine(blame, incident, backoff_s, now)
+        record.straggler = None
+        health.held += 1
+        health.quarantines += 1
+        self._outbox.counters["quarantines"] += 1
+        text = f"Replica {member.replica_id} is quarantined: {blame.reason}"
+        self._outbox.alert("replica_quarantined", text, job.job_id, member.replica_id, health.progress.step)
+        self._strike(job, member, now)
+
+    def _strike(self, job: Job, member: Member, now: float) -> None:
+        """Schedule the next probe, or give up on the member."""
+        record, quarantine = member.health, member.health.quarantine
+        assert quarantine is not None
+        record.strikes += 1
+        doublings = min(record.strikes, self._options.quarantine_probes) - 1
+        quarantine.probe_at = now + min(quarantine.backoff_s * 2**doublings, BACKOFF_S_MAX)
+        if record.strikes > self._options.quarantine_probes and _is_superseded(job, member):
+            quarantine.is_final = True
+            text = (
+                f"Replica {member.replica_id} still fails after {span(now - quarantine.incident.began_at)} "
+                f"in quarantine and must exit: {quarantine.blame.reason}"
+            )
+            self._outbox.log(text, job.job_id, member.replica_id, logging.WARNING)
+
+    def release(self, job: Job, member: Member, why: str, now: float) -> None:
+        """Readmit a member on probation: one or two more faults quarantine it again."""
+        record, quarantine = member.health, member.health.quarantine
+        assert quarantine is not None
+        quarantine.incident.ended_at = record.readmitted_at = now
+        record.quarantine = None
+        record.score = self._options.quarantine_after - 1
+        self._members.changed(job.job_id)
+        text = f"Replica {member.replica_id} is readmitted: {why}"
+        step = job.health.progress.step
+        self._outbox.alert("replica_readmitted", text, job.job_id, member.replica_id, step, logging.INFO)
+
+    def release_for_size(self, job: Job, now: float) -> None:
+        """Readmit members without which the job would have fewer than ``min_replicas``."""
+        members = held(job)
+        if not members:
+            return
+        missing = max(1, job.min_replicas) - (sum(m.live for m in job.members.values()) - len(members))
+        candidates = [m for m in members if not _is_final(m) and not _has_finished_without(job, m)]
+        if 0 < missing <= len(candidates):
+            for member in sorted(candidates, key=lambda member: member.health.strikes)[:missing]:
+                self.release(job, member, "the job has too few replicas without it", now)
+
+    def note_trial(self, member: Member, report: StepReport) -> None:
+        """Take in the report about a trial step."""
+        quarantine = member.health.quarantine
+        assert quarantine is not None
+        limit_s = quarantine.blame.compute_limit_s
+        is_slow = limit_s is not None and report.compute_s > limit_s
+        quarantine.trial_failed = report.failure is Failure.LOCAL or report.nonfinite_steps > 0 or is_slow
+        quarantine.clean_steps = 0 if quarantine.trial_failed else quarantine.clean_steps + 1
+
+    def check(self, job: Job, now: float) -> None:
+        """Probe the members whose backoff has elapsed."""
+        for member in held(job):
+            quarantine = member.health.quarantine
+            assert quarantine is not None
+            if quarantine.is_final or quarantine.is_probing or now < quarantine.probe_at:
+                continue
+            if quarantine.trial_failed:
+                self._strike(job, member, now)
+            elif quarantine.clean_steps >= CLEAN_STEPS_MIN:
+                quarantine.is_probing = True
+                peers = sorted(quorum_members(job), key=lambda m: m.replica_id not in quarantine.blame.peers)
+                peers = [peer for peer in peers if peer is not member][:PROBED_MAX]
+                pairs = [pair for peer in peers for pair in ((member, peer), (peer, member))]
+                self._probes.start(pairs, partial(self._probed, job, member, quarantine), now)
+
+    def _probed(
+        self, job: Job, member: Member, quarantine: Quarantine, failed: frozenset[Link] | None, now: float
+    ) -> None:
+        quarantine.is_probing = False
+        if failed is None or member.health.quarantine is not quarantine:
+            return
+        if failed:
+            self._strike(job, member, now)
+        else:
+            self.release(job, member, "it passed a probe", now)
+
+    def release_for_shared_error(self, job: Job, now: float) -> None:
+        """Readmit members that were quarantined for an error which all others now have too."""
+        for member in held(job):
+            quarantine = member.health.quarantine
+            assert quarantine is not None
+            is_recent = quarantine.incident.step == job.health.progress.step
+            if quarantine.blame.fault is Fault.ERROR and is_recent and not quarantine.is_final:
+                self.release(job, member, "all replicas fail in the same step", now)
+                member.health.score = member.health.strikes = 0
+
+
+def only_holder(job: Job, participants: Sequence[Participant]) -> Member | None:
+    """Return a quarantined member whose state is newer than that of all these participants, if any."""
+    members = [job.members[participant.replica_id] for participant in participants]
+    quarantined = [member for member in held(job) if not _is_final(member)]
+    mark_current([*members, *quarantined])
+    if any(member.health.is_current for member in members):
+        return None
+    return max(quarantined, key=_state)
+
+
+def _is_final(member: Member) -> bool:
+    return member.health.quarantine is not None and member.health.quarantine.is_final
+
+
+def _has_finished_without(job: Job, member: Member) -> bool:
+    """Return whether all others are gone, and one of them left gracefully with a later step."""
+    others = [other for other in job.members.values() if other.health.quarantine is None]
+    is_over = not any(other.live for other in others)
+    return is_over and any(left_gracefully(other) and other.step > member.step for other in others)
+
+
+def _is_superseded(job: Job, member: Member) -> bool:
+    """Return whether the job has a later state than this member, and does not need it."""
+    ahead = [m for m in job.live() if m.health.quarantine is None and m.step > member.step]
+    return bool(ahead) or _has_finished_without(job, member)

@@ -1,0 +1,147 @@
+"""What the lighthouse remembers about the health of each job and member."""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from math import inf
+from typing import NamedTuple
+
+from procguard.lighthouse.health.attribution import Blame, Link
+from procguard.lighthouse.health.batches import Batches
+from procguard.lighthouse.health.progress import History, Progress
+from procguard.wire.messages import Participant, Quorum, StepReport, clipped
+from procguard.wire.snapshot_messages import (
+    HealthIncidentKind,
+    HealthIncidentView,
+    HealthState,
+    StragglerView,
+)
+
+INCIDENTS_MAX = 50
+REASON_MAX = 500
+
+
+class HealthOptions(NamedTuple):
+    """See ``configs/lighthouse.yaml``."""
+
+    stall_timeout_s: float = 0.0
+    quarantine_after: int = 3
+    quarantine_backoff_s: float = 2.0
+    quarantine_probes: int = 5
+    evict_stragglers: bool = False
+
+
+@dataclass(eq=False)
+class HealthIncident:
+    number: int
+    kind: HealthIncidentKind
+    replica_id: str
+    reason: str
+    step: int
+    began_at: float
+    ended_at: float | None = None
+
+    def view(self, now: float) -> HealthIncidentView:
+        duration_s = None if self.ended_at is None else self.ended_at - self.began_at
+        reason, age_s = self.reason[:REASON_MAX], now - self.began_at
+        return HealthIncidentView(
+            self.number, self.kind, self.replica_id, reason, self.step, age_s, duration_s
+        )
+
+
+@dataclass(eq=False)
+class Quarantine:
+    """One stay in quarantine."""
+
+    blame: Blame
+    incident: HealthIncident
+    backoff_s: float
+    """The wait before the first probe. It doubles with each strike."""
+    probe_at: float
+    clean_steps: int = 0
+    """Consecutive trial steps without a fault."""
+    trial_failed: bool = False
+    """Whether the most recent trial step showed a fault."""
+    is_probing: bool = False
+    is_final: bool = False
+
+
+@dataclass(eq=False)
+class MemberHealth:
+    """The record of one incarnation. A restarted replica starts with a clean one."""
+
+    request: Participant | None = None
+    """Its most recent quorum request."""
+    report: StepReport | None = None
+    """From that request. None: the replica runs an earlier release, and is never quarantined."""
+    asked_at: float = 0.0
+    is_current: bool = False
+    """It holds the job's newest state, or the one before a step that only some of its quorum committed."""
+    score: float = 0.0
+    """Rises with each failed step that it causes, and falls with each commit."""
+    is_at_fault: bool = False
+    """Its errors are known not to follow the data."""
+    strikes: int = 0
+    readmitted_at: float = -inf
+    quarantine: Quarantine | None = None
+    straggler: StragglerView | None = None
+    straggler_since: tuple[float, int] = (0.0, 0)
+    """The time and the job's commit count."""
+    eviction: Blame | None = None
+    """Why it is to be quarantined when the next quorum forms."""
+
+
+@dataclass(eq=False)
+class Stall:
+    incident: HealthIncident
+    observed_s: float
+    """``CostView.observed_s`` when it began."""
+    seconds_lost: float
+    """``CostView.seconds_lost`` that was certain by then."""
+    stack: str = ""
+    stack_of: str = ""
+
+
+@dataclass(eq=False)
+class JobHealth:
+    progress: Progress = field(default_factory=Progress)
+    history: History = field(default_factory=History)
+    batches: Batches = field(default_factory=Batches)
+    state: HealthState = HealthState.STARTING
+    state_since: float | None = None
+    checked_at: float | None = None
+    quorum: Quorum | None = None
+    """The last one that this lighthouse formed."""
+    formed_at: float = 0.0
+    is_reviewed: bool = True
+    """The reports about that quorum's last step have been counted."""
+    reviewed_commits: int = 0
+    form_at: float = -inf
+    """The end of the backoff after steps that no quarantine can fix."""
+    failure: str = ""
+    """Why the last failed step failed."""
+    failed_links: frozenset[Link] = frozenset()
+    probed_commits: int = 0
+    """The commit count to which ``failed_links`` applies."""
+    stall: Stall | None = None
+    stalled_s: float = 0.0
+    stall_cost_s: float = 0.0
+    """The part of ``stalled_s`` that is not already charged to a failure or departure."""
+    incidents: deque[HealthIncident] = field(default_factory=lambda: deque(maxlen=INCIDENTS_MAX))
+    quarantines: int = 0
+    held: int = 0
+    """An upper bound for the number of members in quarantine."""
+
+    def add_incident(
+        self, kind: HealthIncidentKind, replica_id: str, reason: str, at: float
+    ) -> HealthIncident:
+        number = self.incidents[-1].number + 1 if self.incidents else 1
+        incident = HealthIncident(number, kind, replica_id, clipped(reason), self.progress.step, at)
+        self.incidents.append(incident)
+        return incident
+
+    @property
+    def cut(self) -> frozenset[Link]:
+        """The links that have failed a probe since the last commit."""
+        return self.failed_links if self.probed_commits == self.progress.commits else frozenset()

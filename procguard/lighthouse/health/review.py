@@ -1,0 +1,163 @@
+"""Reviews the previous quorum when the next one is about to form, and decides whom to leave out.
+
+At that point every member's request has arrived, with its report about the last step. Each failed step adds
+one point to the replicas that ``attribution`` names, and each commit takes a fraction of a point away.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+
+from procguard.lighthouse.events import Outbox
+from procguard.lighthouse.health.attribution import Blame, Fault, attribute, named
+from procguard.lighthouse.health.quarantine import Quarantines
+from procguard.lighthouse.health.records import HealthOptions
+from procguard.lighthouse.members import Job, Member
+from procguard.wire.messages import Failure, StepReport
+from procguard.wire.snapshot_messages import HealthIncidentKind
+
+FORGIVEN_PER_COMMIT = 0.25
+BACKOFF_AFTER = 3
+BACKOFF_FIRST_S = 0.05
+BACKOFF_LAST_S = 1.0
+"""Below the two seconds of silence after which a client reconnects."""
+
+
+def nonfinite_blames(streaks: Mapping[str, int], limit: int) -> dict[str, Blame]:
+    """Blame replicas with ``limit`` non-finite steps in a row, if at least half of all have none."""
+    if 2 * sum(not streak for streak in streaks.values()) < len(streaks):
+        return {}
+    return {
+        name: Blame(Fault.NONFINITE, f"its gradients were non-finite in {streak} steps in a row")
+        for name, streak in streaks.items()
+        if streak >= limit
+    }
+
+
+class Review:
+    """Turns step reports into quarantines."""
+
+    def __init__(self, options: HealthOptions, quarantines: Quarantines, outbox: Outbox) -> None:
+        self._limit = options.quarantine_after
+        self._quarantines = quarantines
+        self._outbox = outbox
+
+    def run(self, job: Job, members: list[Member], now: float) -> list[Member]:
+        """Return the members that may form the next quorum. Call it once per quorum."""
+        health, last = job.health, job.health.quorum
+        assert last is not None
+        self._forgive(job, members)
+        returned = [member for member in members if member.answer is last]
+        reports = {
+            member.replica_id: report
+            for member in returned
+            if (report := member.health.report) is not None and report.quorum == last.quorum_id.packed
+        }
+        blamed = {m.replica_id: m.health.eviction for m in returned if m.health.eviction is not None}
+        if any(report.nonfinite_steps for report in reports.values()):
+            blamed |= nonfinite_blames({n: r.nonfinite_steps for n, r in reports.items()}, self._limit)
+        if health.cut or any(report.failure for report in reports.values()):
+            blamed |= self._failed_step(job, returned, reports, now)
+        for member in returned:
+            member.health.eviction = None
+        health.failed_links = frozenset()
+        remaining = self._quarantines.impose(job, members, blamed, now) if blamed and self._limit else members
+        has_errors = any(report.failure is Failure.LOCAL for report in reports.values())
+        repeats = health.progress.failed_in_a_row - BACKOFF_AFTER
+        if has_errors and repeats >= 0 and len(remaining) == len(members):
+            health.form_at = now + min(BACKOFF_LAST_S, BACKOFF_FIRST_S * 2 ** min(repeats, 10))
+        return remaining
+
+    def _forgive(self, job: Job, members: Sequence[Member]) -> None:
+        health = job.health
+        commits, health.reviewed_commits = (
+            health.progress.commits - health.reviewed_commits,
+            health.progress.commits,
+        )
+        if not commits:
+            return
+        at_fault = health.batches.committed()
+        for member in members:
+            record = member.health
+            if record.score:
+                record.score = max(0.0, record.score - FORGIVEN_PER_COMMIT * commits)
+                record.is_at_fault = record.score > 0 and (
+                    record.is_at_fault or member.replica_id in at_fault
+                )
+
+    def _failed_step(
+        self, job: Job, returned: Sequence[Member], reports: Mapping[str, StepReport], now: float
+    ) -> dict[str, Blame]:
+        """Score one failed step. Returns the members whose score has reached the limit."""
+        health, last = job.health, job.health.quorum
+        assert last is not None
+        excused = self._review_batches(
+            job, reports, can_rotate=len(reports) == len(last.participants), now=now
+        )
+        names = [member.replica_id for member in returned]
+        current = [member.replica_id for member in returned if member.health.is_current]
+        cut = [link for link in health.cut if set(link) <= set(names)]
+        blamed = attribute(reports, names, cut, current)
+        if len(returned) < len(last.participants):  # the missing member explains what its peers saw
+            blamed = {name: blame for name, blame in blamed.items() if blame.fault is Fault.ERROR}
+        if _has_healed_another(job, returned):  # a busy source makes the others wait their turn
+            blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
+        self._describe(job, reports, blamed, now)
+        convicted = {}
+        for name, blame in blamed.items():
+            record = job.members[name].health
+            if name in excused:
+                continue
+            record.score += 1
+            is_certain = blame.fault is not Fault.ERROR or record.is_at_fault
+            if blame.is_confirmed or (record.score >= self._limit and is_certain):
+                convicted[name] = blame
+        return convicted
+
+    def _review_batches(
+        self, job: Job, reports: Mapping[str, StepReport], *, can_rotate: bool, now: float
+    ) -> set[str]:
+        """Returns the replicas whose errors are explained by a bad batch."""
+        findings = job.health.batches.review(reports, can_rotate=can_rotate)
+        for name in findings.at_fault & job.members.keys():
+            job.members[name].health.is_at_fault = True
+        for name in findings.excused & job.members.keys():
+            if not job.members[name].health.is_at_fault:
+                job.members[name].health.score = 0.0
+        for bad in findings.bad:
+            if bad.is_certain:
+                job.health.add_incident(HealthIncidentKind.BAD_BATCH, "", bad.text, now).ended_at = now
+                self._outbox.log(
+                    f"Bad data in job {job.job_id}: {bad.text}", job.job_id, level=logging.WARNING
+                )
+        return {name for name, report in reports.items() if report.batch in job.health.batches.bad}
+
+    def _describe(
+        self, job: Job, reports: Mapping[str, StepReport], blamed: Mapping[str, Blame], now: float
+    ) -> None:
+        """Record why the step failed, for the job's health reason."""
+        health = job.health
+        worst = max(reports.values(), key=lambda report: report.failure, default=None)
+        is_shared = bool(reports) and all(report.failure is Failure.LOCAL for report in reports.values())
+        if bad := [bad.text for bad in health.batches.bad.values() if bad.is_certain]:
+            health.failure = bad[0]
+        elif blamed:
+            health.failure = f"{named(sorted(blamed))}: {blamed[min(blamed)].reason}"
+        elif worst is not None:
+            health.failure = f"all replicas fail with {worst.error}" if is_shared else worst.error
+        if is_shared:
+            self._quarantines.release_for_shared_error(job, now)
+        if health.progress.failed_in_a_row == BACKOFF_AFTER:
+            text = f"Steps of job {job.job_id} keep failing: {health.failure}"
+            self._outbox.log(text, job.job_id, level=logging.WARNING)
+
+
+def _has_healed_another(job: Job, returned: Sequence[Member]) -> bool:
+    """Return whether a member that was behind in the last quorum has caught up."""
+    last = job.health.quorum
+    assert last is not None
+    start = max([participant.step for participant in last.participants])
+    behind = {participant.replica_id for participant in last.participants if participant.step < start}
+    reports = [member.health.report for member in returned if member.replica_id in behind or not start]
+    return any(report is not None and report.has_healed for report in reports)

@@ -1,0 +1,50 @@
+"""Finds replicas that compute for longer than the median, and decides whether evicting one would help."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from statistics import median_low
+
+from procguard.wire.snapshot_messages import StragglerView
+
+FACTOR_MIN = 1.25
+FACTOR_TO_RECOVER = 1.15
+EXCESS_S_MIN = 0.002
+"""Smaller differences are scheduling noise."""
+COST_MIN = 0.02
+SPEEDUP_MIN = 1.1
+
+
+def find_stragglers(
+    compute_s: Mapping[str, float], step_s: float, known: Collection[str] = ()
+) -> dict[str, StragglerView]:
+    """Return the stragglers among replicas with these compute times. ``known`` ones need to recover fully."""
+    if len(compute_s) < 2:
+        return {}
+    usual_s = median_low(compute_s.values())
+    found = {}
+    for name, seconds in compute_s.items():
+        factor, excess_s = seconds / usual_s, seconds - usual_s
+        cost = excess_s / max(step_s, seconds)
+        is_slow = factor >= (FACTOR_TO_RECOVER if name in known else FACTOR_MIN)
+        if is_slow and excess_s >= EXCESS_S_MIN and cost >= COST_MIN:
+            found[name] = StragglerView(factor, cost)
+    return found
+
+
+def worth_evicting(
+    compute_s: Mapping[str, float], stragglers: Collection[str], step_s: float, evictable: int
+) -> list[str]:
+    """Return the stragglers without which the job would process the most batches per second.
+
+    At most ``evictable`` are returned, and none unless the job gets noticeably faster.
+    """
+    slowest_first = sorted(compute_s, key=compute_s.__getitem__, reverse=True)
+    longest_s = compute_s[slowest_first[0]]
+    overhead_s = max(0.0, step_s - longest_s)
+
+    def rate(evicted: int) -> float:
+        return (len(compute_s) - evicted) / (compute_s[slowest_first[evicted]] + overhead_s)
+
+    best = max(range(min(len(stragglers), max(0, evictable)) + 1), key=rate)
+    return slowest_first[:best] if rate(best) >= SPEEDUP_MIN * rate(0) else []
