@@ -287,8 +287,8 @@ class StepReport(NamedTuple):
     """Packed ID of the step's quorum. 0 before the first step and after a trial step."""
     failure: Failure = Failure.NONE
     error: Text = ""
-    peer: Text = ""
-    """The replica that did not respond while the process group was connecting, if known."""
+    silent_peers: tuple[Name, ...] = ()
+    """The first few replicas that did not respond while the process group was connecting."""
     compute_s: Seconds = 0.0
     """Time in the step that was not spent waiting or in a declared pause."""
     timeout_s: Seconds = 0.0

@@ -66,11 +66,13 @@ def attribute(
         if len(errors) == len(reports):
             return {}
         return {name: Blame(Fault.ERROR, f"its steps fail with {error}") for name, error in errors.items()}
-    unanswered = [(name, report.peer) for name, report in reports.items() if report.peer in replicas]
+    silent = [(name, peer) for name, report in reports.items() for peer in report.silent_peers]
+    silent = [(name, peer) for name, peer in silent if peer != name and peer in replicas]
+    named_as_silent = {peer for _, peer in silent}
     blamed = (
         _unreachable(failed_probes, replicas, up_to_date, is_confirmed=True)
         or _late(reports)
-        or _unreachable(unanswered, replicas, up_to_date, is_confirmed=False)
+        or _unreachable(silent, sorted(replicas, key=named_as_silent.__contains__), up_to_date, is_confirmed=False)
         or _unhealed(reports)
     )
     return blamed if 2 * len(blamed) <= len(replicas) else {}
@@ -109,7 +111,6 @@ def _late(reports: Mapping[str, StepReport]) -> dict[str, Blame]:
 
 
 def _unhealed(reports: Mapping[str, StepReport]) -> dict[str, Blame]:
-    """A failed step also cancels transfers, so healing is only blamed if nothing else went wrong first."""
     return {
         name: Blame(Fault.CANNOT_HEAL, f"it cannot heal: {report.error}")
         for name, report in reports.items()

@@ -22,6 +22,7 @@ BACKOFF_AFTER = 3
 BACKOFF_FIRST_S = 0.05
 BACKOFF_LAST_S = 1.0
 """Below the two seconds of silence after which a client reconnects."""
+_NO_STEP = StepReport()
 
 
 def nonfinite_blames(streaks: Mapping[str, int], limit: int) -> dict[str, Blame]:
@@ -49,10 +50,10 @@ class Review:
         assert last is not None
         self._forgive(job, members)
         returned = [member for member in members if member.answer is last]
-        reports = {
-            member.replica_id: report
+        reports = {  # a report about an earlier quorum means that no step ran in this one
+            member.replica_id: report if report.quorum == last.quorum_id.packed else _NO_STEP
             for member in returned
-            if (report := member.health.report) is not None and report.quorum == last.quorum_id.packed
+            if (report := member.health.report) is not None
         }
         blamed = {m.replica_id: m.health.eviction for m in returned if m.health.eviction is not None}
         if any(report.nonfinite_steps for report in reports.values()):
