@@ -1,4 +1,4 @@
-"""The client API: ``Manager`` for training loops, and heartbeats for supervised workers.
+"""The client API: ``Manager`` for training loops, and progress reports for any supervised worker.
 
 Names are imported on first use, so that the listener process starts quickly.
 """
@@ -10,22 +10,24 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from procguard.client.manager import Manager, WorldSizeMode
-    from procguard.client.step_reports import pause_steps, report_step
-    from procguard.client.worker.heartbeat import Heart, beat
+    from procguard.client.progress import beat, pause_progress, pause_steps, report_progress, report_step
+    from procguard.client.worker.heartbeat import Heart
 
-__all__ = ["Heart", "Manager", "WorldSizeMode", "beat", "pause_steps", "report_step"]
+__all__ = [
+    "Heart",
+    "Manager",
+    "WorldSizeMode",
+    "beat",
+    "pause_progress",
+    "pause_steps",
+    "report_progress",
+    "report_step",
+]
 
-_MODULES = {
-    "Heart": "worker.heartbeat",
-    "Manager": "manager",
-    "WorldSizeMode": "manager",
-    "beat": "worker.heartbeat",
-    "pause_steps": "step_reports",
-    "report_step": "step_reports",
-}
+_MODULES = {"Heart": "worker.heartbeat", "Manager": "manager", "WorldSizeMode": "manager"}
 
 
 def __getattr__(name: str) -> Any:
-    if name in _MODULES:
-        return getattr(import_module(f"procguard.client.{_MODULES[name]}"), name)
+    if name in __all__:
+        return getattr(import_module(f"procguard.client.{_MODULES.get(name, 'progress')}"), name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

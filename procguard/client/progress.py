@@ -1,12 +1,19 @@
-"""Reports a Manager's progress to its supervisors."""
+"""Reports this process's progress to its supervisors: the lighthouse, the guard and ``procguard-run``.
+
+Every public progress call goes through ``Supervisors``.
+"""
 
 from __future__ import annotations
 
 import logging
 import os
+import threading
+import time
+import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import TYPE_CHECKING
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any
 
 from procguard.client.step_reports import StepReports
 from procguard.wire.messages import Phase
@@ -14,35 +21,161 @@ from procguard.wire.messages import Phase
 if TYPE_CHECKING:
     from procguard.client.step.train_state import Phases
 
+KEEP_ALIVE_INTERVAL_S = 0.1
+_PAUSES = (Phase.QUORUM, Phase.HEAL, Phase.PAUSED)
+
 _log = logging.getLogger(__name__)
 
 
-class ManagerProgress:
-    """One Manager's reports. It does nothing in a forked child."""
+def report_progress(step: int | None = None) -> None:
+    """Report progress to whichever supervisors are present. Without one, the call does nothing.
 
-    def __init__(self, phases: Phases) -> None:
-        self._phases = phases
-        self._pid = os.getpid()
-        self._reports = StepReports()
+    This resets a Manager's ``progress_timeout``, ``procguard-run --progress-timeout`` and the guard's
+    ``heartbeat_timeout``. It never blocks, and is safe in any thread, in a signal handler and after a fork.
 
-    def report(self) -> None:
-        if os.getpid() == self._pid:
-            self._phases.progressed()
+    Args:
+        step: the step that just completed, if any. After a resume, continue from the checkpoint's step.
+
+    Raises:
+        ConfigError: ``PROCGUARD_GUARD`` or ``PROCGUARD_WORKER_ID`` is invalid.
+    """
+    _supervisors(os.getpid()).report(step)
+
+
+def pause_progress(why: str = "") -> AbstractContextManager[None]:
+    """Suspend hang detection in a ``with`` block, such as a checkpoint or an evaluation."""
+    return _supervisors(os.getpid()).pause(why)
+
+
+def report_step(step: int) -> None:
+    """Equivalent to ``report_progress(step)``."""
+    report_progress(step)
+
+
+def pause_steps() -> AbstractContextManager[None]:
+    """Equivalent to ``pause_progress()``."""
+    return pause_progress()
+
+
+def beat() -> bool:
+    """Like ``report_progress()``, but returns whether a guard is configured."""
+    has_guard: bool = _heartbeat().keep_alive(may_begin=True)
+    report_progress()
+    return has_guard
+
+
+class Supervisors:
+    """The supervisors of one process.
+
+    The guard expects heartbeats only after the first, so only an explicit report sends that one. From then on
+    a thread also sends them for a Manager's steps and during pauses, for which the guard has no message.
+    It takes no lock, because signal handlers call it.
+    """
+
+    def __init__(self) -> None:
+        self.agent = StepReports()
+        self.managers: set[weakref.ref[ManagerProgress]] = set()
+        self.has_progressed = False
+        """Set by Managers, and cleared by the thread."""
+        self._has_guard = bool(os.environ.get("PROCGUARD_GUARD"))
+        self._pauses: set[object] = set()
+        self._thread: threading.Thread | None = None
+
+    def report(self, step: int | None, only: ManagerProgress | None = None) -> None:
+        for manager in self._managers(only):
+            manager.phases.progressed()
+        self.set_paused(self, False)
+        if step is None:
+            self.agent.progress()
+        else:
+            self.agent.step(step)
+        if self._has_guard:
+            # A guard that started procguard-run must not expect heartbeats while that restarts its workers.
+            _heartbeat().keep_alive(may_begin=not self.agent.is_present)
 
     @contextmanager
-    def pause(self, why: str) -> Iterator[None]:
-        if os.getpid() != self._pid:
-            yield
-            return
+    def pause(self, why: str, only: ManagerProgress | None = None) -> Iterator[None]:
         _log.debug("Progress paused: %s", why)
-        with self._phases.during(Phase.PAUSED):
+        with ExitStack() as stack:
+            for manager in self._managers(only):
+                stack.enter_context(manager.phases.during(Phase.PAUSED))
+            self.set_paused(stack, True)
+            stack.callback(self.set_paused, stack, False)
             yield
+
+    def set_paused(self, holder: object, is_paused: bool) -> None:
+        """Begin or end one holder's pause. Detection resumes when the last pause ends."""
+        if is_paused is (holder in self._pauses):
+            return
+        (self._pauses.add if is_paused else self._pauses.discard)(holder)
+        while self.agent.is_paused is not (is_any := bool(self._pauses)):  # another thread may change both
+            self.agent.pause(is_any)
+        self.start_thread()
+
+    def remove(self, manager: weakref.ref[ManagerProgress]) -> None:
+        self.managers.discard(manager)
+        self.set_paused(manager, False)
+
+    def start_thread(self) -> None:
+        if self._has_guard and self._thread is None:
+            thread = self._thread = threading.Thread(target=self._run, name="procguard-progress", daemon=True)
+            thread.start()
+
+    def _managers(self, only: ManagerProgress | None = None) -> list[ManagerProgress]:
+        alive = (reference() for reference in tuple(self.managers))
+        return [each for each in alive if each is not None and only in (None, each)]
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(KEEP_ALIVE_INTERVAL_S)
+            self.tick()
+
+    def tick(self) -> None:
+        """Send the guard a heartbeat if the program has progressed, paused or is waiting for peers."""
+        has_progressed, self.has_progressed = self.has_progressed, False
+        if has_progressed or self._pauses or any(each.is_waiting for each in self._managers()):
+            _heartbeat().keep_alive(may_begin=False)
+
+
+class ManagerProgress:
+    """Connects a Manager to the supervisors. In a forked child, the lighthouse is left out."""
+
+    def __init__(self, phases: Phases) -> None:
+        self.phases, self.is_waiting = phases, False
+        supervisors = self._supervisors = _supervisors(os.getpid())
+        self._key = weakref.ref(self, supervisors.remove)
+        supervisors.managers.add(self._key)
+        supervisors.set_paused(supervisors, False)
+        supervisors.start_thread()
+
+    def report(self) -> None:
+        _supervisors(os.getpid()).report(None, self)
+
+    def pause(self, why: str) -> AbstractContextManager[None]:
+        return _supervisors(os.getpid()).pause(why, self)
 
     def step(self, number: int) -> None:
-        self._reports.step(number)
+        self._supervisors.agent.step(number)
 
     def enter(self, phase: Phase) -> None:
-        self._reports.pause(phase in (Phase.QUORUM, Phase.HEAL, Phase.PAUSED))
+        """Record a sign of progress. ``procguard-run`` also times collectives, to detect a hung job."""
+        supervisors = self._supervisors
+        supervisors.has_progressed, self.is_waiting = True, phase is Phase.COLLECTIVE
+        supervisors.set_paused(self._key, phase in _PAUSES and self._key in supervisors.managers)
 
     def close(self) -> None:
-        self._reports.pause(True)
+        """After the last Manager, expect no progress until the next report."""
+        self._supervisors.set_paused(self._supervisors, self._supervisors.managers == {self._key})
+        self._supervisors.remove(self._key)
+
+
+@lru_cache(maxsize=1)
+def _supervisors(pid: int) -> Supervisors:
+    return Supervisors()
+
+
+@lru_cache
+def _heartbeat() -> Any:
+    from procguard.client.worker import heartbeat  # loads ZeroMQ
+
+    return heartbeat

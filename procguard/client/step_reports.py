@@ -1,18 +1,7 @@
-"""A worker of ``procguard-run`` tells which step it is at, so that hangs and vain restarts are noticed.
+"""The channel from a worker to ``procguard-run``, which detects hangs and restarts that make no progress.
 
-::
-
-    from procguard.client import pause_steps, report_step
-
-    for step in range(first_step, steps):
-        train_step()
-        report_step(step)
-        if step % 1000 == 0:
-            with pause_steps():          # a checkpoint may take as long as it takes
-                save_checkpoint()
-
-A ``Manager`` does both by itself. Under any other launcher nothing happens. From the first report on, the
-agent can also see where this process is: ``stack_dumps`` says how. Standard library only.
+Programs report through ``progress``. From the first report on, the agent can also ask for this process's
+stacks; see ``stack_dumps``.
 """
 
 from __future__ import annotations
@@ -21,8 +10,7 @@ import faulthandler
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
 from math import inf
 
 from procguard.client.stack_dumps import STACK_SIGNAL
@@ -40,10 +28,11 @@ class StepReports:
         self, environ: Mapping[str, str] = os.environ, clock: Callable[[], float] = time.monotonic
     ) -> None:
         self._path = environ.get(VARIABLE, "")
+        self.is_present = bool(self._path)
         self._clock = clock
         self._pipe: int | None = None
-        self._told_at = -inf
-        self._is_paused = False
+        self._told_at = self._progress_at = -inf
+        self.is_paused = False
 
     def step(self, number: int) -> None:
         """This step is done."""
@@ -51,11 +40,18 @@ class StepReports:
             self._told_at = now
             self._tell(b'"step":%d' % number)
 
+    def progress(self) -> None:
+        """Report progress within a step. Older agents read the line as a repeat of the pause state."""
+        if self._path and (now := self._clock()) - self._progress_at >= INTERVAL_S:
+            self._progress_at = now
+            self._tell(b'"progress":1,"paused":%d' % self.is_paused)
+
     def pause(self, is_paused: bool) -> None:
         """From now on there are no steps, for a good reason; or there are again."""
-        if self._path and is_paused is not self._is_paused:
-            self._is_paused = is_paused
-            self._tell(b'"paused":%d' % is_paused)
+        told, self.is_paused = self.is_paused, is_paused
+        while self._path and told is not self.is_paused:  # another thread's line may have overtaken this one
+            told = self.is_paused
+            self._tell(b'"paused":%d' % told)
 
     def _tell(self, what: bytes) -> None:
         try:
@@ -72,21 +68,3 @@ class StepReports:
         if self._pipe is not None:
             os.close(self._pipe)
             self._pipe = None
-
-
-_reports = StepReports()
-
-
-def report_step(step: int) -> None:
-    """Report a completed step to ``procguard-run``. After a resume, continue from the checkpoint's step."""
-    _reports.step(step)
-
-
-@contextmanager
-def pause_steps() -> Iterator[None]:
-    """Suspend hang detection within this context, for example during a checkpoint or evaluation."""
-    _reports.pause(True)
-    try:
-        yield
-    finally:
-        _reports.pause(False)

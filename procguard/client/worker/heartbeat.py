@@ -1,30 +1,14 @@
 """A worker's heartbeats to the guard that started it, and the guard's commands.
 
-One line in the worker's loop::
-
-    from procguard.client import beat
-
-    for batch in batches:
-        beat()              # "I get on": from the first one on, silence is a hang
-        train(batch)
-
-Or, where there is no loop of one's own, a thread beats::
-
-    from procguard.client import Heart
-
-    with Heart(on_command=do):
-        serve()
-
-The difference matters. ``beat()`` says that the program has come to this line again, so a loop that hangs is
-found out; it must come round within ``monitoring.heartbeat_timeout``. The thread says only that the process
-and its interpreter live.
+``progress`` sends heartbeats for ``report_progress()``, which shows that a loop is not hung. ``Heart`` also
+takes commands, and can send heartbeats from a thread, which shows only that the interpreter is running.
 
 The guard is found by ``PROCGUARD_GUARD`` and ``PROCGUARD_WORKER_ID``, which it gives to each worker. Without
 them there is no guard, and all of this does nothing: the same program runs alone. Nothing here waits for the
 guard or fails for want of it; one that is started again is found again.
 
-Commands are carried out where it can do no harm: within ``beat()``, a point that the program chose, on its
-own thread; or beside the beating thread, one at a time, so that a long one is not taken for a hang.
+Commands are carried out where it can do no harm: within ``Heart.beat()``, a point that the program chose, on
+its own thread; or beside the beating thread, one at a time, so that a long one is not taken for a hang.
 """
 
 from __future__ import annotations
@@ -66,20 +50,20 @@ JOIN_TIMEOUT_S = 2.0
 
 _log = logging.getLogger(__name__)
 
+_hearts: list[Heart] = []
+"""The open connections to the guard that started this process. The guard sends commands to the newest."""
 
-def beat() -> bool:
-    """Send a heartbeat to the guard that started this process.
 
-    After the first call, the guard treats ``monitoring.heartbeat_timeout`` without a heartbeat as a hang.
-    This function never blocks. It is safe to call from any thread, from a signal handler, and after a fork.
+def keep_alive(*, may_begin: bool) -> bool:
+    """Send a heartbeat, leaving commands for ``Heart.beat``. Returns whether there is a guard.
 
-    Returns:
-        True if a guard is configured. Without one, the call does nothing.
-
-    Raises:
-        ConfigError: If ``PROCGUARD_GUARD`` or ``PROCGUARD_WORKER_ID`` is invalid.
+    Args:
+        may_begin: send it even if it is the first, after which the guard expects more.
     """
-    return _process_heart(os.getpid()).beat()
+    for heart in _hearts[-1:]:
+        if heart._process == os.getpid():
+            return not (may_begin or heart._exchange_at) or heart._beat(defers=heart._on_command is not None)
+    return may_begin and _process_heart(os.getpid()).beat()
 
 
 @lru_cache(maxsize=1)
@@ -121,6 +105,7 @@ class Heart:
         self._command_thread: threading.Thread | None = None
         self._commands: queue.Queue[Command | None] = queue.Queue(COMMANDS_WAITING_MAX)
         self._answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
+        self._deferred: list[Command] = []
         self._stopping = False
         self._codec = ClientCodec(GUARD)
         self._guard_has_replied = False
@@ -140,6 +125,8 @@ class Heart:
         self._wakeup = Wakeup()
         self._transport = (connect or _connected)(self._address)
         atexit.register(self.close)
+        if guard is None and worker_id is None and environ is os.environ:
+            _hearts.append(self)
 
     @property
     def connected(self) -> bool:
@@ -148,20 +135,25 @@ class Heart:
 
     def beat(self) -> bool:
         """Send a heartbeat and run pending commands. After ``start``, return whether the thread is alive."""
+        return self._beat(defers=False)
+
+    def _beat(self, *, defers: bool) -> bool:
         if self._transport is None or self._process != os.getpid():
             return False
         if self._thread is not None:
             return self._thread.is_alive()
         now = self._clock()
-        if now < self._exchange_at:
+        if now < self._exchange_at and (defers or not self._deferred):
             return True
         if not self._lock.acquire(blocking=False):
             return True  # another thread is at it, or the line that a signal has interrupted
         try:
-            if self._transport is None:  # closed meanwhile
-                return False
+            if self._transport is None or self._thread is not None:  # closed or started meanwhile
+                return self._transport is not None
             self._exchange_at = now + EXCHANGE_INTERVAL_S
             commands = self._exchange(self._transport, now)
+            if defers:
+                commands, self._deferred = [], commands
         finally:
             self._lock.release()
         for command in commands:  # without the lock: it may beat itself
@@ -185,6 +177,8 @@ class Heart:
     def close(self) -> None:
         """Stop sending heartbeats. Returns within two seconds, even if a command is running. Idempotent."""
         atexit.unregister(self.close)
+        with suppress(ValueError):
+            _hearts.remove(self)
         if self._transport is None or self._process != os.getpid():
             return
         self._stopping = True
@@ -212,7 +206,7 @@ class Heart:
 
     def _exchange(self, transport: MemberTransport, now: float) -> list[Command]:
         """Take in what has come, and beat if that is due; the commands are for the caller."""
-        commands = []
+        commands, self._deferred = self._deferred, []
         for frame in transport.receive(RECEIVE_MAX):
             try:
                 reply = self._codec.decode(frame)

@@ -1,0 +1,190 @@
+"""Every progress call reaches every supervisor."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from procguard.adapters import ZMQCommunicationAdapter
+from procguard.client import Heart, beat, pause_progress, pause_steps, progress, report_progress, report_step
+from procguard.client.worker import heartbeat
+from procguard.wire.messages import Phase
+from tests.adapters.communication.test_contract import eventually
+from tests.client.step.test_replica import Stage, no_thread_is_left, of  # noqa: F401 - a fixture
+from tests.lighthouse.running import REPOSITORY
+
+REPORTS = {
+    "report_progress": lambda manager: report_progress(),
+    "beat": lambda manager: beat(),
+    "report_step": lambda manager: report_step(7),
+    "Manager": lambda manager: manager.report_progress(),
+}
+PAUSES = {
+    "pause_progress": lambda manager: pause_progress("saving"),
+    "pause_steps": lambda manager: pause_steps(),
+    "Manager": lambda manager: manager.pause_progress("saving"),
+}
+each_report = pytest.mark.parametrize("report", REPORTS.values(), ids=REPORTS)
+each_pause = pytest.mark.parametrize("pause", PAUSES.values(), ids=PAUSES)
+
+
+def forget_supervisors():
+    for heart in tuple(heartbeat._hearts):
+        heart.close()
+    heartbeat._process_heart.cache_clear()
+    progress._supervisors.cache_clear()
+
+
+@pytest.fixture(autouse=True)
+def new_process(monkeypatch):
+    """Start without supervisors. Tests call ``tick`` in place of the background thread."""
+    monkeypatch.setattr(progress.Supervisors, "start_thread", lambda self: None)
+    forget_supervisors()
+    yield
+    forget_supervisors()
+
+
+def tick():
+    progress._supervisors(os.getpid()).tick()
+
+
+@pytest.fixture
+def agent(tmp_path, monkeypatch):
+    """Return a function that reads what procguard-run has received."""
+    os.mkfifo(tmp_path / "pipe")
+    monkeypatch.setenv("PROCGUARD_STEPS", str(tmp_path / "pipe"))
+    with open(os.open(tmp_path / "pipe", os.O_RDWR | os.O_NONBLOCK), "rb", buffering=0) as pipe:
+        yield lambda: [json.loads(line) for line in (pipe.read(10_000) or b"").splitlines()]
+        progress._supervisors(os.getpid()).agent._close()
+
+
+@pytest.fixture
+def guard(monkeypatch):
+    with ZMQCommunicationAdapter(port_base=0, heartbeat_interval_s=0.01, timeout=60_000) as adapter:
+        adapter.heard = []
+        adapter.set_heartbeat_callback(adapter.heard.append)
+        adapter.register_worker("a")
+        for name, value in adapter.environment("a").items():
+            monkeypatch.setenv(name, value)
+        yield adapter
+
+
+@pytest.fixture
+def beats(guard, monkeypatch):
+    """The heartbeats that the process tries to send, before rate limiting."""
+    sent, send = [], Heart._beat
+    monkeypatch.setattr(Heart, "_beat", lambda self, **how: sent.append(1) or send(self, **how))
+    return sent
+
+
+@each_report
+def test_a_report_reaches_the_lighthouse_and_the_agent(agent, report):
+    stage = Stage()
+    report(stage.replica)
+    assert stage.membership.status["progress"] == 1
+    (line,) = agent()
+    assert line["pid"] == os.getpid()
+    assert line.get("step") == 7 if report is REPORTS["report_step"] else line["progress"]
+
+
+@each_report
+def test_a_report_reaches_the_guard(guard, report):
+    report(Stage().replica)
+    assert eventually(lambda: guard.heard == ["a"])
+
+
+@each_pause
+def test_a_pause_reaches_the_lighthouse_and_the_agent_until_the_outermost_ends(agent, pause):
+    stage = Stage()
+    with pytest.raises(KeyError), pause(stage.replica):
+        with pause_progress():
+            pass
+        assert stage.membership.status["phase"] is Phase.PAUSED
+        assert [line["paused"] for line in agent()] == [1]
+        raise KeyError
+    assert stage.membership.status["phase"] is Phase.COMPUTE
+    assert [line["paused"] for line in agent()] == [0]
+
+
+@each_pause
+def test_the_guard_gets_heartbeats_during_a_pause_and_none_during_a_hang(beats, pause):
+    manager = Stage().replica
+    report_progress()
+    tick()
+    beats.clear()
+    with pause(manager):
+        for _ in range(3):
+            tick()
+        assert len(beats) == 3
+    tick()  # the end of a pause is progress
+    beats.clear()
+    tick()
+    assert beats == []
+
+
+def test_a_managers_steps_and_waits_keep_the_guard_informed_only_after_a_report(beats):
+    stage = Stage()
+    with stage.replica.pause_progress("saving"):
+        tick()
+    assert stage.start(of(1)).should_commit()
+    tick()
+    assert beats == [], "the guard would expect more"
+    report_progress()
+    tick()
+    beats.clear()
+    assert stage.start(of(1)).should_commit()
+    tick()
+    tick()
+    assert len(beats) == 1
+    with stage.replica._phases.during(Phase.COLLECTIVE):
+        tick()
+        tick()
+    assert len(beats) == 3
+
+
+def test_a_real_process_sends_heartbeats_during_a_pause(guard):
+    program = "from procguard.client import *\nreport_progress()\nwith pause_progress(): input()"
+    with subprocess.Popen([sys.executable, "-c", program], cwd=REPOSITORY, stdin=subprocess.PIPE) as process:
+        try:
+            assert eventually(lambda: len(guard.heard) >= 3)
+        finally:
+            process.kill()
+
+
+def test_under_procguard_run_only_beat_starts_the_guards_timer(agent, beats):
+    report_progress(1)
+    assert beats == []
+    assert beat() is True
+    assert beats
+
+
+def test_reports_use_the_programs_heart_and_leave_its_commands_to_it(guard):
+    ran, answers = [], []
+    heart = Heart(lambda name, arguments: ran.append(name))
+    assert eventually(lambda: report_progress() or heart.connected)
+    sender = threading.Thread(target=lambda: answers.append(guard.request("a", "save")))
+    sender.start()
+    assert eventually(lambda: report_progress() or heart._deferred)
+    assert ran == []
+    heart.beat()
+    sender.join()
+    assert (ran, answers[0].ok, heartbeat._hearts) == (["save"], True, [heart])
+
+
+def test_a_managers_own_calls_leave_other_managers_alone():
+    one, other = Stage(), Stage()
+    one.replica.report_progress()
+    with one.replica.pause_progress("saving"):
+        assert "progress" not in other.membership.status
+
+
+def test_after_shutdown_detection_is_paused_until_the_next_report(agent):
+    Stage().replica.shutdown()
+    assert [line["paused"] for line in agent()] == [1]
+    report_progress(3)
+    assert [(line.get("paused"), line.get("step")) for line in agent()] == [(0, None), (None, 3)]
