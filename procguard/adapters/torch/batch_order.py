@@ -74,12 +74,13 @@ class BatchOrder(NamedTuple):
     def _of_epoch(self, epoch: int, first: int, end: int) -> list[int]:
         if not self.shuffle:
             return [*range(first, min(end, self.dataset_size))]
-        found: list[int] = _shuffled(self.dataset_size, self.seed, epoch)[first:end].tolist()
+        found: list[int] = shuffled(self.dataset_size, self.seed, epoch)[first:end].tolist()
         return found
 
 
 @lru_cache(maxsize=ORDERS_KEPT)
-def _shuffled(size: int, seed: int, epoch: int) -> Any:
+def shuffled(size: int, seed: int, epoch: int) -> Any:
+    """Return the permutation of ``range(size)`` for an epoch."""
     # Not numpy's newer generators: those may give another order in another version, and replicas may differ.
     return np.random.RandomState([seed, epoch]).permutation(size)
 

@@ -5,6 +5,7 @@ The step's quorum assigns the batches, so taking the first batch starts the step
 
 from __future__ import annotations
 
+import logging
 import os
 import weakref
 from collections.abc import Callable, Iterator
@@ -16,6 +17,10 @@ from procguard.adapters.torch.loop import Share, begin_step_for_batch, loop_of
 from procguard.errors import ProcGuardError, UsageError
 
 SEED_MAX = 2**32 - 1
+PLACEHOLDERS = 16
+"""Number of different batches that stand in for a bad one in successive attempts."""
+
+_log = logging.getLogger(__name__)
 
 
 class Steps(Protocol):
@@ -50,6 +55,8 @@ class BatchSchedule:
         global_batch: how a fixed global batch is divided, or None if it grows with the number of replicas.
         step_places: the positions of this rank's batches in the latest step.
         step_shares: the shares of all replicas in the latest step.
+        own_shares: those of this replica.
+        skips_bad_batches: leave out batches on which steps keep failing, instead of raising an error.
         contributes: False if the batches of the latest step are placeholders whose gradients do not count.
     """
 
@@ -65,7 +72,8 @@ class BatchSchedule:
             description += f", global_batch_size={global_batch_size}"
         weakref.finalize(self, manager.require_alike(description)).atexit = False
         self.step_places: list[Place] = []
-        self.step_shares = range(0)
+        self.step_shares = self.own_shares = range(0)
+        self.skips_bad_batches = False
         self.contributes = False
         self._step = 0
         """The value of ``steps_begun`` in the latest step."""
@@ -78,6 +86,17 @@ class BatchSchedule:
         if self.global_batch is None:
             return self.order.epochs_before(self.manager.batches_committed())
         return self.order.epochs_before(self.manager.current_step() * self.global_batch.shares)
+
+    @property
+    def step_ends_epoch(self) -> bool:
+        """Whether the latest step contains the last sample of an epoch. Valid once it has taken a batch."""
+        shares = self.step_shares
+        return self.order.epochs_before(shares.stop) > self.order.epochs_before(shares.start)
+
+    @property
+    def samples_per_epoch(self) -> int | None:
+        """The length of an epoch, or None for a stream."""
+        return self.order.dataset_size
 
     @property
     def batches_in_step(self) -> int:
@@ -153,22 +172,46 @@ class BatchSchedule:
             manager.report_error(
                 ProcGuardError("this replica could not heal, and its samples would be skipped")
             )
+        bad = self._bad_batches()
         first = self._committed_before = manager.batches_committed()
         self._step, self._taken = manager.steps_begun(), 0
         participants = max(1, manager.num_participants())
         if self.global_batch is None:
-            self.step_shares = range(first, first + participants)
-            own = range(0) if number is None else range(number, number + 1)
+            division, start = GlobalBatch(participants), first
         else:
-            step, shares = manager.current_step(), self.global_batch.shares
-            self.step_shares = range(step * shares, (step + 1) * shares)
-            own = range(0) if number is None else self.global_batch.part(step, number - first, participants)
-            weight = len(own) / shares
-            loop_of(manager).share = Share(self._step, weight, weight, is_required=True)
-        self.contributes = bool(own)
+            division, start = self.global_batch, manager.current_step() * self.global_batch.shares
+        self.step_shares = range(start, start + division.shares)
+
+        def shares_of(batch_number: int) -> range:
+            part = division.part(0, batch_number - first, participants)
+            return range(start + part.start, start + part.stop)
+
+        self.own_shares = shares = range(0) if number is None else shares_of(number)
+        self.contributes = bool(shares) and number not in bad
+        if self.global_batch is not None or bad:
+            counted = division.shares - sum(len(shares_of(each)) for each in bad)
+            weight = len(shares) / counted if self.contributes else 0.0
+            loop_of(manager).share = Share(self._step, weight, weight, self.global_batch is not None)
         # A replica without samples still needs one backward pass to take part in the reduction.
-        parts = range(self.order.batches_per_step)
-        self.step_places = [Place(share, part) for share in own or self.step_shares[:1] for part in parts]
+        if not self.contributes:
+            placeholder = self.step_shares.stop + self._step % PLACEHOLDERS if bad else start
+            shares = range(placeholder, placeholder + 1)
+        self.step_places = [
+            Place(share, part) for share in shares for part in range(self.order.batches_per_step)
+        ]
+
+    def _bad_batches(self) -> dict[int, str]:
+        """Return the batch numbers of this step that fail on whichever replica computes them."""
+        bad: dict[int, str] = getattr(self.manager, "bad_batches", dict)()
+        if bad and not self.skips_bad_batches:
+            raise UsageError(
+                f"{'; '.join(bad.values())}. Fix or remove these samples, pass skip_bad_batches=True to "
+                "prepare() or ElasticLoader, or call reduce_gradients() on the model instead of backward() "
+                "for such a batch"
+            )
+        for reason in bad.values():
+            _log.warning("Skipping a batch: %s", reason)
+        return bad
 
     def _check_last_step(self) -> None:
         manager = self.manager

@@ -25,6 +25,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from procguard.adapters.torch.backward_end import NO_BACKWARD, after_backward, current_backward
 from procguard.adapters.torch.bucket import Bucket, buckets_of, layout_of
 from procguard.adapters.torch.loop import begin_step_after_backward, lacks_step, loop_of
+from procguard.adapters.torch.nonfinite import FiniteCheck
 from procguard.adapters.torch.parallelism import ddp_modules, describe, ranks_share_gradients
 from procguard.adapters.torch.reduction import Reduces, Reduction
 from procguard.adapters.torch.running_statistics import RunningStatistics
@@ -65,6 +66,8 @@ class DistributedDataParallel(nn.Module):
     """
 
     _tracks_use = False
+    _spans_replica = False
+    """Whether all ranks of the replica are known to run their backward passes together."""
 
     def __init__(self, manager: Reduces, module: nn.Module, bucket_cap_mb: float = BUCKET_CAP_MB) -> None:
         super().__init__()
@@ -101,7 +104,12 @@ class DistributedDataParallel(nn.Module):
         """Frozen layers have got the averages, too, in case that this replica heals and is to train them."""
         self._is_synchronizing = True
         self._statistics = RunningStatistics(module)
-        take_back = manager.require_alike(describe(module))
+        self._finite: FiniteCheck | None = None
+        description = describe(module)
+        if getattr(manager, "on_nonfinite", "ignore") != "ignore":
+            self._finite = FiniteCheck(manager, spans_replica=self._spans_replica)
+            description += " with on_nonfinite='exclude'" if self._finite.excludes else ""
+        take_back = manager.require_alike(description)
         weakref.finalize(self, take_back).atexit = False
         ready = weakref.WeakMethod(self._ready)  # or the model would hold this object for ever
         for parameter in parameters:
@@ -205,7 +213,7 @@ class DistributedDataParallel(nn.Module):
 
     def _new_reduction(self) -> Reduction:
         self._arrange()
-        return Reduction(self._manager, self._buckets, self._statistics, self._local_group)
+        return Reduction(self._manager, self._buckets, self._statistics, self._local_group, self._finite)
 
     def _check_parameters(self) -> None:
         """Reject a step whose gradients went to parameters that replaced the wrapped ones."""

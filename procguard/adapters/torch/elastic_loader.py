@@ -12,6 +12,7 @@ from procguard.adapters.torch.batch_schedule import Steps
 from procguard.adapters.torch.indexed_source import IndexedSource
 from procguard.adapters.torch.micro_batches import MicroBatches
 from procguard.adapters.torch.seeding import batch_seed, seed_all
+from procguard.adapters.torch.stream_source import StreamSource
 from procguard.errors import UsageError
 
 
@@ -36,6 +37,10 @@ class ElasticLoader:
         seed, batches_per_step, group_rank, group_world_size, global_batch_size: see ``ElasticSampler``.
         seed_micro_batches: seed Python, NumPy and PyTorch for each batch, from ``seed`` and the batch's
             position in the job.
+        shuffle_buffer: for a stream, shuffle the shard order, and the samples in blocks of this size.
+        open_shards: for a stream, the number of shards that the job reads in each step. Default: one for each
+            batch of the step.
+        skip_bad_batches: leave out a batch on which steps keep failing, instead of raising ``UsageError``.
 
     Raises:
         UsageError: replicas could not agree on the order of the data, or an argument is invalid.
@@ -52,14 +57,12 @@ class ElasticLoader:
         group_world_size: int | None = None,
         global_batch_size: int | None = None,
         seed_micro_batches: bool = False,
+        shuffle_buffer: int = 0,
+        open_shards: int | None = None,
+        skip_bad_batches: bool = False,
     ) -> None:
         if not isinstance(loader, DataLoader):
             raise UsageError(f"the training data loader is a {type(loader).__name__}; use a DataLoader")
-        if isinstance(loader.dataset, IterableDataset):
-            raise UsageError(
-                f"{type(loader.dataset).__name__} is an IterableDataset, which does not support "
-                "indexing; use a dataset with __getitem__ and __len__"
-            )
         options: dict[str, Any] = {
             "seed": seed,
             "batches_per_step": batches_per_step,
@@ -67,8 +70,19 @@ class ElasticLoader:
             "group_world_size": group_world_size,
             "global_batch_size": global_batch_size,
         }
-        self._source = IndexedSource(manager, loader, seed_micro_batches, **options)
+        self._source: IndexedSource | StreamSource
+        if isinstance(loader.dataset, IterableDataset):
+            options |= {"shuffle_buffer": shuffle_buffer, "open_shards": open_shards}
+            self._source = StreamSource(manager, loader, seed_micro_batches, **options)
+        elif shuffle_buffer or open_shards is not None:
+            raise UsageError(
+                f"shuffle_buffer and open_shards apply to an IterableDataset, not to a "
+                f"{type(loader.dataset).__name__}; use DataLoader(..., shuffle=True) instead"
+            )
+        else:
+            self._source = IndexedSource(manager, loader, seed_micro_batches, **options)
         self.sampler = self._source.sampler
+        self.sampler.skips_bad_batches = skip_bad_batches
         self._dataset = loader.dataset
         self._seeds = seed_micro_batches
         self._peeked: dict[Place, Any] = {}
@@ -83,6 +97,22 @@ class ElasticLoader:
     def epoch(self) -> int:
         """The number of epochs whose samples have all been committed."""
         return self.sampler.epoch
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether the dataset is an ``IterableDataset``."""
+        return isinstance(self._source, StreamSource)
+
+    def state_dict(self) -> dict[str, str]:
+        """Return the committed position of a stream, to save with ``manager.state_dict()``.
+
+        It is the same on all ranks, and empty for a map-style dataset.
+        """
+        return self._source.state_dict()
+
+    def load_state_dict(self, state_dict: dict[str, str]) -> None:
+        """Restore the result of ``state_dict``. An empty dict starts a stream from its beginning."""
+        self._source.load_state_dict(state_dict)
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this rank's batches until the end of the epoch."""
@@ -108,7 +138,13 @@ class ElasticLoader:
     def _read(self, place: Place) -> Any:
         if self._peeked_in != (step := self.sampler.manager.steps_begun()):
             self._peeked, self._peeked_in = {}, step
-        return self._peeked.pop(place) if place in self._peeked else self._source.read(place)
+        if place in self._peeked:
+            return self._peeked.pop(place)
+        try:
+            return self._source.read(place)
+        finally:
+            if report := getattr(self.sampler.manager, "report_samples", None):
+                report(self._source.identify(place))
 
     def _deliver(self, place: Place) -> Any:
         batch = self._read(place)

@@ -62,6 +62,22 @@ class IndexedSource:
                 self._kept[place] = batch
         return self._kept.pop(wanted)
 
+    def identify(self, place: Place) -> list[int]:
+        """Return the dataset indices of a batch."""
+        return self.sampler.samples(place)
+
+    def state_dict(self) -> dict[str, str]:
+        """Return no state, because the position follows from the Manager's counters."""
+        return {}
+
+    def load_state_dict(self, state_dict: dict[str, str]) -> None:
+        """Reject the position of a stream."""
+        if state_dict:
+            raise UsageError(
+                f"the saved loader state has the keys {list(state_dict)}, but the position in a map-style "
+                "dataset is part of manager.state_dict(); restore that instead"
+            )
+
     def _request(self, place: Place) -> list[int]:
         order, indices = self.sampler.order, self.sampler.samples(place)
         return [derived_seed(order.seed, 0, order.number(place)), *indices] if self._seeds else indices

@@ -32,6 +32,10 @@ class Loop:
     batch_step: int | None = None
     """The step that a batch started, until ``zero_grad`` is called in it."""
     share: Share | None = None
+    streams: int = 0
+    """Number of streaming loaders, which identifies each one in healing."""
+    has_scaler: bool = False
+    """Whether a ``GradScaler`` is in use, so that non-finite gradients are expected."""
     device: Any = "cpu"
     """Where the operands of collectives must be."""
 

@@ -99,6 +99,8 @@ class Optimizer(torch.optim.Optimizer):
                 "with a GradScaler, a healing replica needs its peers' scale before its backward pass; "
                 "create the Manager with use_async_quorum=False"
             )
+        if "found_inf" in self.__dict__:
+            loop_of(self.manager).has_scaler = True
         if self._is_state_initialization():
             self._is_initializing = True
             self.optim.step()

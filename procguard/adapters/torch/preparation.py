@@ -21,6 +21,7 @@ from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, 
 from procguard.adapters.torch.trainer_manager import PATIENCE, join_for_trainer, process_group_for
 from procguard.client.checkpoint.shards import is_dtensor, local
 from procguard.client.manager import Manager
+from procguard.env import parse_on_nonfinite
 from procguard.errors import UsageError
 
 DEFAULTS: dict[str, Any] = {
@@ -41,6 +42,9 @@ def prepare(
     seed: int | None = None,
     global_batch_size: int | None = None,
     seed_micro_batches: bool = False,
+    shuffle_buffer: int = 0,
+    open_shards: int | None = None,
+    skip_bad_batches: bool = False,
     **manager_arguments: Any,
 ) -> tuple[Manager, PreparedModel, Optimizer, Any]:
     """Join a fault-tolerant job. Call on every rank, from the main thread.
@@ -72,9 +76,11 @@ def prepare(
             however many replicas are alive. Loop over ``loader.micro_batches()`` in each step.
         seed_micro_batches: seed the random number generators for each batch, so that dropout and data
             augmentation do not depend on which rank computes it.
+        shuffle_buffer, open_shards, skip_bad_batches: see ``ElasticLoader``.
         manager_arguments: passed to ``Manager``. The defaults are ``min_replica_size=1``,
-            ``use_async_quorum=False``, ``check_state_every=1000`` and a ``timeout`` of 10 minutes. Use
-            ``state_dict`` and ``load_state_dict`` for additional state, such as a ``GradScaler``.
+            ``use_async_quorum=False``, ``check_state_every=1000``, ``on_nonfinite="exclude"`` and a
+            ``timeout`` of 10 minutes. Use ``state_dict`` and ``load_state_dict`` for additional state, such
+            as a ``GradScaler``.
 
     Returns:
         The ``Manager``, the wrapped model, the wrapped optimizer, and an ``ElasticLoader`` or None.
@@ -87,6 +93,9 @@ def prepare(
         "seed": seed,
         "global_batch_size": global_batch_size,
         "seed_micro_batches": seed_micro_batches,
+        "shuffle_buffer": shuffle_buffer,
+        "open_shards": open_shards,
+        "skip_bad_batches": skip_bad_batches,
     }
     given = [name for name, value in options.items() if value != prepare.__kwdefaults__[name]]  # type: ignore[index]
     if loader is None and given:
@@ -94,18 +103,23 @@ def prepare(
     device = _validate(model, optimizer)
     if device.type == "cuda":
         torch.cuda.set_device(device)
-    rank, ranks = _join_replica(device, manager_arguments)
+    rank, ranks = join_replica(device, manager_arguments)
     parallelism = parallelism_of(model, rank, ranks)
     if ranks > 1:
-        _broadcast_unsharded(model)
+        broadcast_unsharded(model)
     arguments: dict[str, Any] = DEFAULTS | manager_arguments | {"rank": rank, "world_size": ranks}
     group = arguments["pg"] = arguments.get("pg") or process_group_for(device)
     group.confirms_steps = True  # no replica commits while another has gradients left to send
+    on_nonfinite = parse_on_nonfinite(
+        os.environ.get("PROCGUARD_ON_NONFINITE") or arguments.get("on_nonfinite") or "exclude"
+    )
+    arguments.pop("on_nonfinite", None)
     manager = join_for_trainer(device=device, each_its_own=["model.buffers"], **arguments)
+    vars(manager)["on_nonfinite"] = on_nonfinite
     try:
         manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
         manager.register_state_dict_fn("optimizer", optimizer.load_state_dict, optimizer.state_dict)
-        elastic = None if loader is None else _elastic(manager, loader, parallelism, **options)
+        elastic = None if loader is None else loader_for(manager, loader, parallelism, **options)
         wrapped = PreparedModel(manager, model, parallelism.local_group, elastic.sampler if elastic else None)
         return manager, wrapped, PreparedOptimizer(manager, optimizer, scheduler, wrapped), elastic
     except BaseException:
@@ -140,7 +154,7 @@ def _validate(model: nn.Module, optimizer: torch.optim.Optimizer) -> torch.devic
     return devices.pop()
 
 
-def _join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, int]:
+def join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int, int]:
     """Return this rank and the replica's size, initializing ``torch.distributed`` if that is needed."""
     rank, ranks = arguments.get("rank"), arguments.get("world_size")
     if not dist.is_initialized():
@@ -163,7 +177,7 @@ def _join_replica(device: torch.device, arguments: dict[str, Any]) -> tuple[int,
     return actual
 
 
-def _broadcast_unsharded(model: nn.Module) -> None:
+def broadcast_unsharded(model: nn.Module) -> None:
     """Start all ranks from rank 0's values, as torch's DDP does. A sharded model keeps its own buffers."""
     is_sharded = any(is_dtensor(each) for each in model.parameters())
     for tensor in chain(model.parameters(), () if is_sharded else model.buffers()):
@@ -174,9 +188,10 @@ def _broadcast_unsharded(model: nn.Module) -> None:
                 tensor.detach().copy_(dense)
 
 
-def _elastic(
-    manager: Manager, loader: DataLoader[Any], ranks: Parallelism, seed: int | None, **options: Any
+def loader_for(
+    manager: Manager, loader: DataLoader[Any], ranks: Parallelism, seed: int | None = None, **options: Any
 ) -> ElasticLoader:
+    """Wrap a loader for these ranks. ``options`` are passed to ``ElasticLoader``."""
     sampler: Any = getattr(loader, "sampler", None)
     if type(sampler) is DistributedSampler:  # ElasticLoader divides the data instead
         seed = sampler.seed if seed is None else seed

@@ -22,7 +22,7 @@ class PreparedModel(DistributedDataParallel):
     no rank used in a step has no gradient, as in a single process.
     """
 
-    _tracks_use = True
+    _tracks_use = _spans_replica = True
     _manager: Manager
 
     def __init__(

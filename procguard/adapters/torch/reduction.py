@@ -15,6 +15,7 @@ import torch.distributed as dist
 
 from procguard.adapters.torch.bucket import Bucket
 from procguard.adapters.torch.loop import share_of
+from procguard.adapters.torch.nonfinite import FiniteCheck
 from procguard.adapters.torch.running_statistics import RunningStatistics
 from procguard.errors import ProcGuardError, UsageError, without_frames
 
@@ -52,10 +53,16 @@ class Reduction:
     Args:
         local_group: if given, each bucket is first summed over these ranks of the replica. That also happens
             in a failed step, because the other ranks may not know of the failure yet.
+        check: detects non-finite gradients, if given.
     """
 
     def __init__(
-        self, manager: Reduces, buckets: list[Bucket], statistics: RunningStatistics, local_group: Any
+        self,
+        manager: Reduces,
+        buckets: list[Bucket],
+        statistics: RunningStatistics,
+        local_group: Any,
+        check: FiniteCheck | None,
     ) -> None:
         self._manager = manager
         self._buckets = buckets
@@ -69,10 +76,13 @@ class Reduction:
         self.step = manager.steps_begun()
         self.gives_frozen = False
         self._scale = self._share() / (1 if local_group is None else local_group.size())
-        if (values := statistics.gather(self._scale)) is not None:
-            if local_group is not None:
-                dist.all_reduce(values, group=local_group)
-            self._reduce(values)
+        self._statistics = statistics
+        self._check = check
+        if self._check is not None:
+            self._check.begin()
+        self._defers = self._check is not None and self._check.defers
+        if not self._defers:
+            self._reduce_preamble()
 
     def awaits(self, bucket: int, index: int) -> bool:
         """Return whether this gradient has yet to arrive."""
@@ -82,7 +92,7 @@ class Reduction:
         """Take a gradient, and start reducing the buckets that are complete."""
         self._missing[bucket].remove(index)
         self._take(self._buckets[bucket], index)
-        while self._started < len(self._buckets) and not self._missing[self._started]:
+        while not self._defers and self._started < len(self._buckets) and not self._missing[self._started]:
             self._start_next()
 
     def finish(self) -> None:
@@ -95,14 +105,23 @@ class Reduction:
             )
             self.fail(UsageError(str(error)))
             raise error
+        for bucket, missing in zip(self._buckets, self._missing, strict=True):
+            for index in sorted(missing):
+                self._take(bucket, index)
+        if self._defers:
+            self._judge()
+            self._reduce_preamble()
         while self._started < len(self._buckets):
-            for index in sorted(self._missing[self._started]):
-                self._take(self._buckets[self._started], index)
             self._start_next()
         self._finish_local_sum()
         for work in self._works:
             work.synchronize()
+        correction = 1.0 if self._check is None else self._check.correction()
+        if correction != 1:
+            self._statistics.rescale(correction)
         for bucket in self._buckets:
+            if correction != 1:
+                bucket.operand().mul_(correction)
             if bucket.tracks_use and self._manager.errored() is None:
                 bucket.drop_unused(contributed=not self.gives_frozen)
             bucket.end()
@@ -143,10 +162,30 @@ class Reduction:
                 stream.wait_stream(self._stream)
             self._stream = stream
         bucket.take(index, self._scale, gives_frozen=self.gives_frozen)
+        if self._check is not None:
+            self._check.add(bucket.gradient(index))  # while it is still in the cache
+
+    def _judge(self) -> None:
+        if self._check is not None and self._check.judge(bool(self._scale) and not self.gives_frozen):
+            self._scale = 0.0
+            for bucket in self._buckets:
+                for index in range(len(bucket.parameters)):
+                    bucket.take(index, 0.0)
+
+    def _reduce_preamble(self) -> None:
+        excludes = self._check is not None and self._check.excludes
+        if (values := self._statistics.gather(self._scale, repair=excludes)) is not None:
+            if self._local_group is not None:
+                dist.all_reduce(values, group=self._local_group)
+            self._reduce(values)
+        if self._check is not None and excludes and not self._has_failed:
+            self._reduce(self._check.summary())
 
     def _start_next(self) -> None:
         bucket = self._buckets[self._started]
         self._started += 1
+        if self._started == len(self._buckets) and not self._defers:
+            self._judge()  # no replica can commit without the last bucket
         if self._local_group is None:
             self._reduce_bucket(bucket)
             return

@@ -17,17 +17,31 @@ class RunningStatistics:
     def __init__(self, module: nn.Module) -> None:
         self._norms = [each for each in module.modules() if isinstance(each, _NormBase)]
         self._averages: torch.Tensor | None = None
+        self._last_finite = self._flat()
 
-    def gather(self, scale: float) -> torch.Tensor | None:
+    def gather(self, scale: float, *, repair: bool = False) -> torch.Tensor | None:
         """Return the statistics multiplied by ``scale``, to be summed in place; None if there are none.
 
         Also those of a norm that does not learn at present: all replicas have to reduce as much.
+
+        Args:
+            repair: replace non-finite values, which a discarded step leaves behind, with earlier ones.
         """
-        parts = [part for norm in self._norms for part in _statistics(norm)]
-        if not parts:
+        if (values := self._flat()) is None:
             return None
-        self._averages = torch.cat(parts).mul_(scale)
+        if repair and self._last_finite is not None and self._last_finite.shape == values.shape:
+            values = self._last_finite = values.where(values.isfinite(), self._last_finite.to(values))
+        self._averages = values * scale
         return self._averages
+
+    def rescale(self, factor: float) -> None:
+        """Multiply the reduced statistics by a factor."""
+        if self._averages is not None:
+            self._averages.mul_(factor)
+
+    def _flat(self) -> torch.Tensor | None:
+        parts = [part for norm in self._norms for part in _statistics(norm)]
+        return torch.cat(parts) if parts else None
 
     def apply(self) -> None:
         """Take over the averages, once their step has counted."""

@@ -201,6 +201,99 @@ def fixed_batch(mode, shares, tokens, asynchronous, dies=False):
     return result
 
 
+def nonfinite(mode, poisoned, steps=4, scaled=False, **options):
+    """Two replicas. In the listed steps, one gradient on the last rank of replica 1 is NaN."""
+    net = Net()
+    model = distribute(net, mode)
+    sgd, scheduler = optimizer_of(model)
+    scaler = torch.amp.GradScaler("cpu", enabled=scaled)
+    loader = DataLoader(range(SAMPLES), 3)
+    manager, model, optimizer, loader = prepare(model, sgd, loader, scheduler, min_replica_size=2, **options)
+    is_victim = replica() == 1 and dist.get_rank() == dist.get_world_size() - 1
+
+    def poison(module, inputs, output):
+        is_retry = attempts and not attempts[-1]["committed"] and "global_batch_size" in options
+        if is_victim and manager.current_step() in poisoned and not is_retry:
+            output.register_hook(lambda gradient: gradient * torch.nan)
+
+    net.blocks[0].up.register_forward_hook(poison)
+    attempts = []
+    while manager.current_step() < steps:
+        optimizer.zero_grad()
+        batches, samples = loader.micro_batches(), []
+        for batch in batches:
+            scaler.scale(loss_of(model, batch) / len(batches)).backward()
+            samples += batch.tolist()
+        scaler.unscale_(optimizer)
+        model.clip_grad_norm_(MAX_NORM)
+        committed = scaler.step(optimizer)
+        scaler.update(None if committed else scaler.get_scale())
+        attempts.append({"committed": committed, "samples": samples, "scale": scaler.get_scale()})
+    result = {"weights": weights(model), "attempts": attempts}
+    manager.shutdown()
+    return result
+
+
+def nonfinite_batch_norm():
+    """One replica, whose second attempt has NaN inputs."""
+    model = torch.nn.BatchNorm1d(1, momentum=0.5)
+    manager, _, optimizer, _ = prepare(model, torch.optim.SGD(model.parameters(), 0.1), None)
+    commits = []
+    for value in (4.0, torch.nan, torch.nan, 4.0):
+        optimizer.zero_grad()
+        model(torch.full((2, 1), value)).square().sum().backward()
+        commits.append(optimizer.step())
+    manager.shutdown()
+    return commits, model.running_mean.isfinite().item(), weights(model)
+
+
+def parquet_stream(mode, dies=False):
+    """Train for one epoch on Parquet shards, with a kill and a rejoin as in ``fixed_batch``."""
+    import datasets
+
+    files = sorted(map(str, Path().glob("*.parquet")))
+    stream = datasets.IterableDataset.from_parquet(files, cache_dir=f"cache-{os.getpid()}")
+    stream = stream.map(lambda rows: rows, batched=True, batch_size=10).with_format("torch")
+    model = distribute(Net(replica()), mode)
+    sgd, scheduler = optimizer_of(model)
+    state = {"shared": 0}
+    if replica():
+        await_file("first joined" if dies else "trained alone")
+    manager, model, optimizer, loader = prepare(
+        model,
+        sgd,
+        DataLoader(stream, 4, num_workers=1),
+        scheduler,
+        global_batch_size=24,
+        shuffle_buffer=9,
+        state_dict=state.copy,
+        load_state_dict=state.update,
+    )
+    Path("first joined" if not replica() else "victim joined" if dies else "victim rejoined").touch()
+    await_file("victim joined")
+    while loader.epoch < 1 or state["shared"] < 5:
+        optimizer.zero_grad()
+        batches, samples = loader.micro_batches(), []
+        for batch in batches:
+            if dies and state["shared"] == 3 and dist.get_rank() == dist.get_world_size() - 1:
+                os.kill(os.getpid(), signal.SIGKILL)
+            (loss_of(model, batch["id"] % SAMPLES) / len(batches)).backward()
+            samples += batch["id"].tolist()
+        model.clip_grad_norm_(MAX_NORM)
+        if optimizer.step():
+            name = f"samples-{manager.current_step() - 1}-{replica()}-{dist.get_rank()}"
+            Path(name).write_text(json.dumps(samples))
+            state["shared"] += manager.num_participants() == 2
+            if manager.num_participants() == 1 and state["shared"] == 3:
+                Path("trained alone").touch()
+                await_file("victim rejoined")
+        if manager.num_participants() == 1:
+            time.sleep(0.1)  # as in kill_and_rejoin
+    result = {"weights": weights(model), "steps": manager.current_step()}
+    manager.shutdown()
+    return result
+
+
 def resumable(steps, with_loader):
     """Resume from a sharded checkpoint if there is one, train, and save."""
     model = distribute(Net(seed=int(Path("checkpoint").exists())), "fsdp")

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from itertools import combinations, product
+import math
+from itertools import combinations, pairwise, product
 
 import pytest
 
@@ -106,6 +107,88 @@ def test_a_fixed_global_batch_is_independent_of_failures(job, mode, ranks, share
         expected = reference.train(steps)[0]
     for result in results:
         assert_weights(result["weights"], expected)
+
+
+@pytest.mark.parametrize(
+    ("mode", "ranks"),
+    [
+        ("plain", 1),
+        pytest.param("fsdp", 2, marks=pytest.mark.chaos),
+        pytest.param("tp", 2, marks=pytest.mark.chaos),
+    ],
+)
+def test_parquet_shards_are_committed_exactly_once(job, mode, ranks):
+    pytest.importorskip("datasets")
+    from pyarrow import parquet, table
+
+    bounds = [0, 70, 75, 130, 161, 200, 233, 240, 288]
+    for first, end in pairwise(bounds):
+        parquet.write_table(table({"id": range(first, end)}), job.directory / f"{first}.parquet", 16)
+    survivor = job.start("parquet_stream", 0, ranks, mode=mode)
+    victim = job.start("parquet_stream", 1, ranks, mode=mode, dies=True)
+    job.wait(victim[-1:])
+    assert victim[-1].code == -9, job.logs()
+    job.kill(victim)
+    results = job.results(survivor + job.start("parquet_stream", 1, ranks, mode=mode))
+
+    steps = []
+    for step in range(results[0]["steps"]):
+        files = job.directory.glob(f"samples-{step}-*-{'0' if mode == 'tp' else '*'}")
+        steps.append([sample for file in files for sample in json.loads(file.read_text())])
+    assert sorted(sample for step in steps[:12] for sample in step) == list(range(288))
+    expected = reference.train([[sample % reference.SAMPLES for sample in step] for step in steps])[0]
+    for result in results:
+        assert_weights(result["weights"], expected)
+
+
+def commits_of(result):
+    return [attempt["committed"] for attempt in result["attempts"]]
+
+
+@pytest.mark.parametrize(
+    ("mode", "ranks"),
+    [
+        ("plain", 2),
+        ("fsdp", 2),
+        pytest.param("ddp", 2, marks=pytest.mark.chaos),
+        pytest.param("plain", 1, marks=pytest.mark.chaos),
+    ],
+)
+def test_a_replica_with_nonfinite_gradients_is_left_out_of_the_average(job, mode, ranks):
+    results = job.run("nonfinite", 2, ranks, mode=mode, poisoned=[1, 2])
+    taken = [[each["samples"] for each in result["attempts"] if each["committed"]] for result in results]
+    steps = [
+        [sample for rank in (taken[:ranks] if step in (1, 2) else taken) for sample in rank[step]]
+        for step in range(4)
+    ]
+    for result in results:
+        assert commits_of(result) == [True, False, True, True, True]
+        assert_weights(result["weights"], reference.train(steps)[0])
+    assert "Replica 1 has non-finite gradients in step 2" in job.logs()
+
+
+def test_a_fixed_global_batch_is_retried_after_nonfinite_gradients(job):
+    for result in job.run("nonfinite", 2, mode="plain", poisoned=[1], global_batch_size=6):
+        assert commits_of(result) == [True, False, True, True, True]
+        assert_weights(result["weights"], in_order(4))
+
+
+def test_warn_only_logs_nonfinite_gradients(job):
+    for result in job.run("nonfinite", 2, mode="plain", poisoned=[1], steps=2, on_nonfinite="warn"):
+        assert commits_of(result) == [True, True] and torch.tensor(result["weights"]).isnan().any()
+    assert "Replica 1 has non-finite gradients in step 1" in job.logs()
+
+
+def test_overflows_reach_the_grad_scaler_until_one_replica_keeps_causing_them(job):
+    first, second = job.run("nonfinite", 2, mode="plain", poisoned=[1, *range(3, 11)], steps=11, scaled=True)
+    halvings = [16 - int(math.log2(each["scale"])) for each in first["attempts"]]
+    assert halvings == [0, 1, 1, 2, 3, 4, 5, 6, 7, 7, 7, 7]
+    assert commits_of(first) == commits_of(second) == [True] * 9 + [False, True, True]
+    assert first["weights"] == second["weights"] and torch.tensor(first["weights"]).isfinite().all()
+
+
+def test_nonfinite_inputs_on_all_replicas_commit_nothing_and_spare_batch_norm(job):
+    assert job.run("nonfinite_batch_norm") == [[[True, False, False, True], True, [1.0, 0.0]]]
 
 
 @pytest.mark.parametrize("with_loader", [True, False])

@@ -1,0 +1,250 @@
+"""Reads the batches of an ``IterableDataset``, and commits the shard positions with the step."""
+
+from __future__ import annotations
+
+import base64
+import json
+import logging
+from contextlib import nullcontext
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+from torch.utils.data._utils.pin_memory import pin_memory
+
+from procguard.adapters.torch.batch_order import Place
+from procguard.adapters.torch.batch_schedule import BatchSchedule, batch_order
+from procguard.adapters.torch.loop import loop_of
+from procguard.adapters.torch.seeding import derived_seed, seeded
+from procguard.adapters.torch.shard_readers import Key, ShardReaders
+from procguard.adapters.torch.shards import Shards
+from procguard.adapters.torch.stream_exchange import Update, exchange
+from procguard.adapters.torch.stream_plan import Cursor, Position, Report, StepPlan
+from procguard.errors import ProcGuardError, UsageError
+
+SHARD_STRIDE = 10**9
+"""Error reports identify a sample as its shard times this, plus its position in the shard."""
+
+_log = logging.getLogger(__name__)
+
+
+class StreamSchedule(BatchSchedule):
+    """A schedule whose epochs follow the committed position of a stream."""
+
+    _committed: tuple[int | None, Position] = (0, Position())
+    """The step that starts at this position, or None for whichever step comes next."""
+    _pending: tuple[int, Position] | None = None
+
+    def committed(self) -> tuple[int | None, Position]:
+        """Return the position after the last committed step, with the number of the step that follows."""
+        manager: Any = self.manager
+        pending = self._pending
+        if pending is not None and pending[0] == manager.state_dict()["step"]:
+            self._committed = pending
+        return self._committed
+
+    def propose(self, position: Position) -> None:
+        """Set the position that applies if the current step commits."""
+        self._pending = self.manager.current_step() + 1, position
+
+    def restore(self, step: int | None, position: Position) -> None:
+        """Replace the committed position."""
+        self._committed, self._pending = (step, position), None
+
+    @property
+    def epoch(self) -> int:
+        return self.committed()[1].epoch
+
+    @property
+    def step_ends_epoch(self) -> bool:
+        return self._pending is not None and self._pending[1].epoch > self._committed[1].epoch
+
+    @property
+    def samples_per_epoch(self) -> int | None:
+        return None
+
+    def _enter_step(self) -> None:
+        manager: Any = self.manager
+        manager.finish_healing()  # the position must be current before any sample is read
+        self.restore(*self.committed())
+        super()._enter_step()
+
+
+class StreamSource:
+    """Loads the batches that ``sampler`` assigns. The arguments are those of ``ElasticLoader``."""
+
+    def __init__(
+        self,
+        manager: Any,
+        loader: DataLoader[Any],
+        seeds: bool,
+        *,
+        shuffle_buffer: int,
+        open_shards: int | None,
+        seed: int,
+        batches_per_step: int,
+        group_rank: int | None,
+        group_world_size: int | None,
+        global_batch_size: int | None,
+    ) -> None:
+        for name, value, least in (("shuffle_buffer", shuffle_buffer, 0), ("open_shards", open_shards, 1)):
+            if value is not None and (not isinstance(value, int) or value < least):
+                raise UsageError(f"{name} is {value!r}; use an integer of at least {least}")
+        if loader.batch_size is None and global_batch_size is not None:
+            raise UsageError("global_batch_size counts samples, so it requires the DataLoader's batch_size")
+        self._manager, self._loader, self._seeds, self._open_shards = manager, loader, seeds, open_shards
+        self._shards = Shards(loader.dataset, seed, shuffle_buffer)
+        self._layout = f"{self._shards.count} shards, shuffle_buffer={shuffle_buffer}, seed={seed}"
+        order = batch_order(
+            1, loader.batch_size or 1, batches_per_step, group_rank, group_world_size, False, seed
+        )
+        description = f", stream of {self._layout}, open_shards={open_shards}"
+        self.sampler = StreamSchedule(manager, order, global_batch_size, description)
+        self._placeholders = self._shards.probe()
+        self._readers = ShardReaders(self._shards, loader)
+        self._samples: dict[int, tuple[int, Any]] = {}
+        """This rank's samples with their identifiers, by their number in the step."""
+        self._filled_in = 0
+        loop = loop_of(manager)
+        loop.streams += 1
+        manager.register_state_dict_fn(f"stream {loop.streams}", self.load_state_dict, self.state_dict)
+
+    def read(self, place: Place) -> Any:
+        """Return a batch of the current step. The first call in a step is a collective."""
+        step = self._manager.steps_begun()
+        if self._filled_in != step:
+            self._filled_in, self._samples = step, {}
+            self._fill()
+        samples = [sample for _, sample in self._assigned(place)]
+        order = self.sampler.order
+        if len(samples) < order.batch_size:  # these gradients will not count
+            spare = self._placeholders
+            samples = [spare[(step + i) % len(spare)] for i in range(order.batch_size)]
+        # Some collate functions remove keys, and a retry needs the samples again.
+        samples = [sample.copy() if isinstance(sample, dict) else sample for sample in samples]
+        with seeded(derived_seed(order.seed, 0, order.number(place))) if self._seeds else nullcontext():
+            batch = self._loader.collate_fn(samples if self._loader.batch_size else samples[0])
+        return pin_memory(batch) if self._loader.pin_memory and torch.cuda.is_available() else batch
+
+    def identify(self, place: Place) -> list[int]:
+        """Return the identifiers of the samples in a batch."""
+        return [identifier for identifier, _ in self._assigned(place)]
+
+    def state_dict(self) -> dict[str, str]:
+        """Return the committed position as one string, so that its structure suits any checkpoint format."""
+        step, (epoch, opened, cursors) = self.sampler.committed()
+        encoded = [[*cursor[:-1], base64.b64encode(cursor.state).decode()] for cursor in cursors]
+        state = {"layout": self._layout, "step": step, "epoch": epoch, "opened": opened, "cursors": encoded}
+        return {"stream": json.dumps(state)}
+
+    def load_state_dict(self, state_dict: dict[str, str]) -> None:
+        """Restore the result of ``state_dict``. An empty dict restarts the stream at the next step."""
+        if state_dict == {}:
+            _log.warning("The loader state has no stream position; the stream starts from its beginning")
+            self.sampler.restore(None, Position())
+            return
+        try:
+            state = json.loads(state_dict["stream"])
+            cursors = [Cursor(*each[:-1], base64.b64decode(each[-1])) for each in state["cursors"]]  # type: ignore[call-arg]
+            layout, step = state["layout"], state["step"]
+            position = Position(state["epoch"], state["opened"], tuple(cursors))
+        except (KeyError, TypeError, ValueError) as error:
+            raise UsageError(
+                f"not the state of a streaming loader: {error!r} in {state_dict!r:.200}"
+            ) from None
+        if layout != self._layout:
+            raise UsageError(
+                f"the saved position is for a stream with {layout}, but this one has {self._layout}; use the "
+                "same settings, or call loader.load_state_dict({}) to start the stream from its beginning"
+            )
+        self.sampler.restore(step, position)
+
+    def _assigned(self, place: Place) -> list[tuple[int, Any]]:
+        numbers = self._numbers(place) if self.sampler.contributes else ()
+        return [self._samples[number] for number in numbers if number in self._samples]
+
+    def _numbers(self, place: Place) -> range:
+        """Number the samples of the step so that those of one rank are consecutive and need few shards."""
+        order, shares = self.sampler.order, self.sampler.step_shares
+        batch = (order.group_rank * len(shares) + place.share - shares.start) * order.batches_per_step
+        return range((batch + place.part) * order.batch_size, (batch + place.part + 1) * order.batch_size)
+
+    def _fill(self) -> None:
+        manager, order = self._manager, self.sampler.order
+        size = len(self.sampler.step_shares) * order.share_size
+        lanes = min(size, self._open_shards or size // order.batch_size)
+        plan = self._plan(lanes, size)
+        places = [
+            Place(share, part) for share in self.sampler.own_shares for part in range(order.batches_per_step)
+        ]
+        own = {number for place in places for number in self._numbers(place)}
+        used: set[Key] = set()
+        empty_rounds = 0
+        while True:
+            try:
+                updates = {} if plan is None else self._read_round(plan, own, used)
+            except Exception as error:
+                self._readers.reset()
+                manager.report_error(ProcGuardError(f"reading the stream failed: {error!r}"))
+                exchange(manager, order.group_world_size, lanes, {})  # releases this replica's other ranks
+                raise
+            merged = exchange(manager, order.group_world_size, lanes, updates)
+            if merged is None:  # the step has failed
+                return
+            if plan is not None and merged.keys() != plan.reads.keys():
+                manager.report_error(ProcGuardError("the replicas disagree on the position of the stream"))
+                plan = None
+            if plan is not None:
+                cursors = plan.position.cursors
+                plan.advance({lane: _report(cursors[lane], update) for lane, update in merged.items()})
+            if not any(update.is_short for update in merged.values()):
+                break
+            empty_rounds = 0 if any(update.count for update in merged.values()) else empty_rounds + 1
+            if empty_rounds > 2 * self._shards.count:
+                raise UsageError(f"{self._shards.name} had no samples in a whole epoch; make it restartable")
+        if plan is not None:
+            self.sampler.propose(plan.position)
+        self._readers.keep_only(used)
+
+    def _plan(self, lanes: int, size: int) -> StepPlan | None:
+        """Return None if this replica has not healed, and so does not know the position."""
+        step, position = self.sampler.committed()
+        current = self._manager.current_step()
+        if current != self._manager.state_dict()["step"]:
+            return None
+        if step not in (None, current):
+            error = UsageError(
+                f"the job is at step {current}, but the stream position is that of step {step}; save "
+                "loader.state_dict() with each checkpoint and restore it with loader.load_state_dict(). To "
+                "start the stream from its beginning, call loader.load_state_dict({})"
+            )
+            self._manager.report_error(UsageError(str(error)))
+            raise error
+        return StepPlan(position, self._shards.count, lanes, size)
+
+    def _read_round(self, plan: StepPlan, own: set[int], used: set[Key]) -> dict[int, Update]:
+        """Read the lanes that supply this rank. The owner of a lane's first sample publishes its update."""
+        epoch, _, cursors = plan.position
+        reads = {lane: numbers for lane, numbers in plan.reads.items() if not own.isdisjoint(numbers)}
+        for lane in reads:
+            self._readers.seek(epoch, cursors[lane])
+            used.add((epoch, cursors[lane].shard))
+        updates = {}
+        for lane, numbers in reads.items():
+            before = cursors[lane]
+            found, after = self._readers.read(epoch, before, len(numbers))
+            first = self._shards.index(epoch, before.shard) * SHARD_STRIDE
+            for number, (index, sample) in zip(numbers, found, strict=False):
+                if number in own:
+                    self._samples[number] = first + index, sample
+            if numbers[0] in own:
+                end = after or before
+                state = end.state if end.block != before.block else b""
+                is_short = len(found) < len(numbers)
+                updates[lane] = Update(len(found), is_short, after is None, end.block, end.offset, state)
+        return updates
+
+
+def _report(before: Cursor, update: Update) -> Report:
+    after = Cursor(before.shard, update.block, update.offset, update.state or before.state)
+    return Report(update.count, None if update.is_finished else after)

@@ -1,0 +1,255 @@
+"""Streaming data: each sample is committed exactly once, whatever happens to the replicas."""
+
+from __future__ import annotations
+
+import json
+import os
+from itertools import pairwise
+from random import Random
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed")
+
+from torch.utils.data import ChainDataset, DataLoader, IterableDataset  # noqa: E402
+
+from procguard.adapters.torch import ElasticLoader  # noqa: E402
+from procguard.adapters.torch.stream_plan import Position, Report, StepPlan  # noqa: E402
+from procguard.errors import UsageError  # noqa: E402
+from tests.adapters.torch.lockstep import Lockstep  # noqa: E402
+
+
+class Numbers(IterableDataset):
+    """Yields (epoch, shard, position). Like many datasets, it resets its state when it ends."""
+
+    reads = 0
+
+    def __init__(self, lengths, index=0):
+        self.lengths, self.index, self.num_shards = lengths, index, len(lengths)
+        self.position = self.epoch = 0
+
+    def shard(self, num_shards, index):
+        return type(self)(self.lengths, index)
+
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+    def __iter__(self):
+        while self.position < self.lengths[self.index]:
+            self.position += 1
+            Numbers.reads += 1
+            yield self.epoch, self.index, self.position - 1
+        self.position = 0
+
+
+def epoch_of(lengths, epoch):
+    return [(epoch, shard, i) for shard, length in enumerate(lengths) for i in range(length)]
+
+
+def assert_exactly_once(steps, lengths, epochs):
+    samples = [sample for step in steps for sample in step]
+    assert len(set(samples)) == len(samples)
+    for epoch in range(epochs):
+        assert sorted(each for each in samples if each[0] == epoch) == epoch_of(lengths, epoch)
+    for step, following in pairwise(steps):
+        assert max(step)[0] <= min(following)[0], "an epoch began before the previous one ended"
+
+
+def test_plans_use_each_sample_once_in_1000_schedules():
+    for seed in range(1000):
+        random = Random(seed)
+        lengths = [random.choice([0, 1, 5, 12]) for _ in range(random.randrange(8))] + [random.randint(1, 9)]
+        position, steps = Position(), []
+        while position.epoch < 2:
+            size = random.randint(1, 12)
+            plan, step = StepPlan(position, len(lengths), random.randint(1, min(size, 5)), size), {}
+            while plan.reads:
+                reports = {}
+                for lane, numbers in plan.reads.items():
+                    cursor = plan.position.cursors[lane]
+                    found = range(cursor.offset, lengths[cursor.shard])[: len(numbers)]
+                    step |= {
+                        n: (plan.position.epoch, cursor.shard, i)
+                        for n, i in zip(numbers, found, strict=False)
+                    }
+                    after = cursor._replace(offset=found.stop) if found.stop < lengths[cursor.shard] else None
+                    reports[lane] = Report(len(found), after)
+                plan.advance(reports)
+            assert sorted(step) == list(range(size)) and len(plan.position.cursors) <= 5
+            if random.random() < 0.8:
+                position = plan.position
+                steps.append(list(step.values()))
+        assert_exactly_once(steps, lengths, 2)
+
+
+def job_of(dataset, batch_size=2, workers=0, **options):
+    def loader(manager):
+        source = DataLoader(dataset, batch_size, collate_fn=list, num_workers=workers)
+        return ElasticLoader(manager, source, group_rank=0, group_world_size=1, **options)
+
+    return Lockstep(loader)
+
+
+@pytest.mark.parametrize("schedules", [40, pytest.param(1000, marks=pytest.mark.chaos)])
+def test_loaders_commit_each_sample_once(schedules):
+    """Real loaders, with kills, restarts, spares, failed collectives and commits that some replicas miss."""
+    for seed in range(schedules):
+        random = Random(seed)
+        lengths = [random.choice([0, 3, 8, 33]) for _ in range(random.randrange(4))] + [random.randint(1, 9)]
+        options = {
+            "global_batch_size": random.choice([None, 6, 10]),
+            "shuffle_buffer": random.choice([0, 1, 4]),
+            "open_shards": random.choice([None, 1, 2, 7]),
+            "seed": seed,
+        }
+        job, steps = job_of(Numbers(lengths), **options), []
+        while job.epoch < 2:
+            steps += filter(None, [job.random_step(random)])
+        assert_exactly_once(steps, lengths, 2)
+        if options["global_batch_size"]:
+            alone = job_of(Numbers(lengths), **options)
+            assert [alone.step([0]) for _ in steps] == steps, seed
+
+
+def test_a_survivor_resumes_shards_without_replaying_them():
+    job = job_of(Numbers([1000] * 2), 10, global_batch_size=20)
+    for _ in range(50):
+        job.step([0, 1])
+    before = Numbers.reads
+    assert job.step([0]) == [(0, shard, i) for shard in range(2) for i in range(500, 510)]
+    assert Numbers.reads - before <= 64
+
+
+def test_workers_and_shuffling_keep_the_order_reproducible():
+    options = {"global_batch_size": 6, "shuffle_buffer": 5}
+    inline, parallel = (job_of(Numbers([9, 14, 11, 2]), workers=n, **options) for n in (0, 2))
+    steps = [inline.step([0]) for _ in range(12)]
+    assert [parallel.step([0, 1] if step % 4 < 2 else [0]) for step in range(12)] == steps
+    assert_exactly_once(steps, [9, 14, 11, 2], 2)
+    first, second = ([each[1:] for step in half for each in step] for half in (steps[:6], steps[6:]))
+    assert first != second
+
+
+def test_a_checkpoint_needs_the_loader_state():
+    job = job_of(Numbers([9, 9]))
+    job.step([0])
+    saved = json.loads(json.dumps(job.replica(0).loader.state_dict()))
+    resumed, forgetful = job_of(Numbers([9, 9])), job_of(Numbers([9, 9]))
+    resumed.replica(0).step = forgetful.replica(0).step = 1
+    resumed.replica(0).loader.load_state_dict(saved)
+    assert resumed.step([0]) == job.step([0]) == [(0, 0, 2), (0, 0, 3)]
+    with pytest.raises(UsageError, match="load_state_dict"):
+        forgetful.step([0])
+    forgetful.replica(0).loader.load_state_dict({})
+    assert forgetful.step([0]) == [(0, 0, 0), (0, 0, 1)]
+    with pytest.raises(UsageError, match=r"2 shards.*3 shards"):
+        job_of(Numbers([9] * 3)).replica(0).loader.load_state_dict(saved)
+
+
+@pytest.mark.parametrize("workers", [0, 1])
+def test_reading_resumes_after_an_error_or_a_worker_crash(tmp_path, workers):
+    class Flaky(Numbers):
+        def __iter__(self):
+            for sample in super().__iter__():
+                if sample[2] == 70 and not (tmp_path / "failed").exists():
+                    (tmp_path / "failed").touch()
+                    if workers:
+                        os._exit(1)
+                    raise OSError("disk")
+                yield sample
+
+    job, steps, errors = job_of(Flaky([100]), 10, workers), [], 0
+    while not job.epoch:
+        try:
+            steps.append(job.step([0]))
+        except (OSError, RuntimeError):
+            errors += 1
+    assert errors == 1
+    assert_exactly_once(steps, [100], 1)
+
+
+class Countdown:
+    def __init__(self, left):
+        self.left = left
+
+    def __next__(self):
+        if not self.left:
+            raise StopIteration
+        self.left -= 1
+        return self.left
+
+    def __iter__(self):
+        return self
+
+    def state_dict(self):
+        return {"left": self.left}
+
+    def load_state_dict(self, state):
+        self.left = state["left"]
+
+
+class StateInIterator(IterableDataset):
+    def __iter__(self):
+        return Countdown(40)
+
+
+@pytest.mark.filterwarnings("ignore:.set_vital. is deprecated")
+def test_chained_datasets_with_stateful_iterators_in_a_stateful_data_loader():
+    stateful = pytest.importorskip("torchdata.stateful_dataloader").StatefulDataLoader
+    source = stateful(ChainDataset([StateInIterator(), StateInIterator()]), 4, collate_fn=list)
+    job = Lockstep(lambda manager: ElasticLoader(manager, source, global_batch_size=8))
+    samples = [sample for step in range(10) for sample in job.step([0, 1] if step < 9 else [0])]
+    assert sorted(samples) == sorted([*range(40)] * 2) and job.epoch == 1
+    indexed = stateful(range(8), 4, shuffle=True, collate_fn=list)
+    samples = Lockstep(lambda manager: ElasticLoader(manager, indexed)).step([0, 1])
+    assert sorted(samples) == list(range(8)) != samples
+
+
+class UpdatedLate(Numbers):
+    def __iter__(self):
+        while self.position < self.lengths[self.index]:
+            yield torch.tensor([self.position])
+            self.position += 1
+
+
+class Unsendable(Numbers):
+    def state_dict(self):
+        return {"file": object()}
+
+
+@pytest.mark.parametrize(
+    ("dataset", "options", "named"),
+    [
+        (UpdatedLate([30]), {}, "UpdatedLate.*before each yield"),
+        (Unsendable([30]), {}, "Unsendable.*file"),
+        (Numbers([0, 0]), {}, "no samples"),
+        (Numbers([3]), {"open_shards": 0}, "open_shards is 0"),
+        (Numbers([3]), {"shuffle_buffer": -1}, "shuffle_buffer is -1"),
+        (range(3), {"shuffle_buffer": 8}, "shuffle=True"),
+    ],
+)
+def test_a_stream_that_cannot_resume_is_rejected(dataset, options, named):
+    with pytest.raises(UsageError, match=named):
+        job_of(dataset, **options).replica(0)
+
+
+@pytest.mark.parametrize("fixed", [None, 4])
+@pytest.mark.parametrize("dataset", [Numbers([12]), epoch_of([12], 0)])
+def test_a_bad_batch_is_named_or_skipped(dataset, fixed):
+    for skips in (False, True):
+        job = job_of(dataset, global_batch_size=fixed, skip_bad_batches=skips)
+        job.step([0, 1])
+        job.bad = {2: "samples 4, 5 fail"}
+        if skips:
+            assert job.step([0, 1]) == [(0, 0, 6), (0, 0, 7)] and job.weights == [0, 1]
+            job.bad = {}
+            assert job.step([0, 1]) == epoch_of([12], 0)[8:]
+        else:
+            with pytest.raises(UsageError, match=r"samples 4, 5.*skip_bad_batches"):
+                job.step([0, 1])
