@@ -294,6 +294,29 @@ def parquet_stream(mode, dies=False):
     return result
 
 
+def short_run(waits_for=0, dies=False):
+    """Train three steps from scratch. Return the step, or the error that prevented training."""
+    from procguard.errors import JobFinished
+
+    manager = Manager(ProcessGroupGloo(), len, dict, 1, use_async_quorum=False)
+    for each in range(waits_for):
+        Path(f"joined {replica()}").touch()
+        await_file(f"joined {each}")
+    try:
+        while manager.current_step() < 3:
+            manager.start_quorum()
+            manager.allreduce(torch.ones(1)).wait()
+            manager.should_commit()
+            if dies and manager.current_step() == 2:
+                manager.start_quorum()
+                time.sleep(1)  # lets a heartbeat report the step
+                os.kill(os.getpid(), signal.SIGKILL)
+    except JobFinished as error:
+        return str(error)
+    manager.shutdown()
+    return manager.current_step()
+
+
 def resumable(steps, with_loader):
     """Resume from a sharded checkpoint if there is one, train, and save."""
     model = distribute(Net(seed=int(Path("checkpoint").exists())), "fsdp")
