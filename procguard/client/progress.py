@@ -16,13 +16,15 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from procguard.client.step_reports import StepReports
+from procguard.env import WorkerSettings
+from procguard.errors import ConfigError
 from procguard.wire.messages import Phase
 
 if TYPE_CHECKING:
     from procguard.client.step.train_state import Phases
 
 KEEP_ALIVE_INTERVAL_S = 0.1
-_PAUSES = (Phase.QUORUM, Phase.HEAL, Phase.PAUSED)
+_PAUSES = frozenset({Phase.QUORUM, Phase.HEAL, Phase.PAUSED})
 
 _log = logging.getLogger(__name__)
 
@@ -77,7 +79,10 @@ class Supervisors:
         self.managers: set[weakref.ref[ManagerProgress]] = set()
         self.has_progressed = False
         """Set by Managers, and cleared by the thread."""
-        self._has_guard = bool(os.environ.get("PROCGUARD_GUARD"))
+        try:
+            self._has_guard = WorkerSettings.read().guard is not None
+        except ConfigError:  # raised again by the first heartbeat, if the program sends any
+            self._has_guard = True
         self._pauses: set[object] = set()
         self._thread: threading.Thread | None = None
 
@@ -133,7 +138,7 @@ class Supervisors:
     def tick(self) -> None:
         """Send the guard a heartbeat if the program has progressed, paused or is waiting for peers."""
         has_progressed, self.has_progressed = self.has_progressed, False
-        if has_progressed or self._pauses or any(each.is_waiting for each in self._managers()):
+        if has_progressed or self._pauses or any(each.phase is Phase.COLLECTIVE for each in self._managers()):
             _heartbeat().keep_alive(may_begin=False)
 
 
@@ -141,7 +146,7 @@ class ManagerProgress:
     """Connects a Manager to the supervisors. In a forked child, the lighthouse is left out."""
 
     def __init__(self, phases: Phases) -> None:
-        self.phases, self.is_waiting = phases, False
+        self.phases, self.phase = phases, Phase.COMPUTE
         supervisors = self._supervisors = _supervisors(os.getpid())
         self._key = weakref.ref(self, supervisors.remove)
         supervisors.managers.add(self._key)
@@ -159,9 +164,12 @@ class ManagerProgress:
 
     def enter(self, phase: Phase) -> None:
         """Record a sign of progress. ``procguard-run`` also times collectives, to detect a hung job."""
-        supervisors = self._supervisors
-        supervisors.has_progressed, self.is_waiting = True, phase is Phase.COLLECTIVE
-        supervisors.set_paused(self._key, phase in _PAUSES and self._key in supervisors.managers)
+        self._supervisors.has_progressed = True
+        last, self.phase = self.phase, phase
+        if phase in _PAUSES or last in _PAUSES:
+            self._supervisors.set_paused(
+                self._key, phase in _PAUSES and self._key in self._supervisors.managers
+            )
 
     def close(self) -> None:
         """After the last Manager, expect no progress until the next report."""
