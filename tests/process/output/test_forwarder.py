@@ -9,10 +9,10 @@ import subprocess
 import sys
 
 import pytest
-from procguard.guard.output import forwarder
 
 from procguard.core import ProcessManager
 from procguard.process.health.process_tree import ProcessTree
+from procguard.process.output import forwarder
 from tests.guard.programs import until
 
 

@@ -6,10 +6,10 @@ import os
 import shutil
 
 import pytest
-from procguard.guard.output import open_log
 
 from procguard.core import ProcessManager
 from procguard.process.log_file import LogFile
+from procguard.process.output import open_log
 from tests.guard.programs import until
 
 LIMIT = 16 << 10
