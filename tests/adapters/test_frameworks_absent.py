@@ -11,7 +11,8 @@ from tests.client.fakes import DEADLINE_S
 
 
 @pytest.mark.parametrize(
-    ("adapter", "absent"), [("lightning", "lightning"), ("transformers", "accelerate transformers")]
+    ("adapter", "absent"),
+    [("lightning", "lightning"), ("accelerate", "accelerate"), ("transformers", "accelerate transformers")],
 )
 def test_an_absent_one(adapter: str, absent: str) -> None:
     """As a machine without them would say it."""
@@ -24,6 +25,7 @@ def test_an_absent_one(adapter: str, absent: str) -> None:
     [
         ("lightning", "2.5.6", "Lightning >=2.6,<3"),
         ("lightning", "3.0.0", "Lightning >=2.6,<3"),
+        ("accelerate", "1.2.1", "Accelerate >=1.3,<2"),
         ("transformers", "4.57.1", "Transformers 5"),
         ("transformers", "6.0.0.dev0", "Transformers 5"),
     ],

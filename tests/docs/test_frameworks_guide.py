@@ -14,7 +14,7 @@ from tests.lighthouse.running import Lighthouse
 pytestmark = pytest.mark.filterwarnings("ignore")  # the frameworks have many to give
 
 
-@pytest.mark.parametrize("number", [1, 2], ids=["lightning", "transformers"])
+@pytest.mark.parametrize("number", [1, 2, 3], ids=["lightning", "transformers", "accelerate"])
 def test_a_script(
     number: int, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -22,7 +22,7 @@ def test_a_script(
     if find_spec(package) is None:
         pytest.skip(f"{package} is not installed: pip install 'procguard[{package}]'")
     common, *scripts = code_blocks("docs/guides/frameworks.md", "python")
-    assert len(scripts) == 2
+    assert len(scripts) == 3
     (tmp_path / "train.py").write_text(common + scripts[number - 1])
     monkeypatch.chdir(tmp_path)
     with Lighthouse("--port=0").listening() as running:

@@ -1,9 +1,7 @@
 """ProcGuard for Lightning: ``Trainer(strategy=ProcGuardStrategy(min_replica_size=2))``.
 
-The ``Trainer`` stays as it is, and so does the ``LightningModule``. Each replica is a process with a Trainer
-of its own, of one device. ``strategy`` has what the Trainer calls; open it first. ``internals`` has
-Lightning's private names, ``train_loader`` is about what its loops iterate over, ``checkpoint_file``
-about how a checkpoint comes to the disk.
+``strategy`` implements the training step, and ``ranks`` the collectives and sharding within a replica. Only
+``internals`` uses Lightning's private names.
 """
 
 from __future__ import annotations

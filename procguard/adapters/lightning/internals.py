@@ -14,12 +14,14 @@ from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
+from lightning.fabric.utilities.init import _materialize_distributed_module
 from lightning.pytorch.callbacks import BaseFinetuning, ModelCheckpoint, Timer
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.loggers.csv_logs import ExperimentWriter
 from lightning.pytorch.loops.loop import _Loop
+from lightning.pytorch.loops.optimization.automatic import Closure
 from lightning.pytorch.loops.progress import _BaseProgress
-from lightning.pytorch.strategies import SingleDeviceStrategy
+from lightning.pytorch.strategies import ParallelStrategy, SingleDeviceStrategy
 
 from procguard.adapters.lightning.checkpoint_file import OURS, WholeFiles
 
@@ -32,15 +34,28 @@ METRICS = "callback_metrics"
 """In what heals others, the last ones: of a validation that the newcomer was not there for."""
 
 
-class BaseStrategy(SingleDeviceStrategy):
-    """Gives public names to the private parts of ``Strategy``."""
+class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
+    """Gives public names to the private parts of ``Strategy``.
+
+    Lightning accepts compiled modules only with the first base, and divides evaluation data only with the
+    second.
+    """
 
     _checkpoint_io: Any
 
     def use_device(self, device: Any) -> None:
         self._root_device = device
 
+    def use_mesh(self, mesh: Any) -> None:
+        self.lightning_module._device_mesh = mesh
+
+    def materialize(self) -> None:
+        """Allocate and initialize a model that was sharded on the meta device."""
+        _materialize_distributed_module(self.model, self.root_device)
+
     def _setup_model(self, model: Any) -> Any:
+        if self._layer_sync is not None and self.world_size > 1:
+            model = self._layer_sync.apply(model)
         return self.wrap_model(model)
 
     @property
@@ -203,6 +218,12 @@ class TrainingLoops:
         batch_idx = self._epoch.batch_idx - ahead
         arguments = self._epoch._build_kwargs({}, batch, batch_idx)
         self._epoch.automatic_optimization._make_closure(arguments, optimizer, batch_idx)()
+
+    def accumulate_within(self, batch: Any, optimizer: Any) -> Any:
+        """Add the gradients of a batch that Lightning does not count, and return its loss."""
+        loop = self._epoch.automatic_optimization
+        arguments = self._epoch._build_kwargs({}, batch, self._epoch.batch_idx)
+        return Closure(loop._make_step_fn(arguments), loop._make_backward_fn(optimizer))()
 
     def _counters(self) -> dict[str, Any]:
         found = {name: _numbers(progress) for name, progress in self._progress.items()}

@@ -7,38 +7,44 @@ steps that count.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
+from itertools import repeat
 from typing import Any
 
-import torch
-from lightning.pytorch.utilities.rank_zero import rank_zero_only
-
 from procguard.adapters.lightning.checkpoint_file import OURS, is_written
-from procguard.adapters.lightning.internals import METRICS, BaseStrategy, TrainingLoops, share_folder
+from procguard.adapters.lightning.internals import METRICS, TrainingLoops, share_folder
+from procguard.adapters.lightning.ranks import ReplicaStrategy
 from procguard.adapters.lightning.refusals import COUNTED_IN_BATCHES, refuse_what_cannot_work
 from procguard.adapters.lightning.train_loader import TrainLoader
-from procguard.adapters.torch import DistributedDataParallel, ElasticLoader, Manager
+from procguard.adapters.torch import Manager
+from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.trainer_manager import (
     PATIENCE,
     CheckpointWriter,
     Succession,
     evaluation,
-    join_for_trainer,
     resume,
     warn_of_nothing_saved,
 )
+from procguard.adapters.torch.trainer_replica import TrainerReplica, loader_options, reject_accumulation
+from procguard.adapters.torch.whole_tensors import gather, is_sharded
 from procguard.errors import UsageError
+
+DATA = "procguard_data"
+"""In a checkpoint, the position of each training data loader."""
 
 
 class _StepVoided(Exception):
     """The gradients are not to be applied. Raised through the optimizer, which has changed nothing yet."""
 
 
-class ProcGuardStrategy(BaseStrategy):
-    """A fault-tolerant Lightning strategy. Each replica is one process with its own ``Trainer``.
+class ProcGuardStrategy(ReplicaStrategy):
+    """A fault-tolerant Lightning strategy. Each replica is one process, or one ``torchrun`` job.
+
+    The ranks of a replica average their gradients, or shard the model if ``configure_model`` applies
+    ``fully_shard``.
 
     Example::
 
@@ -49,18 +55,31 @@ class ProcGuardStrategy(BaseStrategy):
         min_replica_size: The minimum number of replicas required to commit a step.
         pg: The process group. Defaults to NCCL on a GPU and Gloo otherwise.
         seed: The seed for shuffling. It must be the same on all replicas.
+        global_batch_size: Samples per step over all replicas, however many are alive. It replaces
+            ``accumulate_grad_batches``, and Lightning counts one batch per step.
+        seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
+            on which rank computes it.
+        loader: Additional ``ElasticLoader`` arguments, such as ``shuffle_buffer``.
         **manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
     """
 
     strategy_name = "procguard"
 
-    def __init__(self, min_replica_size: int = 1, *, pg: Any = None, seed: int = 0, **manager: Any) -> None:
-        super().__init__()
-        self._min_replica_size = min_replica_size
-        self._pg = pg
+    def __init__(
+        self,
+        min_replica_size: int = 1,
+        *,
+        pg: Any = None,
+        seed: int = 0,
+        global_batch_size: int | None = None,
+        seed_micro_batches: bool = False,
+        loader: dict[str, Any] | None = None,
+        **manager: Any,
+    ) -> None:
+        data = loader_options(global_batch_size, seed_micro_batches, loader)
+        super().__init__(TrainerReplica(manager | {"min_replica_size": min_replica_size, "pg": pg}, data))
         self._seed = seed
-        self._arguments = manager
-        self._devices: list[torch.device] | None = None
+        self._has_global_batch = self._replica.global_batch_size is not None
         self._manager: Manager | None = None
         self._loops: TrainingLoops
         self._writer: CheckpointWriter
@@ -81,53 +100,31 @@ class ProcGuardStrategy(BaseStrategy):
 
     # --- before and after ---------------------------------------------------------------------------
 
-    @property
-    def parallel_devices(self) -> list[torch.device] | None:
-        """Those that the Trainer chose."""
-        return self._devices
-
-    @parallel_devices.setter
-    def parallel_devices(self, devices: list[torch.device]) -> None:
-        if len(devices) != 1:
-            raise UsageError(
-                f"ProcGuardStrategy supports one device per replica (got {len(devices)}); start one process "
-                "per device, with Trainer(devices=[k])"
-            )
-        self._devices = devices
-        self.use_device(torch.device(devices[0]))
-
     def setup_environment(self) -> None:
         super().setup_environment()
         trainer = self._trainer
         share_folder(trainer)
         if not trainer.training:
             return
-        if int(os.environ.get("WORLD_SIZE", "1")) > 1:
-            raise UsageError(
-                "ProcGuardStrategy supports one process per replica (WORLD_SIZE=1); start replicas without "
-                "torchrun"
-            )
         if not self.lightning_module.automatic_optimization:
             raise UsageError(
                 "ProcGuardStrategy requires automatic_optimization=True to retry uncommitted steps; for "
                 "manual optimization, see docs/guides/custom-loop.md"
             )
         refuse_what_cannot_work(trainer)
+        parts = trainer.accumulate_grad_batches
+        reject_accumulation(self._replica.global_batch_size, "accumulate_grad_batches", parts)
         self._loops = TrainingLoops(trainer)
-        self._manager = join_for_trainer(
-            self._heal,
-            self._loops.healing_state,
-            self.root_device,
-            self._min_replica_size,
-            self._pg,
-            each_its_own=["callbacks", METRICS],
-            **self._arguments,
+        self._manager = self._replica.join(
+            self._heal, self._loops.healing_state, self.root_device, ["callbacks", METRICS]
         )
+        loop_of(self._manager).has_scaler = getattr(self.precision_plugin, "scaler", None) is not None
         self._writer = CheckpointWriter(self._manager, self._is_written, self._take_rank)
         self._loops.validate_within(partial(evaluation, self._manager, self.root_device))
 
     def wrap_model(self, model: Any) -> Any:
-        return model if self._manager is None else DistributedDataParallel(self._manager, model)
+        self._replica.synchronize(model)
+        return model if self._manager is None else self._replica.wrap(self._manager, model)
 
     def on_train_start(self) -> None:
         """Go on in the data where the checkpoint was, if there was one."""
@@ -140,6 +137,8 @@ class ProcGuardStrategy(BaseStrategy):
             batches = -(-self._loops.epochs_done * order.dataset_size // order.share_size)
             saved = {OURS: {"step": self._trainer.global_step, "batches_committed": batches}}
         resume(self.manager, saved[OURS])
+        for each, position in zip(self._loaders, saved.get(DATA) or repeat({}), strict=False):
+            each.loader.load_state_dict(position)
 
     def _stop_all(self) -> None:
         self.manager.request_stop("job", "the Trainer's time limit was reached")
@@ -159,12 +158,21 @@ class ProcGuardStrategy(BaseStrategy):
         if not self._trainer.training:
             return dataloader  # each replica validates on all there is, and finds the same
         parts = self._trainer.accumulate_grad_batches
-        elastic = ElasticLoader(self.manager, dataloader, seed=self._seed, batches_per_step=parts)
+        elastic = self._replica.loader(self.manager, dataloader, self._seed, parts)
+        if elastic.is_streaming and self._trainer.reload_dataloaders_every_n_epochs:
+            raise UsageError(
+                "reloading an IterableDataset loses its position; set reload_dataloaders_every_n_epochs=0"
+            )
         return TrainLoader(elastic, self._begin_epoch, self._before_batch, self._after_batch)
 
     def _begin_epoch(self) -> None:
         self._loaders = self._loops.loaders()  # new ones, where the Trainer is to reload them
         self._loops.do_not_read_ahead()
+        if self._has_global_batch and len(self._loaders) > 1:
+            raise UsageError(
+                f"global_batch_size requires one training data loader (got {len(self._loaders)}); combine "
+                "the datasets, for example with torch.utils.data.StackDataset"
+            )
 
     def _before_batch(self) -> None:
         if not self._is_repeating and not self.manager.is_in_step():
@@ -172,14 +180,10 @@ class ProcGuardStrategy(BaseStrategy):
 
     def _after_batch(self) -> None:
         """The quorum stands: who writes and logs, and does the epoch end with this step?"""
-        manager = self.manager
         self._writer.elect()
-        done = manager.batches_committed() + manager.num_participants()
-        epochs = min(each.loader.sampler.order.epochs_before(done) for each in self._loaders)
-        self._loops.tell_last(self._has_all_batches and epochs > self._loops.epochs_done)
-
-    def _take_rank(self, rank: int) -> None:
-        self.global_rank = rank_zero_only.rank = rank
+        epochs = min(each.epochs_after_step for each in self._loaders)
+        is_last_of_step = self._has_global_batch or self._has_all_batches
+        self._loops.tell_last(is_last_of_step and epochs > self._loops.epochs_done)
 
     @property
     def _has_all_batches(self) -> bool:
@@ -201,6 +205,8 @@ class ProcGuardStrategy(BaseStrategy):
             self._logged_replicas = replicas
 
     def backward(self, closure_loss: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        if self._has_global_batch:
+            closure_loss = closure_loss / self._loaders[0].loader.sampler.batches_in_step
         with nullcontext() if self._has_all_batches else self.model.no_sync():
             return super().backward(closure_loss, optimizer, *args, **kwargs)
 
@@ -211,7 +217,8 @@ class ProcGuardStrategy(BaseStrategy):
         try:
             while True:
                 try:
-                    return super().optimizer_step(optimizer, partial(self._vote, closure), model, **kwargs)
+                    vote = partial(self._vote, closure, optimizer)
+                    return super().optimizer_step(optimizer, vote, model, **kwargs)
                 except _StepVoided:
                     if self.manager.should_stop():  # nobody may ever come to another one
                         self._trainer.should_stop = True
@@ -222,8 +229,10 @@ class ProcGuardStrategy(BaseStrategy):
         finally:
             self._batch, self._is_repeating = None, False
 
-    def _vote(self, closure: Callable[[], Any]) -> Any:
-        loss = closure()
+    def _vote(self, closure: Callable[[], Any], optimizer: Any) -> Any:
+        loss, self._batch = closure(), None
+        while self._has_global_batch and loss is not None and not self._has_all_batches:
+            loss = self._loops.accumulate_within(self._loops.fetch(), optimizer)
         if loss is None:
             raise UsageError(
                 "training_step returned None, but the other replicas need its gradients; return a loss for "
@@ -268,7 +277,7 @@ class ProcGuardStrategy(BaseStrategy):
                 )
 
     def all_gather(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
-        """On a single device it returns what it was given, which is right for a validation."""
+        """Gather from the ranks of this replica, which together hold all evaluation data."""
         if self._manager is not None and self._trainer.training:
             raise UsageError(
                 "all_gather is not supported during training because replicas exchange only gradients. Use "
@@ -277,12 +286,12 @@ class ProcGuardStrategy(BaseStrategy):
         return super().all_gather(tensor, *args, **kwargs)
 
     def _begin_again(self, optimizer: Any) -> Any:
-        """Do all of the step but its last batch, which is returned."""
+        """Restart the step, and return the batch for Lightning's closure."""
         self._writer.flush()
         self._batch, ahead = None, self._trainer.accumulate_grad_batches
         while True:
             batch, ahead = self._loops.fetch(), ahead - 1
-            if self._has_all_batches:
+            if self._has_global_batch or self._has_all_batches:
                 return batch
             self._loops.accumulate(batch, ahead, optimizer)
 
@@ -290,20 +299,20 @@ class ProcGuardStrategy(BaseStrategy):
 
     def _heal(self, state: dict[str, Any]) -> None:
         self._loops.heal(state)
-        self._writer.clear()
-
-    @property
-    def is_global_zero(self) -> bool:
-        """Whether this replica writes checkpoints and logs. Another one takes over when it is gone."""
-        return self.global_rank == 0
+        self._writer.healed()
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
+        if is_sharded(self.lightning_module):
+            checkpoint = gather(checkpoint)
+        if self._replica.rank:
+            return
         if self._manager is None:
             super().save_checkpoint(checkpoint, filepath, storage_options)
             if not self.is_global_zero:
                 warn_of_nothing_saved(filepath)
             return
         checkpoint[OURS] = self._manager.state_dict()
+        checkpoint[DATA] = [each.loader.state_dict() for each in self._loaders]
         self._writer.save(
             filepath, partial(self.checkpoint_io.save_checkpoint, checkpoint, filepath, storage_options)
         )
@@ -311,14 +320,15 @@ class ProcGuardStrategy(BaseStrategy):
     def _is_taken(self, filepath: Any, exists: bool) -> bool:
         """Whether a checkpoint needs another name. Lightning asks the first replica alone, and the others
         would take that of an earlier training's."""
-        return str(filepath) in self._writer.requested or (exists and not self._is_written(filepath))
+        is_taken = str(filepath) in self._writer.requested or (exists and not self._is_written(filepath))
+        return bool(self.broadcast(is_taken))
 
     def _is_written(self, filepath: Any) -> bool:
         return is_written(filepath, self.manager.state_dict())
 
     def on_train_end(self) -> None:
         """See the last checkpoint written."""
-        self._writer.finish(self._arguments.get("timeout", PATIENCE))
+        self._writer.finish(self._replica.arguments.get("timeout", PATIENCE))
         self.checkpoint_io.teardown()  # or others would hear that we left while it writes in the background
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:

@@ -33,6 +33,14 @@ class TrainLoader:
     def dataset(self) -> Any:
         return self.loader.dataset
 
+    @property
+    def epochs_after_step(self) -> int:
+        """The number of complete epochs if the current step commits."""
+        sampler = self.loader.sampler
+        if self.loader.is_streaming:
+            return self.loader.epoch + sampler.step_ends_epoch
+        return sampler.order.epochs_before(sampler.step_shares.stop)
+
     def __iter__(self) -> TrainLoader:
         self._begin()
         return self

@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 import torch
+import torch.distributed as dist
 
 from procguard.adapters.torch.group import ProcessGroupGloo, ProcessGroupNCCL, TorchProcessGroup
 from procguard.client.manager import Manager
@@ -165,19 +166,37 @@ class CheckpointWriter:
     Args:
         is_written: whether a path holds a complete checkpoint of the current step.
         on_rank: receives the number of replicas ahead of this one. The replica with rank 0 writes and logs.
+        all_ranks: whether writing is a collective. All ranks of the replica must then make the same calls.
     """
 
     def __init__(
-        self, manager: Manager, is_written: Callable[[Any], bool], on_rank: Callable[[int], None]
+        self,
+        manager: Manager,
+        is_written: Callable[[Any], bool],
+        on_rank: Callable[[int], None],
+        *,
+        all_ranks: bool = False,
     ) -> None:
         self._manager, self._is_written, self._on_rank = manager, is_written, on_rank
+        self.all_ranks = all_ranks
         self.clear()
 
     def clear(self) -> None:
-        """Forget the previous step's checkpoints, because the training state has changed."""
+        """Forget the previous step's checkpoints, after a commit."""
         self.requested: set[str] = set()
         self.pending: dict[Any, Callable[[], None]] = {}
         self._succession: Succession | None = None
+
+    def healed(self) -> None:
+        """Never write the pending checkpoints. They stay listed, because other ranks may not have healed."""
+        self.requested, self._succession = set(), None
+
+    def agree(self, value: bool) -> bool:
+        """Return whether a value is true on all ranks that write together."""
+        values = [value] * (dist.get_world_size() if self.all_ranks else 1)
+        if self.all_ranks:
+            dist.all_gather_object(values, value)
+        return all(values)
 
     def elect(self) -> None:
         """Take this replica's rank in the current quorum."""
@@ -185,9 +204,9 @@ class CheckpointWriter:
 
     def save(self, path: Any, write: Callable[[], None]) -> None:
         """Call ``write`` now, later or never, depending on the replicas ahead of this one."""
-        self._succession = self._succession or Succession(
-            self._manager, lambda: all(map(self._is_written, self.pending))
-        )
+        if self._succession is None:
+            self.pending = {}
+            self._succession = Succession(self._manager, lambda: all(map(self._is_written, self.pending)))
         self.requested.add(str(path))
         self.pending[path] = write
         self.flush()
@@ -198,7 +217,8 @@ class CheckpointWriter:
         Call before waiting for a quorum, and again before a commit, because a failure notification may arrive
         after the quorum that excludes the failed writer.
         """
-        if self.pending and self._succession is not None and self._succession.is_ours():
+        if self.pending and self.agree(self._succession is not None and self._succession.is_ours()):
+            assert self._succession is not None
             self._on_rank(0)
             self._succession.has_written = True
             pending, self.pending = self.pending, {}
@@ -209,10 +229,10 @@ class CheckpointWriter:
     def finish(self, timeout: timedelta) -> None:
         """Wait for the last checkpoint, and choose the replica that saves files after training."""
         succession = self._succession or Succession(self._manager)
-        if self.pending:
+        if self.pending and self._succession is not None:
             succession.await_writer(timeout)
-            self.flush()
-        self._on_rank(0 if succession.is_first_alive() else succession.rank)
+        self.flush()
+        self._on_rank(0 if self.agree(succession.is_first_alive()) else succession.rank)
 
 
 def is_there(path: Path) -> bool:

@@ -1,8 +1,7 @@
 """ProcGuard for Transformers: ``ProcGuardTrainer`` in the place of ``Trainer``, with the same arguments.
 
-Each replica is a process with a trainer of its own, of one device. ``trainer`` has what differs from
-Transformers' own; open it first. ``epochs`` ends epochs where the data does, ``internals`` has the private
-names of Transformers, ``weights`` is what a replica heals, ``refusals`` what cannot work.
+``trainer`` implements the training step, and ``epochs`` the epoch boundaries. Only ``internals`` uses the
+private names of Transformers.
 """
 
 from __future__ import annotations

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import shutil
-from contextlib import suppress
 from dataclasses import fields
 from functools import partial
 from pathlib import Path
@@ -19,11 +16,11 @@ from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import rotate_checkpoints
 
 from procguard.adapters.torch import ElasticLoader, Manager
-from procguard.adapters.torch.trainer_manager import PATIENCE, CheckpointWriter, is_there
+from procguard.adapters.torch.checkpoint_directory import staged
+from procguard.adapters.torch.trainer_manager import PATIENCE, CheckpointWriter
+from procguard.adapters.torch.trainer_replica import TrainerReplica
 from procguard.adapters.transformers.epochs import ToldBefore
 
-OURS = "procguard_state.json"
-"""The Manager's state, in a checkpoint."""
 COUNTED_FROM = ("_initial_global_step", "_globalstep_last_logged")
 """From where the trainer counts the steps over which it averages its losses."""
 OWN = {"is_local_process_zero", "is_world_process_zero", "stateful_callbacks"}
@@ -39,11 +36,17 @@ class BaseTrainer(Trainer):
 
     _manager: Manager | None = None
     _loader: ElasticLoader
+    _replica: TrainerReplica
     _writer: CheckpointWriter
     _own_folder: str | None = None
 
     def count_items(self, batches: list[Any], device: Any) -> Any:
         return self._get_num_items_in_batch(batches, device)
+
+    def count_work(self, inputs: Any) -> None:
+        """Count the operations and tokens of a batch that Trainer's loop does not see."""
+        self.current_flos += float(self.floating_point_ops(inputs))
+        self._track_num_input_tokens(inputs)
 
     def _prepare_for_training(
         self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: Any
@@ -73,25 +76,24 @@ class BaseTrainer(Trainer):
         if self.state.best_global_step:
             best = folder / f"checkpoint-{self.state.best_global_step}"
             is_being_written = self.state.best_global_step == self.state.global_step
-            if is_being_written or best.exists():
+            if is_being_written or self._writer.agree(best.exists()):
                 self.state.best_model_checkpoint = str(best)
         place = folder / f"checkpoint-{self.state.global_step}"
         self._writer.save(place, partial(self._write, model, trial, place))
 
     def _write(self, model: Any, trial: Any, place: Path) -> None:
-        """In a folder of this replica's own until it is whole: it may die, and others may write the same."""
-        folder = place.parent / f".procguard-{self.manager.replica_id()}"
-        shutil.rmtree(folder, ignore_errors=True)  # an earlier life has died in it
-        best, self._own_folder = self.state.best_model_checkpoint, str(folder)
-        try:
-            super()._save_checkpoint(model, trial)
-            self.state.best_model_checkpoint = best  # if it is this one, Trainer has named its present place
-            self.state.save_to_json(str(folder / place.name / TRAINER_STATE_NAME))
-            _publish(self.manager, folder / place.name, place)
-        finally:
-            self._own_folder = None
-            shutil.rmtree(folder, ignore_errors=True)
-        rotate_checkpoints(str(place.parent), self.args.save_total_limit, best, use_mtime=True)
+        best, leads = self.state.best_model_checkpoint, self._replica.rank == 0
+        with staged(self.manager, self._loader, place, all_ranks=self._writer.all_ranks) as directory:
+            self._own_folder = str(directory.parent)
+            try:
+                super()._save_checkpoint(model, trial)
+            finally:
+                self._own_folder = None
+            self.state.best_model_checkpoint = best  # Trainer may have set it to the staging directory
+            if leads:
+                self.state.save_to_json(str(directory / TRAINER_STATE_NAME))
+        if leads:
+            rotate_checkpoints(str(place.parent), self.args.save_total_limit, best, use_mtime=True)
         if self.args.push_to_hub:
             self._push_from_checkpoint(str(place))
 
@@ -106,7 +108,7 @@ class BaseTrainer(Trainer):
     def _finalize_training(self, *args: Any) -> Any:
         """Keep the last checkpoint beside the best one. By it the others know that it was written, and a
         training that was stopped goes on from it."""
-        self._writer.finish(self._arguments.get("timeout", PATIENCE))
+        self._writer.finish(self._replica.arguments.get("timeout", PATIENCE))
         limit, self.args.save_total_limit = self.args.save_total_limit, None
         try:
             return super()._finalize_training(*args)
@@ -117,26 +119,6 @@ class BaseTrainer(Trainer):
         """Unless it is the present one, whose checkpoint may be in the making."""
         if Path(self.state.best_model_checkpoint).name != f"checkpoint-{self.state.global_step}":
             super()._load_best_model()
-
-
-def _publish(manager: Manager, checkpoint: Path, place: Path) -> None:
-    """Move a checkpoint into place, unless another replica has done so."""
-    (checkpoint / OURS).write_text(json.dumps(manager.state_dict()))
-    if is_complete(manager, place):
-        return
-    with suppress(FileNotFoundError):
-        os.replace(place, checkpoint.with_name("of an earlier training"))
-    try:
-        os.replace(checkpoint, place)
-    except OSError:
-        if not is_complete(manager, place):  # by one that was faster
-            raise
-
-
-def is_complete(manager: Manager, place: Path) -> bool:
-    """Whether the checkpoint is there, and not an earlier training's."""
-    path = place / OURS
-    return is_there(place) and path.exists() and path.read_text() == json.dumps(manager.state_dict())
 
 
 def progress_of(trainer: Any) -> str:

@@ -15,9 +15,9 @@ def refuse_what_cannot_work(trainer: Any) -> None:
     args = trainer.args
     refused = (
         (
-            args.world_size > 1 or args.n_gpu > 1,
-            "ProcGuardTrainer supports one process with one device per replica; start replicas without "
-            "torchrun, each with its own CUDA_VISIBLE_DEVICES",
+            args.n_gpu > 1,
+            f"ProcGuardTrainer uses one device per process (got {args.n_gpu}); launch the replica with "
+            f"torchrun --nproc-per-node={args.n_gpu}, or set CUDA_VISIBLE_DEVICES",
         ),
         (
             trainer.is_deepspeed_enabled,
@@ -36,9 +36,9 @@ def refuse_what_cannot_work(trainer: Any) -> None:
             "set per_device_train_batch_size and gradient_accumulation_steps instead",
         ),
         (
-            args.train_sampling_strategy not in {"random", "sequential"},
+            args.train_sampling_strategy not in {"random", "sequential", "group_by_length"},
             f"train_sampling_strategy={args.train_sampling_strategy!r} is not supported because its batches "
-            "cannot be redistributed when replicas join or leave; use 'random' or 'sequential'",
+            "cannot be redistributed when replicas join or leave; use 'random' or 'group_by_length'",
         ),
     )
     for is_asked_for, why in refused:

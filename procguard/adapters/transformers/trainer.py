@@ -7,27 +7,26 @@ optimizer, the schedule, callbacks, ``global_step``) needs no change.
 
 from __future__ import annotations
 
-import json
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from procguard.adapters.torch import DistributedDataParallel, ElasticLoader, Manager
+from procguard.adapters.torch import Manager, MicroBatches
+from procguard.adapters.torch.checkpoint_directory import is_complete, resume_from
+from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.trainer_manager import (
     CheckpointWriter,
     Succession,
     evaluation,
-    join_for_trainer,
     resume,
     warn_of_nothing_saved,
 )
+from procguard.adapters.torch.trainer_replica import TrainerReplica, loader_options, reject_accumulation
 from procguard.adapters.transformers.epochs import Epochs
 from procguard.adapters.transformers.internals import (
-    OURS,
     BaseTrainer,
     Stopped,
-    is_complete,
     progress_of,
     take_over,
 )
@@ -45,7 +44,7 @@ NOT_ONCE = (
 
 
 class ProcGuardTrainer(BaseTrainer):
-    """A fault-tolerant ``transformers.Trainer``. Each replica is one process with its own trainer.
+    """A fault-tolerant ``transformers.Trainer``. Each replica is one process, or one ``torchrun`` job.
 
     Example::
 
@@ -56,9 +55,15 @@ class ProcGuardTrainer(BaseTrainer):
         *args: Passed to ``Trainer``.
         min_replica_size: The minimum number of replicas required to commit a step.
         replicas: The expected number of replicas, which determines the epoch length and the learning rate
-            schedule. Required unless ``TrainingArguments`` sets ``max_steps``.
+            schedule. Required unless ``TrainingArguments`` sets ``max_steps`` or you pass
+            ``global_batch_size``.
         pg: The process group. Defaults to NCCL on a GPU and Gloo otherwise.
         manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
+        global_batch_size: Samples per step over all replicas, however many are alive. It replaces
+            ``gradient_accumulation_steps``.
+        seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
+            on which rank computes it.
+        loader: Additional ``ElasticLoader`` arguments, such as ``shuffle_buffer``.
         **kwargs: Passed to ``Trainer``.
 
     Raises:
@@ -72,15 +77,22 @@ class ProcGuardTrainer(BaseTrainer):
         replicas: int | None = None,
         pg: Any = None,
         manager: dict[str, Any] | None = None,
+        global_batch_size: int | None = None,
+        seed_micro_batches: bool = False,
+        loader: dict[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        self._min_replica_size = min_replica_size
+        self._replica = TrainerReplica(
+            {"min_replica_size": min_replica_size, "pg": pg} | (manager or {}),
+            loader_options(global_batch_size, seed_micro_batches, loader),
+        )
         self._replicas = replicas
-        self._pg = pg
-        self._arguments = manager or {}
         self._reducer: Any = None
-        self._parts_left = 0
-        """Batches of this step that are still to come."""
+        self._batches: MicroBatches
+        self._upcoming: list[Any] = []
+        """The batches of this step that have not had their forward pass."""
+        self._is_nested = False
+        """Whether ``training_step`` was called by this class rather than by Trainer's loop."""
         self._writes = True
         super().__init__(*args, **kwargs)
 
@@ -94,17 +106,21 @@ class ProcGuardTrainer(BaseTrainer):
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """As ``Trainer.train``. ``max_steps`` counts committed steps."""
         refuse_what_cannot_work(self)
-        self._parts_left = 0
-        self._manager = join_for_trainer(
-            self._heal,
-            self._healing_state,
-            self.args.device,
-            self._min_replica_size,
-            self._pg,
-            each_its_own=[PROGRESS],
-            **self._arguments,
+        replica, parts = self._replica, self.args.gradient_accumulation_steps
+        reject_accumulation(replica.global_batch_size, "gradient_accumulation_steps", parts)
+        replica.connect_ranks(self.args.device)
+        if replica.ranks != self.args.world_size:
+            raise UsageError(
+                f"the replica has {replica.ranks} ranks, but TrainingArguments found {self.args.world_size}; "
+                "launch it with torchrun, and set use_cpu=True to train on CPUs"
+            )
+        self._upcoming = []
+        self._manager = manager = replica.join(self._heal, self._healing_state, self.args.device, [PROGRESS])
+        self._writer = CheckpointWriter(
+            manager, partial(is_complete, manager), self._take_rank, all_ranks=replica.ranks > 1
         )
-        self._writer = CheckpointWriter(self._manager, partial(is_complete, self._manager), self._take_rank)
+        # ElasticLoader divides the training data, which is the first that Trainer prepares.
+        self.accelerator.prepare_data_loader = lambda loader, *args, **kwargs: loader
         persistent = self.args.dataloader_persistent_workers
         # Those of an evaluation would draw on where the last one ended, and a replica that heals made fewer.
         self.args.dataloader_persistent_workers = False
@@ -112,7 +128,8 @@ class ProcGuardTrainer(BaseTrainer):
             return super().train(*args, **kwargs)
         finally:
             self.args.dataloader_persistent_workers = persistent
-            self._manager.shutdown()
+            vars(self.accelerator).pop("prepare_data_loader", None)
+            manager.shutdown()
             self._manager = self._reducer = None
             del self._writer
 
@@ -129,13 +146,19 @@ class ProcGuardTrainer(BaseTrainer):
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> tuple[Any, ...]:
         """One epoch for the whole training; ``Epochs`` tells of the real ones."""
-        parts = args.gradient_accumulation_steps
+        vars(self.accelerator).pop("prepare_data_loader", None)
+        replica, max_steps = self._replica, args.max_steps
         seed = args.seed if args.data_seed is None else args.data_seed
-        self._loader = ElasticLoader(self.manager, dataloader, seed=seed, batches_per_step=parts)
-        order, max_steps = self._loader.sampler.order, args.max_steps
-        steps_an_epoch = -(-order.dataset_size // (order.share_size * (self._replicas or 1)))
+        replica.inspect(self.model)
+        self._loader = replica.loader(self.manager, dataloader, seed, args.gradient_accumulation_steps)
+        order = self._loader.sampler.order
+        step_size = replica.global_batch_size or order.share_size * (self._replicas or 1)
+        if self._loader.is_streaming and max_steps <= 0:
+            raise UsageError("the length of a stream is unknown; set max_steps in TrainingArguments")
+        size = max_steps * step_size if self._loader.is_streaming else order.dataset_size
+        steps_an_epoch = -(-size // step_size)
         if max_steps <= 0:
-            if self._replicas is None:
+            if self._replicas is None and replica.global_batch_size is None:
                 raise UsageError(
                     "the epoch length depends on the number of replicas; pass replicas=N, or set max_steps "
                     "in TrainingArguments"
@@ -144,67 +167,88 @@ class ProcGuardTrainer(BaseTrainer):
         self.pop_callback(Epochs)
         self.callback_handler.callbacks.insert(0, Epochs(self, steps_an_epoch))
         self.manager.require_alike(f"trainer: {max_steps} steps")
-        samples = max_steps * order.share_size
-        return (
-            1,
-            max_steps,
-            order.dataset_size,
-            samples,
-            order.share_size,
-            max_steps * order.batches_per_step,
-            max_steps,
-        )
+        counted = replica.global_batch_size or order.share_size
+        return 1, max_steps, size, max_steps * counted, counted, max_steps * order.batches_per_step, max_steps
 
     def on_prepared(self, resume_from_checkpoint: Any) -> None:
-        # Its hooks on the parameters do all; the trainer is to see the model that it knows.
-        self._reducer = DistributedDataParallel(self.manager, self.model)
-        if resume_from_checkpoint is not None:
-            path, step = Path(resume_from_checkpoint, OURS), self.state.global_step
-            batches = step * (self._replicas or 1)  # of a checkpoint that Trainer has written
-            saved = {"step": step, "batches_committed": batches}
-            resume(self.manager, json.loads(path.read_text()) if path.exists() else saved)
+        """Average the gradients of the model that Trainer has wrapped, and restore the data position."""
+        replica, data_ranks = self._replica, self._replica.parallelism.data_ranks
+        model = self.model_wrapped if replica.ranks > 1 else self.model
+        replica.synchronize(model)
+        if replica.parallelism.data_ranks != data_ranks:
+            raise UsageError(
+                f"the data was divided among {data_ranks} ranks, but parallelism_config leaves "
+                f"{replica.parallelism.data_ranks} data-parallel ranks; use DDP or FSDP2 over all ranks"
+            )
+        loop_of(self.manager).has_scaler = self.accelerator.scaler is not None
+        self._reducer = replica.wrap(self.manager, model)  # only its gradient hooks are used
+        if resume_from_checkpoint and not resume_from(
+            self.manager, self._loader, Path(resume_from_checkpoint)
+        ):
+            step = self.state.global_step
+            resume(self.manager, {"step": step, "batches_committed": step * (self._replicas or 1)})
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
-        """Begin a step, and fetch what it is to have."""
-        if self._parts_left:
+        """Start a step and load its batches. With a fixed global batch, Trainer receives only the first."""
+        if self._upcoming:
             raise UsageError(NOT_ONCE)
         self._writer.flush()
-        self._parts_left = self.args.gradient_accumulation_steps
-        batches = [self._loader.take() for _ in range(self._parts_left)]
+        self._batches = self._loader.micro_batches()
+        self._upcoming = self._batches.peek()
         self._writer.elect()
-        self.state.is_world_process_zero = self._writes
-        count = self.count_items(batches, device)
+        self.state.is_world_process_zero = self.is_world_process_zero()
+        count = self.count_items(self._upcoming, device)
         if self.args.average_tokens_across_devices and count is not None:
             count = count.float()
-            self.manager.allreduce(count).wait()  # with the mean, each token weighs the same in the gradient
-        return batches, count
+            if self._replica.global_batch_size is None:
+                self.manager.allreduce(count).wait()  # with the mean, all tokens have the same weight
+            else:  # Trainer sums the count over the ranks, and multiplies the loss by their number
+                ranks = self._replica.parallelism.data_ranks
+                count.fill_(self._batches.loss_divisor(count / ranks) * ranks)
+        return self._upcoming[: self.args.gradient_accumulation_steps], count
 
     # --- the step -----------------------------------------------------------------------------------
 
     def training_step(self, model: Any, inputs: Any, num_items_in_batch: Any = None) -> Any:
         loss = self._forward_and_backward(model, inputs, num_items_in_batch)
-        if self._parts_left:
+        if self._is_nested or (self._upcoming and self._replica.global_batch_size is None):
             return loss
+        loss = self._finish_batches(model, num_items_in_batch, [loss])
         while not self._commits():
             if self.manager.should_stop():  # nobody may ever come to another one
                 raise Stopped
             model.zero_grad()
-            batches, count = self.get_batch_samples(None, 0, self.args.device)
-            for batch in batches:
-                loss = self._forward_and_backward(model, batch, count)
+            loss = self._finish_batches(model, self.get_batch_samples(None, 0, self.args.device)[1], [])
         self._reducer.step_counted()
         self._writer.clear()
         return loss
+
+    def _finish_batches(self, model: Any, count: Any, losses: list[Any]) -> Any:
+        """Train on the step's remaining batches, and return the loss to log for Trainer's last batch."""
+        self._is_nested = True
+        try:
+            while left := len(self._upcoming):
+                self.count_work(self._upcoming[0])
+                losses.append(self.training_step(model, self._upcoming[0], count))  # as a subclass defines it
+                if len(self._upcoming) != left - 1:
+                    raise UsageError(NOT_ONCE)
+        finally:
+            self._is_nested = False
+        if self._replica.global_batch_size is None:
+            return losses[-1]
+        return losses[-1].new_tensor(self._batches.average(sum(losses)))
 
     def _commits(self) -> bool:
         self._writer.flush()
         return self.manager.should_commit()
 
     def _forward_and_backward(self, model: Any, inputs: Any, num_items_in_batch: Any) -> Any:
-        if not self._parts_left:
+        if not self._upcoming:
             raise UsageError(NOT_ONCE)
-        self._parts_left -= 1
-        with self._reducer.no_sync() if self._parts_left else nullcontext():
+        del self._upcoming[0]
+        self._loader.take()
+        self.current_gradient_accumulation_steps = len(self._batches)
+        with self._reducer.no_sync() if self._upcoming else nullcontext():
             return super().training_step(model, inputs, num_items_in_batch)
 
     # --- evaluation and logs ------------------------------------------------------------------------
@@ -218,7 +262,9 @@ class ProcGuardTrainer(BaseTrainer):
     def log(self, *args: Any, **kwargs: Any) -> None:
         """Another replica logs as soon as the one that did has died."""
         if self._manager is not None:
-            self.state.is_world_process_zero = Succession(self._manager).is_first_alive()
+            self.state.is_world_process_zero = (
+                not self._replica.rank and Succession(self._manager).is_first_alive()
+            )
         super().log(*args, **kwargs)
 
     # --- state --------------------------------------------------------------------------------------
@@ -232,7 +278,7 @@ class ProcGuardTrainer(BaseTrainer):
         for name, part in self._parts().items():
             part.load_state_dict(state[name])
         take_over(self, state[PROGRESS])
-        self._writer.clear()
+        self._writer.healed()
 
     def _parts(self) -> dict[str, Any]:
         parts = {"model": Weights(self.model), "optimizer": self.optimizer, "schedule": self.lr_scheduler}
@@ -243,11 +289,11 @@ class ProcGuardTrainer(BaseTrainer):
         self._writes = rank == 0
 
     def is_world_process_zero(self) -> bool:
-        """Whether this replica writes checkpoints and logs. Another one takes over when it is gone."""
-        return self._writes
+        """Whether this process writes checkpoints and logs. Another replica takes over if it fails."""
+        return self._writes and self.args.process_index == 0
 
     def save_model(self, output_dir: str | None = None, _internal_call: bool = False) -> None:
         if self._writes:
             super().save_model(output_dir, _internal_call)
-        elif self._manager is None:
+        elif self._manager is None and self.args.process_index == 0:
             warn_of_nothing_saved(output_dir or self.args.output_dir)

@@ -425,7 +425,7 @@ def test_validations_draw_alike(tmp_path: Path) -> None:
     assert len({*drawn}) == 1
 
 
-def test_what_cannot_work_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_what_cannot_work_is_said(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"one device.*got 2"):
         trainer(tmp_path, devices=2)
     module = Line()
@@ -433,9 +433,9 @@ def test_what_cannot_work_is_said(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     with pytest.raises(UsageError, match="automatic_optimization=True"):
         trainer(tmp_path, max_steps=1).fit(module, batches())
     trainer(tmp_path, max_steps=1, val_check_interval="00:00:01:00").fit(Line(), batches())
-    monkeypatch.setenv("WORLD_SIZE", "2")
-    with pytest.raises(UsageError, match="without torchrun"):
-        trainer(tmp_path, max_steps=1).fit(Line(), batches())
+    fixed = lightning.Trainer(strategy=ProcGuardStrategy(global_batch_size=6), accumulate_grad_batches=2)
+    with pytest.raises(UsageError, match=r"accumulate_grad_batches=2.*global_batch_size=6"):
+        fixed.fit(Line(), batches())
 
 
 class Validated(Healing):

@@ -243,8 +243,8 @@ class Tokens:
     def __init__(self, learned: int) -> None:
         self._labels = torch.tensor([[1] * learned + [-100] * (10 - learned)])
 
-    def take(self) -> dict[str, Any]:
-        return {"labels": self._labels}
+    def micro_batches(self):
+        return SimpleNamespace(peek=lambda: [{"labels": self._labels}])
 
 
 @pytest.mark.parametrize(
@@ -329,7 +329,7 @@ def test_what_a_replica_has_logged_is_no_divergence(tmp_path: Path, monkeypatch:
 
     monkeypatch.setattr(trainer_manager, "Manager", Manager)
     trainer = Trainer(tmp_path)
-    trainer._arguments = {"may_differ": ["mine"]}
+    trainer._replica.arguments["may_differ"] = ["mine"]
     with pytest.raises(ZeroDivisionError):
         trainer.train()
     trainer.create_optimizer_and_scheduler(1)
@@ -464,7 +464,7 @@ def test_a_batch_can_be_looked_at_before_the_training(tmp_path: Path) -> None:
         ("optim", "galore_adamw_layerwise", "'adamw_torch'"),
         ("optim", "adalomo", "'adamw_torch'"),
         ("auto_find_batch_size", True, "per_device_train_batch_size"),
-        ("train_sampling_strategy", "group_by_length", "'random' or 'sequential'"),
+        ("train_sampling_strategy", "batch_rebalance", "'random' or 'group_by_length'"),
     ],
 )
 def test_arguments_that_cannot_work_are_refused(tmp_path: Path, name: str, value: Any, remedy: str) -> None:

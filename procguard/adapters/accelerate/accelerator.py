@@ -1,0 +1,395 @@
+"""``Accelerator``: runs Accelerate's training loop on top of ``prepare``."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext
+from functools import partial, wraps
+from pathlib import Path
+from typing import Any
+
+import accelerate
+from accelerate.utils import DistributedType
+from torch import nn
+
+from procguard.adapters.accelerate import checkpoints
+from procguard.adapters.accelerate.optimizer import CommittingOptimizer, CommittingScheduler
+from procguard.adapters.accelerate.seeding import last_seed, separate_generators
+from procguard.adapters.accelerate.train_loader import TrainLoader
+from procguard.adapters.torch import Manager, PreparedModel, prepare
+from procguard.adapters.torch.checkpoint_directory import is_complete, resume_from, staged
+from procguard.adapters.torch.loop import loop_of
+from procguard.adapters.torch.prepared import foreign_parameter
+from procguard.adapters.torch.trainer_manager import PATIENCE, CheckpointWriter, Succession
+from procguard.adapters.torch.trainer_replica import loader_options, reject_accumulation
+from procguard.adapters.torch.whole_tensors import is_sharded, loading_whole, saving_whole
+from procguard.errors import UsageError
+
+UNSUPPORTED = (DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM, DistributedType.XLA)
+OBJECTS = "registered objects"
+
+_log = logging.getLogger(__name__)
+
+
+class Accelerator(accelerate.Accelerator):
+    """A fault-tolerant ``accelerate.Accelerator``. Each replica is one process, or one launcher job.
+
+    The first ``DataLoader`` passed to ``prepare`` is the training data. The replica joins the job once that
+    loader, a model and an optimizer are prepared. ``num_processes``, ``gather`` and ``wait_for_everyone``
+    refer to the ranks of this replica.
+
+    Args:
+        *args: Passed to ``accelerate.Accelerator``.
+        min_replica_size: The minimum number of replicas required to commit a step.
+        replicas: The expected number of replicas, which determines ``len()`` of the training loader.
+        global_batch_size: Samples per step over all replicas, however many are alive. It replaces
+            ``gradient_accumulation_steps``.
+        seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
+            on which rank computes it.
+        loader: Additional data arguments of ``prepare``, such as ``shuffle_buffer``.
+        manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
+        **kwargs: Passed to ``accelerate.Accelerator``.
+
+    Attributes:
+        step_failed: Whether the last ``optimizer.step()`` did not commit. The loader repeats that step.
+
+    Raises:
+        UsageError: The configuration is not supported.
+    """
+
+    def __init__(
+        self,
+        *args: Any,
+        min_replica_size: int = 1,
+        replicas: int = 1,
+        global_batch_size: int | None = None,
+        seed_micro_batches: bool = False,
+        loader: dict[str, Any] | None = None,
+        manager: dict[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        if replicas < 1:
+            raise UsageError(f"replicas is {replicas}; it must be at least 1")
+        self._replicas = replicas
+        self._options = loader_options(global_batch_size, seed_micro_batches, loader)
+        self._options |= {"min_replica_size": min_replica_size} | (manager or {})
+        self._modules: list[Any] = []
+        self._own_optimizers: list[Any] = []
+        self._own_schedulers: list[Any] = []
+        self._objects: list[Any] = []
+        self._data: TrainLoader | None = None
+        self._manager: Manager | None = None
+        self._reducer: PreparedModel
+        self._writer: CheckpointWriter
+        self._writes, self._has_ended = True, False
+        self.step_failed = False
+        super().__init__(*args, **kwargs)
+        if self.distributed_type in UNSUPPORTED:
+            raise UsageError(f"{self.distributed_type.value} is not supported; use DDP or FSDP2")
+        if self.split_batches:
+            raise UsageError(
+                "split_batches=True is not supported; use global_batch_size to fix the batch size"
+            )
+
+    @property
+    def manager(self) -> Manager:
+        """The ``Manager`` of this rank."""
+        if self._manager is None:
+            raise UsageError(
+                "this replica has not joined the job; pass a model, optimizer and DataLoader to prepare()"
+            )
+        return self._manager
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the loop is passing through an epoch that the job completed before this replica joined."""
+        return self._data is not None and self._data.is_catching_up
+
+    @property
+    def _loader(self) -> TrainLoader:
+        assert self.manager is not None and self._data is not None
+        return self._data
+
+    # --- preparation --------------------------------------------------------------------------------
+
+    def prepare(self, *args: Any, **kwargs: Any) -> Any:
+        result = super().prepare(*args, **kwargs)
+        for each in result if len(args) > 1 else [result]:
+            if isinstance(each, nn.Module) and each not in self._modules:
+                self._modules.append(each)  # FSDP2 bypasses prepare_model
+        self._join()
+        return result
+
+    def prepare_model(self, model: Any, device_placement: Any = None, evaluation_mode: bool = False) -> Any:
+        if is_sharded(model):  # it already averages over the ranks, so Accelerate must not add DDP
+            device_placement, evaluation_mode = False, True
+        model = super().prepare_model(model, device_placement, evaluation_mode)
+        if model not in self._modules:
+            self._modules.append(model)
+        return model
+
+    def prepare_optimizer(self, *args: Any, **kwargs: Any) -> Any:
+        return self._adopt(
+            super().prepare_optimizer(*args, **kwargs), CommittingOptimizer, self._own_optimizers
+        )
+
+    def prepare_scheduler(self, *args: Any, **kwargs: Any) -> Any:
+        return self._adopt(
+            super().prepare_scheduler(*args, **kwargs), CommittingScheduler, self._own_schedulers
+        )
+
+    def prepare_data_loader(
+        self, data_loader: Any, device_placement: Any = None, *args: Any, **kwargs: Any
+    ) -> Any:
+        if self._data is not None:
+            return super().prepare_data_loader(data_loader, device_placement, *args, **kwargs)
+        moves = self.device_placement if device_placement is None else device_placement
+        self._data = TrainLoader(self, data_loader, self._replicas, moves)
+        return self._data
+
+    def register_for_checkpointing(self, *objects: Any) -> None:
+        """Include objects in ``save_state`` and in the state that a restarted replica loads from a peer."""
+        super().register_for_checkpointing(*objects)
+        self._objects += objects
+
+    def _adopt(self, wrapper: Any, kind: type, known: list[Any]) -> Any:
+        """Change the class in place, because Accelerate has already registered the wrapper."""
+        if wrapper not in known:
+            wrapper.__class__, wrapper.accelerator = kind, self
+            known.append(wrapper)
+        return wrapper
+
+    def _parameters(self) -> list[Any]:
+        return [p for each in self._own_optimizers for group in each.param_groups for p in group["params"]]
+
+    def _join(self) -> None:
+        optimized = set(map(id, self._parameters()))
+        trained = [each for each in self._modules if optimized & set(map(id, each.parameters()))]
+        if self._manager is not None or self._data is None or not trained:
+            return
+        parts = self.gradient_accumulation_steps
+        reject_accumulation(self._options["global_batch_size"], "gradient_accumulation_steps", parts)
+        seed = self.dataloader_config.data_seed
+        options: dict[str, Any] = {"seed": last_seed.value if seed is None else seed} | self._options
+        manager, self._reducer, _, elastic = prepare(
+            trained[0] if len(trained) == 1 else nn.ModuleList(trained),
+            self._own_optimizers[0].optimizer,
+            self._data.source,
+            batches_per_step=parts,
+            **options,
+        )
+        self._manager = manager
+        self._data.connect(elastic)
+        loop_of(manager).has_scaler = self.scaler is not None
+        manager.register_state_dict_fn("accelerator", self._heal, self._healing_state)
+        manager.exclude_from_state_check([f"accelerator.{OBJECTS}"])
+        # An unsharded model is saved by rank 0 alone, so save_state also works under is_main_process.
+        all_ranks = self.num_processes > 1 and any(map(is_sharded, self._modules))
+        self._writer = CheckpointWriter(
+            manager, partial(is_complete, manager), self._take_rank, all_ranks=all_ranks
+        )
+
+    # --- the step -----------------------------------------------------------------------------------
+
+    def begin_step(self) -> None:
+        """Start a step unless one is in progress. The training loader calls this."""
+        if not self.manager.is_in_step():
+            self._writer.flush()
+        self._loader.elastic.sampler.begin()
+        self._writer.elect()
+        self.step_failed = False
+
+    @contextmanager
+    def accumulate(self, *models: Any) -> Iterator[None]:
+        """Accumulate gradients until the step's last batch, for which ``sync_gradients`` is True."""
+        syncs = self.sync_gradients or self.gradient_state.plugin_kwargs.get("sync_each_batch", False)
+        with ExitStack() as stack:
+            for model in () if syncs else models:
+                stack.enter_context(self.no_sync(model))
+            yield
+
+    def backward(self, loss: Any, **kwargs: Any) -> None:
+        if not self.manager.is_in_step() or self.is_catching_up:
+            raise UsageError(
+                "backward() was called without a batch from the training data, which is the first DataLoader "
+                "passed to prepare(); prepare it before other loaders, and take new batches for each step"
+            )
+        sampler = self._loader.elastic.sampler
+        super().backward(loss if sampler.global_batch is None else loss / sampler.batches_in_step, **kwargs)
+
+    def commit_step(self) -> bool:
+        """Commit the step in progress, and return whether the last step committed. Optimizers call this."""
+        if not self.manager.is_in_step():  # an earlier optimizer has committed it
+            return not self.step_failed
+        self._check_step()
+        self._writer.flush()
+        self.step_failed = not self.manager.should_commit()
+        if not self.step_failed:
+            self._reducer.step_counted()
+            self._writer.clear()
+            return True
+        for optimizer in self._own_optimizers:
+            optimizer.zero_grad()
+        if self.scaler is not None and self.scaler.is_enabled():
+            self.scaler.update(self.scaler.get_scale())  # forgets unscale_() without counting the step
+        self.sync_gradients = False
+        return False
+
+    def _check_step(self) -> None:
+        if self.manager.errored() is not None:
+            return
+        if not self._reducer.has_reduced():
+            raise UsageError(
+                "optimizer.step() was called without a backward pass on the step's last batch; call "
+                "accelerator.backward(loss) for every batch, with 0 * loss to skip one"
+            )
+        for each in self._parameters():
+            if each.grad is not None and each.requires_grad and not self._reducer.averages(each):
+                raise foreign_parameter(each)
+        is_scheduled = any(
+            "initial_lr" in group for each in self._own_optimizers for group in each.param_groups
+        )
+        if is_scheduled and not (self._own_schedulers or self._objects):
+            raise UsageError(
+                "the optimizer has a learning rate scheduler that a restarted replica could not restore; "
+                "pass the scheduler to prepare()"
+            )
+
+    def _stateful(self) -> dict[str, list[Any]]:
+        """Everything to heal, except for the model and first optimizer, which ``prepare`` registers."""
+        return {
+            "optimizers": [each.optimizer for each in self._own_optimizers[1:]],
+            "schedulers": self._own_schedulers,
+            "scalers": [] if self.scaler is None else [self.scaler],
+            OBJECTS: self._objects,
+        }
+
+    def _healing_state(self) -> dict[str, Any]:
+        state = {name: [each.state_dict() for each in parts] for name, parts in self._stateful().items()}
+        return state | {"checkpoints": self.project_configuration.iteration}
+
+    def _heal(self, state: dict[str, Any]) -> None:
+        for name, parts in self._stateful().items():
+            if len(parts) != len(state[name]):
+                raise UsageError(
+                    f"this replica has {len(parts)} {name}, but its peer has {len(state[name])}; prepare and "
+                    "register the same objects on all replicas before the first batch"
+                )
+            for part, theirs in zip(parts, state[name], strict=True):
+                part.load_state_dict(theirs)
+        self.project_configuration.iteration = state["checkpoints"]
+        self._writer.healed()
+
+    # --- the main process ---------------------------------------------------------------------------
+
+    def _take_rank(self, replicas_ahead: int) -> None:
+        self._writes = replicas_ahead == 0
+
+    @property
+    def _is_main_replica(self) -> bool:
+        if self._writes or self._has_ended:
+            return self._writes
+        return Succession(self.manager).is_first_alive()
+
+    @property
+    def is_main_process(self) -> bool:
+        """True on rank 0 of the first live replica. Before its first batch, every replica counts as first."""
+        return bool(super().is_main_process) and self._is_main_replica
+
+    def on_main_process(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        @wraps(function)
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return function(*args, **kwargs) if self.is_main_process else None
+
+        return call
+
+    def log(self, *args: Any, **kwargs: Any) -> None:
+        if self.is_main_process and not self.step_failed:
+            super().log(*args, **kwargs)
+
+    def save(self, *args: Any, **kwargs: Any) -> None:
+        if self._is_main_replica:
+            super().save(*args, **kwargs)
+
+    def end_training(self) -> None:
+        """Wait for the last checkpoint and leave the job."""
+        if self._manager is not None and not self._has_ended:
+            self._writer.finish(self._options.get("timeout", PATIENCE))
+            self._has_ended = True
+            self._manager.shutdown()
+        super().end_training()
+
+    # --- checkpoints --------------------------------------------------------------------------------
+
+    def save_state(self, output_dir: Any = None, safe_serialization: bool = True, **kwargs: Any) -> Path:
+        """Have one replica write a checkpoint, which appears only when it is complete."""
+        config, manager = self.project_configuration, self.manager
+        if config.automatic_checkpoint_naming:
+            output_dir = self._checkpoints / f"checkpoint_{config.iteration}"
+        elif output_dir is None:
+            raise UsageError("save_state() requires output_dir unless automatic_checkpoint_naming is enabled")
+        place = Path(output_dir).absolute()
+        if self.is_catching_up:
+            return place
+        if config.automatic_checkpoint_naming and place.exists() and not is_complete(manager, place):
+            raise UsageError(f"{place} belongs to another run; call load_state(), or use another project_dir")
+        config.iteration += 1
+        if self._writer.all_ranks or self.process_index == 0:
+            write = partial(self._write, place, safe_serialization, kwargs)
+            if not self._has_ended:
+                self._writer.save(place, write)
+            elif self._writes:
+                write()
+        return place
+
+    def _write(self, place: Path, safe_serialization: bool, kwargs: dict[str, Any]) -> None:
+        config = self.project_configuration
+        naming, iteration = config.automatic_checkpoint_naming, config.iteration
+        config.automatic_checkpoint_naming = False
+        whole, all_ranks = self._sharded_by_hand(), self._writer.all_ranks
+        try:
+            with (
+                staged(
+                    self.manager, self._loader.elastic, place, all_ranks=all_ranks, merges=True
+                ) as directory,
+                saving_whole(*whole) if whole else nullcontext(),
+            ):
+                super().save_state(str(directory), safe_serialization and not whole, **kwargs)
+        finally:
+            config.automatic_checkpoint_naming, config.iteration = naming, iteration
+        if naming and self.process_index == 0:
+            checkpoints.keep_latest(place.parent, config.total_limit)
+
+    def load_state(self, input_dir: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Load a checkpoint, including the step and the position in the training data."""
+        config, loader = self.project_configuration, self._loader
+        if input_dir is None and not config.automatic_checkpoint_naming:
+            raise UsageError("load_state() requires input_dir unless automatic_checkpoint_naming is enabled")
+        place = checkpoints.latest(self._checkpoints) if input_dir is None else Path(input_dir).expanduser()
+        whole = self._sharded_by_hand()
+        with loading_whole(*whole) if whole else nullcontext():
+            super().load_state(str(place), *args, **kwargs)
+        if self._has_ended:
+            return
+        if resume_from(self.manager, loader.elastic, place):
+            loader.set_epoch(loader.epoch)
+        else:
+            _log.warning("%s was not written by ProcGuard; the step count and the data start from 0", place)
+        if config.automatic_checkpoint_naming and (number := checkpoints.number_of(place)) is not None:
+            config.iteration = number + 1
+        separate_generators(self.manager.current_step())
+
+    def skip_first_batches(self, dataloader: Any, num_batches: int = 0) -> Any:
+        """Return the training loader unchanged, because ``load_state`` restores its position."""
+        return dataloader if dataloader is self._data else super().skip_first_batches(dataloader, num_batches)
+
+    @property
+    def _checkpoints(self) -> Path:
+        return Path(self.project_dir, "checkpoints")
+
+    def _sharded_by_hand(self) -> tuple[list[Any], list[Any]] | None:
+        """Return the models and optimizers if they have DTensors that Accelerate does not know about."""
+        if self.distributed_type == DistributedType.FSDP or not any(map(is_sharded, self._modules)):
+            return None
+        return self._modules, [each.optimizer for each in self._own_optimizers]

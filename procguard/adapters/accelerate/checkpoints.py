@@ -1,0 +1,34 @@
+"""The numbered checkpoints of Accelerate's ``automatic_checkpoint_naming``."""
+
+from __future__ import annotations
+
+import re
+import shutil
+from pathlib import Path
+
+from procguard.errors import UsageError
+
+
+def number_of(checkpoint: Path) -> int | None:
+    """Return the number in an automatic name."""
+    match = re.fullmatch(r"checkpoint_(\d+)", checkpoint.name)
+    return int(match[1]) if match else None
+
+
+def latest(directory: Path) -> Path:
+    """Return the checkpoint with the highest number."""
+    if found := _numbered(directory):
+        return found[-1]
+    raise UsageError(f"{directory} contains no checkpoint; skip load_state() in the first run")
+
+
+def keep_latest(directory: Path, limit: int | None) -> None:
+    """Delete all but ``limit`` checkpoints. The newest is always kept."""
+    if limit is not None:
+        for checkpoint in _numbered(directory)[: -max(1, limit)]:
+            shutil.rmtree(checkpoint, ignore_errors=True)  # another replica may be deleting it too
+
+
+def _numbered(directory: Path) -> list[Path]:
+    found = {number_of(path): path for path in directory.glob("checkpoint_*")}
+    return [found[number] for number in sorted(each for each in found if each is not None)]

@@ -1,0 +1,36 @@
+"""Accelerate's optimizer and scheduler wrappers, restricted to steps that commit."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from accelerate.optimizer import AcceleratedOptimizer
+from accelerate.scheduler import AcceleratedScheduler
+
+from procguard.errors import UsageError
+
+
+class CommittingOptimizer(AcceleratedOptimizer):
+    """Commits the step before it updates the weights."""
+
+    accelerator: Any
+
+    def step(self, closure: Any = None) -> None:
+        if closure is not None:
+            raise UsageError("optimizer closures are not supported; call step() without one")
+        if self.gradient_state.sync_gradients and self.accelerator.commit_step():
+            super().step()
+
+    @property
+    def step_was_skipped(self) -> bool:
+        return bool(self.accelerator.step_failed or super().step_was_skipped)
+
+
+class CommittingScheduler(AcceleratedScheduler):
+    """Ignores failed steps, and epochs that the state it healed from already includes."""
+
+    accelerator: Any
+
+    def step(self, *args: Any, **kwargs: Any) -> None:
+        if not (self.accelerator.step_failed or self.accelerator.is_catching_up):
+            super().step(*args, **kwargs)

@@ -1,0 +1,49 @@
+"""``set_seed``, whose device-specific seeds also differ between replicas."""
+
+from __future__ import annotations
+
+import os
+import socket
+import zlib
+from dataclasses import dataclass
+
+import accelerate.utils
+
+from procguard.adapters.torch.seeding import derived_seed
+from procguard.env import TrainerSettings
+
+
+@dataclass
+class Seed:
+    """The arguments of the last ``set_seed`` call."""
+
+    value: int = 0
+    is_device_specific: bool = False
+
+
+last_seed = Seed()
+
+
+def set_seed(seed: int, device_specific: bool = False, deterministic: bool = False) -> None:
+    """Seed Python, NumPy and PyTorch, and the order of the training data that is prepared afterward.
+
+    Args:
+        seed: the same value on all replicas.
+        device_specific: give each rank of each replica its own random numbers, for example for dropout.
+        deterministic: use deterministic algorithms.
+    """
+    last_seed.value, last_seed.is_device_specific = seed, device_specific
+    accelerate.utils.set_seed(_own_seed(0) if device_specific else seed, deterministic=deterministic)
+
+
+def separate_generators(step: int) -> None:
+    """Restore device-specific seeding after all replicas have loaded the same generator states."""
+    if last_seed.is_device_specific:
+        accelerate.utils.set_seed(_own_seed(step))
+
+
+def _own_seed(step: int) -> int:
+    found = TrainerSettings.read()
+    replica = found.replica_id or found.replica_group_id
+    name = f"{socket.gethostname()}-{os.getpid()}" if replica is None else str(replica)
+    return derived_seed(last_seed.value, zlib.crc32(name.encode()), int(os.environ.get("RANK", "0")), step)

@@ -1,0 +1,94 @@
+"""The training data loader that ``Accelerator.prepare`` returns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from accelerate.utils import send_to_device
+
+from procguard.adapters.torch import ElasticLoader
+from procguard.errors import UsageError
+
+
+class TrainLoader:
+    """Yields the job's n-th epoch in the n-th pass over it.
+
+    A restarted replica runs its ``for epoch in range(...)`` loop from the beginning. The passes for epochs
+    that the job has completed are empty, so the loop catches up and ends together with the other replicas.
+
+    Attributes:
+        source: the ``DataLoader`` that was prepared.
+        is_catching_up: whether the last pass was for an epoch that the job had completed.
+    """
+
+    def __init__(self, accelerator: Any, source: Any, replicas: int, moves_batches: bool) -> None:
+        self._accelerator, self._replicas, self._moves_batches = accelerator, replicas, moves_batches
+        self.source = source
+        self.is_catching_up = False
+        self._elastic: ElasticLoader | None = None
+        self._next_epoch = 0
+
+    def connect(self, elastic: ElasticLoader) -> None:
+        """Take batches from this loader."""
+        self._elastic = elastic
+
+    @property
+    def elastic(self) -> ElasticLoader:
+        """The loader that divides the data among replicas."""
+        if self._elastic is None:
+            raise UsageError(
+                "the first DataLoader passed to prepare() is the training data, which requires a prepared "
+                "model and optimizer; prepare them first. To only evaluate, use accelerate.Accelerator"
+            )
+        return self._elastic
+
+    @property
+    def dataset(self) -> Any:
+        """The whole dataset."""
+        return self.source.dataset
+
+    @property
+    def batch_size(self) -> int | None:
+        """Samples per batch on one rank."""
+        size: int | None = self.source.batch_size
+        return size
+
+    @property
+    def epoch(self) -> int:
+        """The number of epochs that the job has completed."""
+        return self.elastic.epoch
+
+    def __len__(self) -> int:
+        """Return the batches per epoch with the expected replicas, or the steps with a fixed global batch."""
+        sampler = self.elastic.sampler
+        if self.elastic.is_streaming:
+            raise TypeError("a stream has no length")
+        shares = self._replicas if sampler.global_batch is None else sampler.global_batch.shares
+        order = sampler.order
+        return -(-order.dataset_size // (order.share_size * shares)) * order.batches_per_step
+
+    def set_epoch(self, epoch: int) -> None:
+        """Set the epoch of the next pass."""
+        self._next_epoch = epoch
+
+    def epochs(self, count: int) -> Iterator[int]:
+        """Like ``range(count)``, but skips completed epochs and ends after a graceful stop."""
+        while self.epoch < count and not self._accelerator.manager.should_stop():
+            self.set_epoch(self.epoch)
+            yield self.epoch
+
+    def __iter__(self) -> Iterator[Any]:
+        accelerator, elastic = self._accelerator, self.elastic
+        epoch = min(self._next_epoch, elastic.epoch)  # the last pass may have been cut short
+        self._next_epoch = epoch + 1
+        while elastic.epoch == epoch and not accelerator.manager.should_stop():
+            accelerator.begin_step()  # may heal
+            self.is_catching_up = elastic.epoch != epoch
+            if self.is_catching_up:
+                return
+            batch = elastic.take()
+            accelerator.sync_gradients = elastic.sampler.has_all_batches
+            if self._moves_batches:
+                batch = send_to_device(batch, accelerator.device, non_blocking=accelerator.non_blocking)
+            yield batch

@@ -1,0 +1,117 @@
+"""The ranks of one Lightning replica: their devices, collectives and sharded state."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import torch
+import torch.distributed as dist
+from lightning.pytorch.strategies import DDPStrategy, ParallelStrategy, Strategy
+from lightning.pytorch.utilities.model_helpers import is_overridden
+from lightning.pytorch.utilities.rank_zero import rank_zero_only
+from torch.distributed.device_mesh import init_device_mesh
+
+from procguard.adapters.lightning.internals import BaseStrategy
+from procguard.adapters.torch.trainer_replica import TrainerReplica
+from procguard.adapters.torch.whole_tensors import is_sharded, loading_whole
+from procguard.errors import UsageError
+
+
+class ReplicaStrategy(BaseStrategy):
+    """A strategy whose ``torch.distributed`` world is one replica, started by a launcher such as torchrun."""
+
+    # Lightning reads these from its cluster environment, which would merge replicas that share a Slurm job.
+    global_rank = local_rank = node_rank = 0
+    world_size = 1
+
+    def __init__(self, replica: TrainerReplica) -> None:
+        super().__init__()
+        self._replica = replica
+        self._mesh: Any = None
+
+    @property
+    def parallel_devices(self) -> list[torch.device] | None:
+        """The devices of this node that the Trainer chose."""
+        return self._devices
+
+    @parallel_devices.setter
+    def parallel_devices(self, devices: list[torch.device] | None) -> None:
+        self._devices = devices
+        if devices is None:
+            return
+        if int(os.environ.get("WORLD_SIZE", "1")) > 1:
+            self.local_rank = int(os.environ.get("LOCAL_RANK", "0"))
+            self.node_rank = int(os.environ.get("GROUP_RANK", "0"))
+        processes = int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
+        if len(devices) not in (1, processes):
+            raise UsageError(
+                f"ProcGuardStrategy uses one device per process (got {len(devices)} devices for {processes} "
+                f"process(es) on this node); launch the replica with torchrun --nproc-per-node="
+                f"{len(devices)}, or set Trainer(devices={processes})"
+            )
+        self.use_device(torch.device(devices[self.local_rank % len(devices)]))
+
+    def setup_environment(self) -> None:
+        super().setup_environment()
+        self._replica.connect_ranks(self.root_device)
+        self.world_size = self._replica.ranks
+        self._take_rank(self.global_rank // self.world_size)
+        if dist.is_initialized() and is_overridden("configure_model", self.lightning_module):
+            self._mesh = self._mesh or init_device_mesh(
+                self.root_device.type,
+                (self.world_size, 1),
+                mesh_dim_names=("data_parallel", "tensor_parallel"),
+            )
+            self.use_mesh(self._mesh)
+
+    def _take_rank(self, replicas_ahead: int) -> None:
+        self.global_rank = rank_zero_only.rank = replicas_ahead * self.world_size + self._replica.rank
+
+    @property
+    def is_global_zero(self) -> bool:
+        """Whether this process writes checkpoints and logs. Another replica takes over if it fails."""
+        return self.global_rank == 0
+
+    @property
+    def is_distributed(self) -> bool:
+        """Makes Lightning divide the evaluation data among the ranks. ``ElasticLoader`` divides the rest."""
+        return self.world_size > 1 and not self.lightning_module.trainer.training
+
+    @property
+    def distributed_sampler_kwargs(self) -> dict[str, Any]:
+        parallelism = self._replica.parallelism
+        return {"num_replicas": parallelism.data_ranks, "rank": parallelism.data_rank}
+
+    def barrier(self, *args: Any, **kwargs: Any) -> None:
+        if self.world_size > 1:
+            dist.barrier()
+
+    def broadcast(self, obj: Any, src: int = 0) -> Any:
+        return obj if self.world_size == 1 else DDPStrategy.broadcast(self, obj, src)
+
+    def reduce(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
+        return tensor if self.world_size == 1 else DDPStrategy.reduce(self, tensor, *args, **kwargs)
+
+    def all_gather(self, tensor: Any, *args: Any, **kwargs: Any) -> Any:
+        return tensor if self.world_size == 1 else ParallelStrategy.all_gather(self, tensor, *args, **kwargs)
+
+    def model_to_device(self) -> None:
+        if is_sharded(self.model):
+            self.materialize()
+        super().model_to_device()
+
+    def load_model_state_dict(self, checkpoint: Any, strict: bool = True) -> None:
+        with loading_whole([self.lightning_module], []):
+            super().load_model_state_dict(checkpoint, strict)
+
+    def load_optimizer_state_dict(self, checkpoint: Any) -> None:
+        with loading_whole([], self.optimizers if is_sharded(self.lightning_module) else []):
+            super().load_optimizer_state_dict(checkpoint)
+
+    def teardown(self) -> None:
+        if self.lightning_module is None or not is_sharded(self.lightning_module):
+            Strategy.teardown(self)
+        else:  # shards stay on their devices
+            for part in (self.precision_plugin, self.accelerator, self.checkpoint_io):
+                part.teardown()

@@ -1,0 +1,87 @@
+"""Checkpoint directories that appear only when complete, even if several replicas write the same one."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import torch.distributed as dist
+
+from procguard.adapters.torch.elastic_loader import ElasticLoader
+from procguard.adapters.torch.trainer_manager import is_there, resume
+from procguard.client.manager import Manager
+
+MANAGER_FILE = "procguard_state.json"
+DATA_FILE = "procguard_data.json"
+"""The position in a stream. Map-style data needs only the Manager's counters."""
+
+
+@contextmanager
+def staged(
+    manager: Manager, loader: ElasticLoader, place: Path, *, all_ranks: bool, merges: bool = False
+) -> Iterator[Path]:
+    """Yield a directory to write to, and then move it to ``place``.
+
+    Args:
+        all_ranks: whether all ranks of the replica call this, rather than only one.
+        merges: keep other files in ``place``. If there are any, the files are replaced one at a time.
+    """
+    folder = place.parent / f".procguard-{manager.replica_id()}"
+    leads = not all_ranks or dist.get_rank() == 0
+    barrier = dist.barrier if all_ranks else lambda: None
+    if leads:
+        shutil.rmtree(folder, ignore_errors=True)  # left by an incarnation that failed while writing
+    barrier()
+    try:
+        yield folder / place.name
+        barrier()
+        if leads:
+            _publish(manager, loader, folder / place.name, place, merges)
+    finally:
+        if leads:
+            shutil.rmtree(folder, ignore_errors=True)
+    barrier()
+
+
+def is_complete(manager: Manager, place: Path) -> bool:
+    """Return whether a directory holds a checkpoint of the current step."""
+    path = place / MANAGER_FILE
+    return is_there(place) and path.exists() and path.read_text() == json.dumps(manager.state_dict())
+
+
+def resume_from(manager: Manager, loader: ElasticLoader, place: Path) -> bool:
+    """Restore the step and the data position. Returns False if ProcGuard did not write the checkpoint."""
+    counters, position = place / MANAGER_FILE, place / DATA_FILE
+    if counters.exists():
+        resume(manager, json.loads(counters.read_text()))
+    loader.load_state_dict(json.loads(position.read_text()) if position.exists() else {})
+    return counters.exists()
+
+
+def _publish(manager: Manager, loader: ElasticLoader, checkpoint: Path, place: Path, merges: bool) -> None:
+    (checkpoint / MANAGER_FILE).write_text(json.dumps(manager.state_dict()))
+    if position := loader.state_dict():
+        (checkpoint / DATA_FILE).write_text(json.dumps(position))
+    if is_complete(manager, place):
+        return
+    names = os.listdir(checkpoint)
+    if merges and place.is_dir() and not {*os.listdir(place)} <= {*names}:
+        for name in sorted(names, key=MANAGER_FILE.__eq__):  # the file that marks completion comes last
+            _replace(checkpoint / name, place / name)
+        return
+    try:
+        _replace(checkpoint, place)
+    except OSError:
+        if not is_complete(manager, place):  # otherwise another replica was faster
+            raise
+
+
+def _replace(source: Path, target: Path) -> None:
+    if source.is_dir():
+        with suppress(FileNotFoundError):
+            os.replace(target, source.with_name(f"{source.name}.replaced"))
+    os.replace(source, target)

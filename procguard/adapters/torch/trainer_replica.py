@@ -1,0 +1,97 @@
+"""Sets up the ranks, model and data of a framework's replica with the parts of ``prepare``."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch.ddp import DistributedDataParallel
+from procguard.adapters.torch.elastic_loader import ElasticLoader
+from procguard.adapters.torch.parallelism import Parallelism, fsdp_modules, parallelism_of
+from procguard.adapters.torch.preparation import broadcast_unsharded, join_replica, loader_for
+from procguard.adapters.torch.prepared import PreparedModel
+from procguard.adapters.torch.trainer_manager import join_for_trainer, process_group_for
+from procguard.client.manager import Manager
+from procguard.errors import UsageError
+
+
+class TrainerReplica:
+    """This process's part in a replica whose training loop belongs to Lightning or Transformers.
+
+    Args:
+        manager: arguments for the ``Manager``.
+        loader: arguments for the ``ElasticLoader``.
+    """
+
+    def __init__(self, manager: dict[str, Any], loader: dict[str, Any]) -> None:
+        self.arguments, self._loader = manager, loader
+        self.global_batch_size: int | None = loader["global_batch_size"]
+        self.rank, self.ranks = 0, 1
+        self.parallelism = Parallelism(0, 1)
+
+    def connect_ranks(self, device: torch.device) -> None:
+        """Initialize ``torch.distributed`` if the replica has several ranks."""
+        self.rank, self.ranks = join_replica(device, self.arguments)
+
+    def join(
+        self,
+        load: Callable[[Any], None],
+        save: Callable[[], Any],
+        device: torch.device,
+        each_its_own: Sequence[str],
+    ) -> Manager:
+        """Join the job."""
+        arguments = self.arguments | {"rank": self.rank, "world_size": self.ranks}
+        group = arguments["pg"] = arguments["pg"] or process_group_for(device)
+        if self._is_prepared:
+            group.confirms_steps = True
+        return join_for_trainer(load, save, device, each_its_own=each_its_own, **arguments)
+
+    def inspect(self, model: nn.Module) -> None:
+        """Determine how the model is distributed. All ranks must call this."""
+        if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
+            raise UsageError("FullyShardedDataParallel (FSDP1) is not supported; use FSDP version 2")
+        for module in fsdp_modules(model):
+            module.reshard()
+        self.parallelism = parallelism_of(model, self.rank, self.ranks)
+
+    def synchronize(self, model: nn.Module) -> None:
+        """Call ``inspect``, and start all ranks from the same weights."""
+        self.inspect(model)
+        if self.ranks > 1:
+            broadcast_unsharded(model)
+
+    def wrap(self, manager: Manager, model: nn.Module) -> DistributedDataParallel:
+        """Average the gradients of a synchronized model."""
+        if self._is_prepared:
+            return PreparedModel(manager, model, self.parallelism.local_group, None)
+        return DistributedDataParallel(manager, model)
+
+    def loader(self, manager: Manager, loader: Any, seed: int, batches_per_step: int) -> ElasticLoader:
+        """Divide the data among the replicas and the data-parallel ranks of an inspected model."""
+        options = {"seed": seed, "batches_per_step": batches_per_step} | self._loader
+        return loader_for(manager, loader, self.parallelism, **options)
+
+    @property
+    def _is_prepared(self) -> bool:
+        """Other replicas keep the plain wrapper, so that they can share a job with the previous release."""
+        return self.ranks > 1 or self.global_batch_size is not None
+
+
+def loader_options(
+    global_batch_size: int | None, seed_micro_batches: bool, others: dict[str, Any] | None
+) -> dict[str, Any]:
+    """Combine the data arguments that all frameworks accept."""
+    return {"global_batch_size": global_batch_size, "seed_micro_batches": seed_micro_batches} | (others or {})
+
+
+def reject_accumulation(global_batch_size: int | None, option: str, value: int) -> None:
+    """Raise ``UsageError`` if the framework's own accumulation is combined with a fixed global batch."""
+    if global_batch_size is not None and value != 1:
+        raise UsageError(
+            f"{option}={value} conflicts with global_batch_size={global_batch_size}, which determines how "
+            f"many batches each replica accumulates; remove {option}"
+        )

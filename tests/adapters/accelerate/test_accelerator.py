@@ -1,0 +1,203 @@
+"""``Accelerator`` in one process. ``test_framework_reference`` covers several ranks and real failures."""
+
+from __future__ import annotations
+
+import copy
+import json
+import uuid
+from types import SimpleNamespace
+
+import pytest
+
+from procguard.errors import UsageError
+from tests.adapters.first_replica import KILLED, FirstReplica
+from tests.lighthouse.running import Lighthouse
+
+accelerate = pytest.importorskip("accelerate")
+
+import torch  # noqa: E402
+from accelerate.state import AcceleratorState, GradientState  # noqa: E402
+from accelerate.utils import ProjectConfiguration  # noqa: E402
+from torch.utils.data import DataLoader  # noqa: E402
+
+from procguard.adapters.accelerate import Accelerator, seeding, set_seed  # noqa: E402
+
+pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Accelerate and torch
+
+
+@pytest.fixture(scope="module")
+def lighthouse():
+    with Lighthouse("--port=0").listening() as running:
+        yield f"127.0.0.1:{running.port}"
+
+
+@pytest.fixture
+def setup(lighthouse, monkeypatch):
+    """Prepare a line on 12 samples in batches of 2, each time in a new job."""
+    made = []
+
+    def setup(kind=Accelerator, **options):
+        monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", lighthouse)
+        monkeypatch.setenv("PROCGUARD_JOB_ID", uuid.uuid4().hex)
+        accelerator = kind(cpu=True, **options)
+        made.append(accelerator)
+        torch.manual_seed(0)
+        model = torch.nn.Linear(1, 1)
+        sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
+        parts = model, sgd, DataLoader(range(12), 2), torch.optim.lr_scheduler.ExponentialLR(sgd, 0.9)
+        names = "model", "optimizer", "loader", "scheduler"
+        return SimpleNamespace(
+            accelerator=accelerator, **dict(zip(names, accelerator.prepare(*parts), strict=True))
+        )
+
+    AcceleratorState._reset_state(reset_partial_state=True)
+    yield setup
+    for each in made:
+        each.end_training()
+    AcceleratorState._reset_state(reset_partial_state=True)
+    GradientState._reset_state()
+    vars(seeding.last_seed).update(vars(seeding.Seed()))
+
+
+def train(run, epochs, before_backward=lambda: None, after_epoch=lambda epoch: None):
+    """Accelerate's standard loop. Returns the number of steps that it counts."""
+    steps, accelerator = 0, run.accelerator
+    for epoch in epochs:
+        for batch in run.loader:
+            with accelerator.accumulate(run.model):
+                loss = (run.model(batch[:, None] / 12) - 1).square().mean()
+                before_backward()
+                accelerator.backward(loss)
+                if accelerator.sync_gradients:
+                    accelerator.clip_grad_norm_(run.model.parameters(), 2.0)
+                run.optimizer.step()
+                run.scheduler.step()
+                run.optimizer.zero_grad()
+            steps += accelerator.sync_gradients
+        after_epoch(epoch)
+    return steps
+
+
+def assert_same(run, other):
+    torch.testing.assert_close(run.model.state_dict(), other.model.state_dict())
+    assert run.scheduler.get_last_lr() == pytest.approx(other.scheduler.get_last_lr())
+
+
+@pytest.mark.parametrize("options", [{"gradient_accumulation_steps": 3}, {"global_batch_size": 6}])
+def test_failed_steps_do_not_change_the_result_of_plain_accelerate(setup, options):
+    plain = setup(accelerate.Accelerator, gradient_accumulation_steps=3)
+    assert train(plain, range(2)) == 4
+    GradientState._reset_state()
+    run = setup(**options)
+
+    def fail():
+        if run.accelerator.manager.steps_begun() % 2:
+            run.accelerator.manager.report_error(RuntimeError("injected"))
+
+    assert train(run, range(2), fail) == 4
+    assert run.accelerator.manager.steps_begun() == 8
+    assert_same(run, plain)
+
+
+def test_a_loop_that_heals_into_a_later_epoch_ends_with_the_job(setup, tmp_path, monkeypatch):
+    def after_epoch(run, epoch):
+        run.scheduler.step()
+        run.accelerator.save_state(tmp_path / str(id(run)) / str(epoch))
+
+    ahead = setup()
+    train(ahead, range(2), after_epoch=lambda epoch: after_epoch(ahead, epoch))
+    state = copy.deepcopy(ahead.accelerator.manager._state.save())
+    train(ahead, [2], after_epoch=lambda epoch: after_epoch(ahead, epoch))
+
+    behind = setup()
+    manager = behind.accelerator.manager
+    start_quorum = manager.start_quorum
+
+    def heal():
+        monkeypatch.setattr(manager, "start_quorum", start_quorum)
+        manager._state.load(state)
+        start_quorum()
+
+    monkeypatch.setattr(manager, "start_quorum", heal)
+    assert train(behind, range(3), after_epoch=lambda epoch: after_epoch(behind, epoch)) == 6
+    assert_same(behind, ahead)
+    assert [path.name for path in (tmp_path / str(id(behind))).iterdir()] == ["2"]
+
+
+def test_automatic_checkpoints_rotate_and_resume(setup, tmp_path):
+    def new():
+        config = ProjectConfiguration(str(tmp_path), automatic_checkpoint_naming=True, total_limit=2)
+        return setup(project_config=config)
+
+    first = new()
+    train(first, range(3), after_epoch=lambda _: first.accelerator.save_state())
+    train(first, [3])
+    second = new()
+    second.accelerator.project_configuration.iteration = 2
+    with pytest.raises(UsageError, match="checkpoint_2"):
+        second.accelerator.save_state()
+    second.accelerator.load_state()
+    assert second.accelerator.skip_first_batches(second.loader, 3) is second.loader
+    assert train(second, second.loader.epochs(4), after_epoch=lambda _: second.accelerator.save_state()) == 6
+    assert_same(second, first)
+    assert {path.name for path in (tmp_path / "checkpoints").iterdir()} == {"checkpoint_2", "checkpoint_3"}
+
+
+def test_save_state_keeps_other_files(setup, tmp_path):
+    notes, run = tmp_path / "run" / "notes.txt", setup()
+    notes.parent.mkdir()
+    notes.write_text("kept")
+    train(run, range(2), after_epoch=lambda _: run.accelerator.save_state(notes.parent))
+    assert notes.read_text() == "kept"
+    assert json.loads((notes.parent / "procguard_state.json").read_text())["step"] == 12
+
+
+def test_the_main_process_changes_when_the_first_replica_fails(setup, tmp_path, monkeypatch):
+    first, run = FirstReplica(monkeypatch), setup()
+    accelerator = run.accelerator
+    on_main = accelerator.on_main_process(lambda: "called")
+    train(run, [0])
+    accelerator.save_state(tmp_path / "state")
+    accelerator.save({}, tmp_path / "file")
+    assert (accelerator.is_main_process, on_main(), [*tmp_path.iterdir()]) == (False, None, [])
+    first.ends(KILLED)
+    assert (accelerator.is_main_process, on_main()) == (True, "called")
+    accelerator.end_training()
+    assert (tmp_path / "state" / "model.safetensors").exists()
+
+
+def test_a_graceful_stop_ends_the_epochs(setup):
+    run = setup()
+    assert 0 < train(run, run.loader.epochs(5), run.accelerator.manager.request_stop) < 6
+
+
+def test_device_specific_seeds_differ_between_replicas(setup, monkeypatch):
+    def drawn(replica, device_specific):
+        monkeypatch.setenv("REPLICA_GROUP_ID", str(replica))
+        set_seed(7, device_specific)
+        return torch.rand(()).item()
+
+    assert drawn(0, False) == drawn(1, False)
+    assert drawn(0, True) == drawn(0, True) != drawn(1, True)
+
+
+def test_only_the_first_loader_is_divided_among_replicas(setup):
+    run = setup(replicas=2)
+    evaluation = run.accelerator.prepare(DataLoader(range(4), 2))
+    assert len(run.loader) == 3
+    assert [batch.tolist() for batch in evaluation] == [[0, 1], [2, 3]]
+    with pytest.raises(UsageError, match="first DataLoader"):
+        run.accelerator.backward(run.model(torch.ones(1)))
+
+
+def test_loops_that_would_train_differently_are_rejected(setup):
+    run = setup()
+    next(iter(run.loader))
+    with pytest.raises(UsageError, match="backward"):
+        run.optimizer.step()
+    run = setup()
+    run.accelerator._own_schedulers.clear()
+    with pytest.raises(UsageError, match="scheduler"):
+        train(run, [0])
+    with pytest.raises(UsageError, match=r"gradient_accumulation_steps=2.*global_batch_size=4"):
+        setup(gradient_accumulation_steps=2, global_batch_size=4)

@@ -1,0 +1,34 @@
+"""A tiny language model and its training in one plain PyTorch process. Imports nothing from ProcGuard."""
+
+from __future__ import annotations
+
+import torch
+from transformers import LlamaConfig, LlamaForCausalLM
+
+from tests.adapters.torch.reference import MAX_NORM, SAMPLES, optimizer_of
+
+
+def language_model(seed=0):
+    torch.manual_seed(seed)
+    sizes = {"hidden_size": 8, "intermediate_size": 10, "num_hidden_layers": 1, "num_attention_heads": 2}
+    return LlamaForCausalLM(LlamaConfig(vocab_size=SAMPLES + 1, initializer_range=0.3, **sizes))
+
+
+def sentences(indices):
+    """Each starts with its index, and has between one and five tokens that count in the loss."""
+    first, position = torch.as_tensor(indices)[:, None], torch.arange(6)
+    tokens = (first + position * position) % SAMPLES
+    return {"input_ids": tokens, "labels": tokens.masked_fill(position > 1 + first % 5, -100)}
+
+
+def train(steps):
+    """Return the weights and gradient norms after one step for each list of sample indices."""
+    model, norms = language_model(), []
+    optimizer, scheduler = optimizer_of(model)
+    for indices in steps:
+        optimizer.zero_grad()
+        model(**sentences(indices)).loss.backward()
+        norms.append(float(torch.nn.utils.clip_grad_norm_(model.parameters(), MAX_NORM)))
+        optimizer.step()
+        scheduler.step()
+    return torch.cat([each.detach().flatten() for each in model.parameters()]), norms

@@ -1,0 +1,106 @@
+"""With each framework, two replicas of two ranks take the steps of one plain PyTorch process.
+
+One replica is killed and restarts. Afterward, a new job resumes from the last checkpoint.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import closing
+from itertools import product
+
+import pytest
+
+from benchmarks.fleet import lighthouse
+from tests.adapters.torch.jobs import Job
+from tests.nursery import Nursery
+
+for name in ("lightning", "transformers", "accelerate"):
+    pytest.importorskip(name)
+
+import torch  # noqa: E402
+import transformers  # noqa: E402
+
+from tests.adapters import framework_reference  # noqa: E402
+from tests.adapters.torch import reference  # noqa: E402
+
+pytestmark = pytest.mark.filterwarnings("ignore")  # raised by the frameworks
+
+TABLE = (
+    ("lightning", "transformers", "accelerate"),
+    ("ddp", "fsdp"),
+    ("indexed", "fixed", "stream", "fixed stream"),
+)
+DEFAULT = [
+    ("lightning", "fsdp", "fixed stream"),
+    ("transformers", "ddp", "fixed"),
+    ("accelerate", "fsdp", "stream"),
+]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    patient = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
+    nursery = Nursery("tests.adapters.framework_programs", environ={"OMP_NUM_THREADS": "1"})
+    with closing(nursery), lighthouse(*patient) as address:
+        yield nursery, address
+
+
+@pytest.fixture
+def jobs(cluster, tmp_path):
+    jobs = Job(*cluster, tmp_path), Job(*cluster, tmp_path)
+    yield jobs
+    for job in jobs:
+        job.kill()
+
+
+def committed_samples(directory):
+    steps = []
+    while members := next(directory.glob(f"members-{len(steps)}-*"), None):
+        names = sorted(re.search(r"\d+", name)[0] for name in json.loads(members.read_text()))
+        files = [directory / f"samples-{len(steps)}-{name}-{rank}" for name in names for rank in range(2)]
+        steps.append([sample for file in files for sample in json.loads(file.read_text())])
+    return steps
+
+
+def assert_matches_reference(framework, data, directory, results):
+    steps = committed_samples(directory)
+    start = 0
+    for samples in steps:  # the data is not shuffled, so each step continues where the last one ended
+        assert len(samples) == 12 if "fixed" in data else len(samples) in (8, 16)
+        assert sorted(samples) == sorted((start + i) % reference.SAMPLES for i in range(len(samples)))
+        start += len(samples)
+    weights, norms = (framework_reference if framework == "transformers" else reference).train(steps)
+    for result in results:
+        torch.testing.assert_close(torch.tensor(result["weights"]), weights, rtol=0, atol=2e-5)
+        expected = {step: norms[int(step)] for step in result["norms"]}
+        assert result["norms"] == pytest.approx(expected, rel=1e-4), "clipping could hide a wrong scale"
+        assert not result["diverged"]
+    return len(steps)
+
+
+@pytest.mark.parametrize(
+    ("framework", "mode", "data"),
+    [pytest.param(*row, marks=() if row in DEFAULT else pytest.mark.chaos) for row in product(*TABLE)],
+)
+def test_kill_rejoin_and_resume(jobs, tmp_path, framework, mode, data):
+    is_model_only = (framework, mode) == ("transformers", "fsdp")
+    if is_model_only and not hasattr(transformers.PreTrainedModel, "is_distributed_loading_by_transformers"):
+        pytest.skip("this version of Transformers cannot shard a model on CPU")
+    job, program, options = jobs[0], f"with_{framework}", {"mode": mode, "data": data}
+    victim = job.start(program, 0, 2, role="victim", **options)
+    survivor = job.start(program, 1, 2, role="survivor", **options)
+    job.wait(victim[-1:])
+    assert victim[-1].code == -9, job.logs()
+    job.kill(victim)
+    results = job.results(survivor + job.start(program, 0, 2, role="restarted", **options))
+
+    steps = assert_matches_reference(framework, data, tmp_path, results)
+    for step in results[2]["mains"]:
+        assert sum(each["mains"][step] for each in results) == 1
+    saved = {int(re.search(r"\d+", path.name)[0]) for path in (tmp_path / "saved").glob("[!.]*")}
+    assert saved == {*range(1, steps + 1)}
+    if not is_model_only:
+        resumed = jobs[1].results(jobs[1].start(program, 2, 2, role="resumed", **options))
+        assert assert_matches_reference(framework, data, tmp_path, resumed) == steps + 3
