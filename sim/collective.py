@@ -21,6 +21,7 @@ from procguard.errors import (
     CollectiveTimeout,
 )
 from sim.clock import VirtualClock
+from sim.gray import Ailment, Condition
 from sim.tasks import Computer, Task
 
 COMPLETION_S = 0.002
@@ -65,7 +66,10 @@ class _Room:
 class Fabric:
     """All that connects trainers with each other."""
 
-    def __init__(self, clock: VirtualClock, random: Random) -> None:
+    def __init__(self, clock: VirtualClock, random: Random, condition: Condition | None = None) -> None:
+        self.condition = condition or Condition()
+        self.groups: dict[str, SimGroup] = {}
+        """By handle."""
         self.clock = clock
         self.random = random
         self.rooms: dict[int, _Room] = {}
@@ -76,6 +80,21 @@ class Fabric:
         room = self.rooms.setdefault(quorum_id, _Room(tuple(handles)))
         assert room.handles == tuple(handles), "one quorum id, one membership"
         return room
+
+    def is_split(self, room: _Room) -> bool:
+        """Whether a cut lies between members of this quorum."""
+        return self.condition.is_active and self.condition.splits([self.groups[h].name for h in room.handles])
+
+    def unreachable(self, name: str, handles: Sequence[str]) -> tuple[str, ...]:
+        """The handles that would fail a probe by this replica."""
+        peers = [self.groups[handle] for handle in handles]
+        return tuple(
+            [
+                p.handle()
+                for p in peers
+                if p.computer.dead or p.has_left or self.condition.blocks(name, p.name)
+            ]
+        )
 
 
 class SimWork:
@@ -112,9 +131,13 @@ class SimGroup:
         configuring: told of each quorum that is about to be used.
     """
 
-    checks_steps = True
+    checks_steps = accepts_probes = True
 
-    def __init__(self, fabric: Fabric, computer: Computer, handle: str, timeout_s: float) -> None:
+    def __init__(
+        self, fabric: Fabric, computer: Computer, handle: str, timeout_s: float, name: str = ""
+    ) -> None:
+        fabric.groups[handle] = self
+        self.name = name
         self.fabric = fabric
         self.computer = computer
         self.timeout_s = timeout_s
@@ -148,11 +171,13 @@ class SimGroup:
             peer.stir()
         self._waiting = task
         until = fabric.clock.now + timeout.total_seconds()
-        task.wait_until(lambda: room.is_complete or quorum_id in self.aborted, until)
+        task.wait_until(
+            lambda: (room.is_complete and not fabric.is_split(room)) or quorum_id in self.aborted, until
+        )
         self._waiting = None
         if quorum_id in self.aborted:
             raise CollectiveAborted(f"quorum {quorum_id} was aborted", quorum_id)
-        if not room.is_complete:
+        if not room.is_complete or fabric.is_split(room):
             raise CollectiveError("a peer cannot be reached", quorum_id)
 
     def stir(self) -> None:
@@ -174,7 +199,7 @@ class SimGroup:
         (buffer,) = buffers
         operation.parts[self.rank] = buffer, work
         operation.steps.add(step)
-        if len(operation.parts) == len(room.handles):
+        if len(operation.parts) == len(room.handles) and not self.fabric.is_split(room):
             self._complete(room, operation)
         return work
 
@@ -195,6 +220,7 @@ class SimGroup:
     def receive(self, room: _Room, buffer: Gradient, work: SimWork, total: int) -> None:
         """The result arrives here, or is lost with a peer that has died meanwhile."""
         bereft = any(peer.computer.dead and not peer.has_left for peer in room.there.values())
+        bereft = bereft or self.fabric.is_split(room)
         if work.future.done() or (bereft and self.fabric.random.random() < LOST_AT_DEATH):
             return
         buffer.value = total
@@ -222,7 +248,8 @@ class SimGroup:
 class SimCheckpoints:
     """One trainer's checkpoint transport."""
 
-    def __init__(self, fabric: Fabric, computer: Computer, name: str) -> None:
+    def __init__(self, fabric: Fabric, computer: Computer, name: str, replica_id: str = "") -> None:
+        self.replica_id = replica_id
         self.computer = computer
         self._fabric = fabric
         self._name = name
@@ -267,6 +294,11 @@ class SimCheckpoints:
         served_step, state, source = self._fabric.served[metadata]
         if served_step != step:
             raise CheckpointError(f"{metadata} serves step {served_step}, not {step}")
+        condition = self._fabric.condition
+        if condition.of(self.replica_id) is Ailment.CANNOT_HEAL or condition.blocks(
+            self.replica_id, source.replica_id
+        ):
+            raise CheckpointError(f"no route to {metadata}")
         source.begin_reading(self)
         try:
             task.sleep(TRANSFER_S * self._fabric.random.random())

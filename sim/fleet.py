@@ -14,6 +14,7 @@ from procguard.lighthouse.events import Effect, Event
 from procguard.wire.messages import StopScope
 from sim.clock import VirtualClock
 from sim.collective import Fabric
+from sim.gray import Condition, GrayFault
 from sim.groups import Places
 from sim.invariants import Findings, Violation, Watch
 from sim.lighthouse import Disk, Lighthouse, WatchedCore
@@ -31,6 +32,11 @@ STUCK_S = 40.0
 """After the last fault is over, everyone who lives must have committed again by then: a collective timed out,
 a join_timeout or two, a standing lease, a connection whose retransmission had backed off."""
 COMMITS_OWED = 2
+GRAY_COMMITS = 6
+"""Further commits that are owed during a gray failure, so that its victim gets quarantined and probed."""
+GRAY_S = 70.0
+"""Extra time for three failed steps, or for a quarantine's longest backoff."""
+GRAY_UNOWED_S = 10.0
 AFTERMATH_S = 1.5
 """Three beacons: by then each notice has been heard by everyone."""
 SLACK_S = 0.6
@@ -65,13 +71,15 @@ class Fleet:
         limit_s = 1.2 * schedule.step_s + slack_s if schedule.is_gentle else inf
         job_ids = dict.fromkeys(map(schedule.job_of, schedule.names))
         settings = schedule.settings._replace(standing_lease_s=schedule.longest_lease_s)
+        self.condition = Condition(schedule.gray)
         self.watches = {
-            job_id: Watch(job_id, self.clock, settings, self.findings, limit_s) for job_id in job_ids
+            job_id: Watch(job_id, self.clock, settings, self.findings, limit_s, self.condition)
+            for job_id in job_ids
         }
         seed = schedule.seed
         self.network = Network(self.clock, Random(f"network {seed}"))
         chance = Random(f"fabric {seed}")
-        fabrics = [Fabric(self.clock, chance) for _ in range(schedule.ranks)]
+        fabrics = [Fabric(self.clock, chance, self.condition) for _ in range(schedule.ranks)]
         places = Places(self.clock, Random(f"groups {seed}"), self._path)
         numbers = numbering()
         self.worlds = {
@@ -121,6 +129,9 @@ class Fleet:
         for fault in schedule.faults:
             clock.at(fault.at, self._strike, fault)
             self._quiet_at = max(self._quiet_at, fault.at + fault.length_s + FORCED_KILL_S)
+        if schedule.gray is not None:
+            clock.at(schedule.gray.at, self._set_gray, True)
+            self._quiet_at = max(self._quiet_at, schedule.gray.at + FORCED_KILL_S)
         try:
             self._run_to_the_end()
         except Exception as error:  # noqa: BLE001  # whoever raised it: a bug, with the seed that shows it
@@ -141,13 +152,11 @@ class Fleet:
 
     def _run_to_the_end(self) -> None:
         self._run_until(self._quiet_at)
+        if self.schedule.gray is not None:
+            self._outlast(self.schedule.gray)
         before = {name: process.commits for name, process in self.processes.items()}
         began = dict(self.processes)
-        give_up_at = self._quiet_at + STUCK_S + self.schedule.longest_lease_s
-        if any(fault.kind is Kind.SHRINK for fault in self.schedule.faults):
-            give_up_at += (
-                self.schedule.quorum_timeout_s
-            )  # too few are left of those with whom it wants to go on
+        give_up_at = self._quiet_at + self._patience_s()
 
         def stuck() -> list[str]:
             return [key for key in self._wanted_keys() if not self._has_gone_on(key, began, before)]
@@ -163,6 +172,51 @@ class Fleet:
                 there = [self.processes[key] for key in self._wanted_keys() if key in self.processes]
                 processes = [process for process in there if process.hello.job_id == job_id]
                 watch.told_once.at_end(processes, self.clock.now - AFTERMATH_S)
+
+    def _patience_s(self) -> float:
+        schedule = self.schedule
+        shrinks = any(
+            fault.kind is Kind.SHRINK for fault in schedule.faults
+        )  # may leave too few for a quorum
+        return STUCK_S + schedule.longest_lease_s + shrinks * schedule.quorum_timeout_s
+
+    def _set_gray(self, is_active: bool) -> None:
+        self.findings.line(f"FAULT {'begins' if is_active else 'ends'}: {self.schedule.gray}")
+        self.condition.is_active = is_active
+
+    def _outlast(self, gray: GrayFault) -> None:
+        """A healthy, connected majority commits while the gray failure lasts. Then lift the failure.
+
+        Owed if the healthy replicas number at least ``min_replicas`` and hold the job's state.
+        """
+        job = [n for n in sorted(self.wanted) if self.schedule.job_of(n) == self.schedule.job_of(gray.victim)]
+        healthy = [name for name in job if name not in gray.culprits]
+        spare = len(set(gray.culprits) & set(job)) > 1  # one end of a bad link can stay
+        is_owed = len(healthy) + spare >= self.schedule.min_replicas and 2 * (len(healthy) + spare) > len(job)
+        keys = [key for name in healthy for key in self._keys_of(name)]
+        before = {key: process.commits + GRAY_COMMITS for key, process in self.processes.items()}
+        began = dict(self.processes)
+        give_up_at = self.clock.now + (GRAY_S + self._patience_s() if is_owed else GRAY_UNOWED_S)
+        while not self.findings.violations and not all(self._has_gone_on(k, began, before) for k in keys):
+            if self.clock.now >= give_up_at:
+                if is_owed and self._hold_the_state(healthy, job):
+                    self.findings.report("majority-commits", f"{', '.join(healthy)} are stuck; {gray}")
+                break
+            self._run_until(self.clock.now + SLICE_S)
+        self._set_gray(False)
+        self._quiet_at = self.clock.now + GRAY_S
+
+    def _hold_the_state(self, healthy: list[str], job: list[str]) -> bool:
+        def newest(names: list[str]) -> tuple[int, int]:
+            states = [
+                min([process.state for process in ranks])
+                for name in names
+                if (ranks := [self.processes[key] for key in self._keys_of(name) if key in self.processes])
+            ]
+            return max(states, default=(0, 0))
+
+        (step, _), (job_step, _) = ours, theirs = newest(healthy), newest(job)
+        return ours == theirs or (step > 0 and step == job_step - 1)
 
     def _wanted_keys(self) -> list[str]:
         return [key for name in sorted(self.wanted) for key in self._keys_of(name)]
@@ -257,6 +311,8 @@ class Fleet:
 
     def _strike_one(self, fault: Fault, name: str, process: TrainerProcess) -> None:
         kind, length_s = fault.kind, fault.length_s
+        if kind in (Kind.STOP, Kind.STOP_BOTH, Kind.HANG):
+            self._watch_of(name).fair_quarantine.has_own_fault.add(name)
         if kind in (Kind.CRASH, Kind.MASS_CRASH, Kind.VANISH, Kind.LEAVE, Kind.GONE):
             self._end(fault, name, process)
         elif kind is Kind.STOP or kind is Kind.STOP_BOTH:

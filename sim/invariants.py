@@ -39,6 +39,7 @@ from procguard.wire.messages import (
 )
 from procguard.wire.snapshot_messages import MemberState
 from sim.clock import VirtualClock
+from sim.gray import Condition
 from sim.lighthouse import WatchedCore
 from sim.member import TrainerProcess
 
@@ -126,7 +127,7 @@ class OneMembership:
 class RightMembers:
     """A quorum has at least ``min_replicas`` members, more than half of those who live and have asked lately,
     and none that is over; a live member of the quorum before is in it or is told that it was left out. Who
-    knows that its last step was the last one does not count.
+    knows that its last step was the last one does not count, nor does a quarantined member.
 
     Owed for what is decided (when a batch or a turn ends), not for an old answer given again.
     """
@@ -155,7 +156,7 @@ class RightMembers:
                 report("right-members", f"{replica_id} {incarnation} is over, yet in a quorum")
         chosen = dict(members)
         others = [m for m in job.members.values() if m.live and m.has_asked and m.replica_id not in chosen]
-        others = [m for m in others if not m.is_leaving]
+        others = [m for m in others if not m.is_leaving and m.health.quarantine is None]
         counted = sum(not m.overdue(now, self._settings.join_timeout_s) for m in others)
         if len(members) <= counted and not self._shrinks(job, members):
             report("right-members", f"{len(members)} replicas of {len(members) + counted} are no majority")
@@ -166,7 +167,7 @@ class RightMembers:
             member = job.members.get(replica_id)
             if member is None or not member.live or member.incarnation != incarnation or replica_id in chosen:
                 continue
-            if member.is_leaving:
+            if member.is_leaving or member.health.quarantine is not None:
                 continue
             reached = [slot for slot in member.slots.values() if slot.listener_peer]
             if not all(slot.token in told for slot in reached):
@@ -176,6 +177,30 @@ class RightMembers:
         """Then only members of the quorum before are counted."""
         answers = [job.members[name].answer for name, _ in members if name in job.members]
         return any(p.shrink_only for answer in answers if answer for p in answer.participants)
+
+
+class FairQuarantine:
+    """A replica with no fault of its own or on its links is never quarantined. Nor is one without which the
+    quorum would lose more than the step that only it has committed."""
+
+    def __init__(self, findings: Findings, condition: Condition) -> None:
+        self._findings = findings
+        self._condition = condition
+        self.has_own_fault: set[str] = set()
+        self._seen: set[object] = set()
+
+    def formed(self, job: Job, quorum: Quorum, size_before: int) -> None:
+        step = max(participant.step for participant in quorum.participants)
+        for member in job.members.values():
+            name, quarantine = member.replica_id, member.health.quarantine
+            if quarantine is None or quarantine in self._seen:
+                continue
+            self._seen.add(quarantine)
+            self._findings.line(f"lighthouse: {name} is quarantined: {quarantine.blame.reason}")
+            if name not in self.has_own_fault and not self._condition.may_quarantine(name, size_before):
+                self._findings.report("fair-quarantine", f"{name} is healthy, yet {quarantine.blame.reason}")
+            if member.health.request is not None and member.health.request.step > step + 1:
+                self._findings.report("fair-quarantine", f"{name} holds the only up-to-date state")
 
 
 class OneQuorum:
@@ -579,9 +604,12 @@ class Answered:
         for name, member in waiting.items():
             heard_at = self._spoken.get(member.request_peer, 0.0)
             since = self._since[name, member.request_peer]
-            if now - max(heard_at, since, self.excused_until) > patience_s:
+            held_s = BEACON_INTERVAL_S if member.health.quarantine else 0.0  # until its next trial step
+            if now - max(heard_at, since, self.excused_until, job.health.form_at) > patience_s + held_s:
                 self._findings.report("answered", f"{name} waits, and is not told why")
-        if not self._should_form(core, job, live, len(waiting)):
+        live = [member for member in live if member.health.quarantine is None]
+        asking = sum(member.request is not None for member in live)
+        if now < job.health.form_at or not self._should_form(core, job, live, asking):
             self._held_since = None
         elif self._held_since is None:
             self._held_since = now
@@ -603,6 +631,9 @@ class Answered:
                 return False
         if job.waiting is not None and job.waiting.reason is Reason.QUORUM_STANDS:
             return False
+        missing = job.waiting.missing if job.waiting else ()
+        if any(job.members[name].health.quarantine for name in missing if name in job.members):
+            return False  # a quarantined member holds the newest state
         if asking == len(live):
             return True
         back = bool(incumbents) and all(m.request for m in incumbents)
@@ -659,7 +690,9 @@ class Watch:
         settings: Settings,
         findings: Findings,
         step_limit_s: float = inf,
+        condition: Condition | None = None,
     ) -> None:
+        self.fair_quarantine = FairQuarantine(findings, condition or Condition())
         self.findings = findings
         self._job_id = job_id
         self.standing = Standing(findings, settings.standing_lease_s)
@@ -708,7 +741,8 @@ class Watch:
             elif isinstance(effect, SendMessage):
                 message = effect.message
                 if isinstance(message, QuorumFormed) and message.quorum.job_id == self._job_id:
-                    self._formed(core, event, message, effects, now)
+                    if not message.quorum.is_trial:
+                        self._formed(core, event, message, effects, now)
                     self.answered.spoke(effect.peers, now)
                 elif isinstance(message, QuorumWaiting):
                     self.answered.spoke(effect.peers, now)
@@ -766,6 +800,7 @@ class Watch:
             job = core.members.jobs[quorum.job_id]
             self.standing.formed(quorum, job.formations, now)
             self.right_members.formed(job, members, self._before, effects, self._over_here, now)
+            self.fair_quarantine.formed(job, quorum, len(self._before))
             self._before = members
 
     # --- the trainers

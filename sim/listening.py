@@ -91,6 +91,7 @@ class Status:
 
     def __init__(self) -> None:
         self.phase, self.progress, self.step, self.stops = Phase.STARTING, 0, 0, StopScope.NONE
+        self.vitals = 0, 0
 
     def write(
         self,
@@ -127,7 +128,9 @@ class _ThreadWatch:
 
     def look(self) -> tuple[TrainerStatus, Cause | None]:
         status = self._trainer.status
-        return TrainerStatus(status.phase, status.progress, status.step, stops=status.stops), None
+        return TrainerStatus(
+            status.phase, status.progress, status.step, False, status.stops, *status.vitals
+        ), None
 
 
 class _ProcessWatch:
@@ -147,7 +150,9 @@ class _ProcessWatch:
     def look(self) -> tuple[TrainerStatus, Cause | None]:
         status = self._trainer.status
         is_stopped = self._trainer.is_stopped
-        seen = TrainerStatus(status.phase, status.progress, status.step, is_stopped, status.stops)
+        seen = TrainerStatus(
+            status.phase, status.progress, status.step, is_stopped, status.stops, *status.vitals
+        )
         return seen, self._trainer.cause
 
 

@@ -13,12 +13,14 @@ from math import inf
 from random import Random
 from typing import Any, Protocol, cast
 
+from procguard.client.membership.diagnosis import ATTEMPT_INTERVAL_S, ATTEMPTS, Diagnostics
 from procguard.client.membership.lighthouse_client import LighthouseClient
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import LEAVE_TIMEOUT_S, LISTENER_PATIENCE_S, Membership
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.client.step.state_check import StateCheck
 from procguard.errors import ReplicaGroupLost
+from procguard.wire.diagnosis_messages import Abort, Diagnose
 from procguard.wire.listener_messages import InQuorum, Joined, Joining, UncaughtError
 from procguard.wire.messages import (
     Cause,
@@ -39,6 +41,7 @@ from procguard.wire.messages import (
 )
 from sim.clock import VirtualClock
 from sim.collective import Fabric, Gradient, SimCheckpoints, SimGroup
+from sim.gray import Ailment
 from sim.groups import HOST, GroupEnd, Places
 from sim.listening import BOOT_LAST_S, SimListener, SimListenerKeeper, Status
 from sim.network import MemberEnd, Network, Path
@@ -46,6 +49,9 @@ from sim.tasks import Computer, Task, TaskWorker
 
 WITNESS_FIRST_S, WITNESS_LAST_S = 0.0002, 0.002
 CONNECT_TIMEOUT_S = 60.0
+LATE_TIMEOUTS = 1.5
+SLOWER_S_MAX = 0.5
+"""A slow step stays within the progress timeout."""
 SAVING_S = 2.5
 EVALUATION_S = 0.2
 """So long the train loop does something else before its next step, now and then."""
@@ -225,6 +231,9 @@ class SimMembership:
         self._client.join(CONNECT_TIMEOUT_S)
         if self.group_world_size > 1:
             self._group = GroupEnd(self.replica_id, self.group_rank, process.world.places, self._find_group)
+        self._probed: tuple[str, ...] = ()
+        self._diagnostics = Diagnostics(process.hello.token, self._keeper.send, self._probe, self._run_probe)
+        self._keeper.diagnose, self._keeper.abort = self._diagnose, self._abort
         self._keeper.start()
 
     @property
@@ -255,7 +264,8 @@ class SimMembership:
                 stops=lambda: self._process.status.stops,
             )
             epoch = self._client.epoch
-        keeper.in_quorum(InQuorum(epoch, quorum.claim), asked_at)
+        if not quorum.is_trial:
+            keeper.in_quorum(InQuorum(epoch, quorum.claim), asked_at)
         return quorum
 
     def may_go_on(self) -> bool:
@@ -286,6 +296,28 @@ class SimMembership:
         stops: StopScope | None = None,
     ) -> None:
         self._process.status.write(phase=phase, progress=progress, step=step, stops=stops)
+
+    def update_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
+        self._process.status.vitals = compute_us, nonfinite_steps
+
+    def _diagnose(self, request: Diagnose) -> None:
+        if request.addresses:  # there is no stack to report
+            self._probed = request.addresses
+            self._diagnostics.receive(request)
+
+    def _probe(self, handles: Sequence[str]) -> tuple[str, ...]:
+        return self._process.pg.fabric.unreachable(self.replica_id, handles)
+
+    def _run_probe(self, probe: Callable[[], None]) -> None:
+        if self._probe(self._probed):
+            self._process.world.clock.after(ATTEMPTS * ATTEMPT_INTERVAL_S, self._process.computer.do, probe)
+        else:
+            probe()
+
+    def _abort(self, abort: Abort) -> None:
+        self._process.sees.line(f"{self._process.label}: told to abort {abort.quorum_id}: {abort.reason}")
+        self._process.given_up = True
+        cast("Any", self._observer).aborted(abort)
 
     def report_uncaught(self, error: BaseException) -> None:
         self._keeper.send(UncaughtError(type(error).__name__))
@@ -433,10 +465,10 @@ class TrainerProcess:
         )
         handle = self.label
         fabric = world.fabrics[group_rank]
-        self.pg = SimGroup(fabric, self.computer, handle, plan.timeout_s)
+        self.pg = SimGroup(fabric, self.computer, handle, plan.timeout_s, name)
         self.pg.aborting = lambda quorum_id: self.sees.aborts(self, quorum_id)
         self.pg.configuring = lambda quorum_id: self.sees.configures(self, quorum_id)
-        self._checkpoints = SimCheckpoints(fabric, self.computer, f"state of {handle}")
+        self._checkpoints = SimCheckpoints(fabric, self.computer, f"state of {handle}", name)
         self.task = Task(self.computer, self._train, self._raised)
 
     @property
@@ -447,6 +479,12 @@ class TrainerProcess:
     def loop_is_over(self) -> bool:
         """Its train loop has ended by itself, and nobody was told before."""
         return self.replica is not None and self.replica.current_step() >= self.last_step
+
+    @property
+    def state(self) -> tuple[int, int]:
+        """Its step, and the quorum in which that was committed."""
+        progress = self.replica._state.progress if self.replica is not None else None
+        return (progress.step, progress.committed_in) if progress else (0, 0)
 
     @property
     def fence_current(self) -> Quorum | None:
@@ -568,6 +606,7 @@ class TrainerProcess:
         if replica._round is not None and replica._round.standing and replica._round.quorum is not None:
             self.sees.begins(self, replica._round.quorum)
         self.task.sleep(self.plan.step_s * self.random.uniform(0.8, 1.2))
+        self._suffer(replica)
         if self.hangs_until > clock.now:
             self.task.sleep(self.hangs_until - clock.now)
         extra, self.extra_collectives = self.extra_collectives, 0
@@ -581,6 +620,23 @@ class TrainerProcess:
             self.last_commit_at = clock.now
             assert replica._round is not None and replica._round.quorum is not None
             self.sees.commits(self, replica._round.quorum.quorum_id.packed)
+
+    def _suffer(self, replica: Replica) -> None:
+        """Apply the gray failure, if there is one."""
+        condition = self.pg.fabric.condition
+        ailment = condition.of(self.name) if self.group_rank == self.plan.ranks - 1 else None
+        if ailment is Ailment.ERROR:
+            replica.report_error(RuntimeError("uncorrectable ECC error"))
+        elif ailment is Ailment.NONFINITE:
+            replica.report_nonfinite()
+        elif ailment is Ailment.SLOW:
+            self.task.sleep(min(self.plan.step_s, SLOWER_S_MAX))
+        elif ailment is Ailment.LATE:
+            self.hang(self.world.clock.now + LATE_TIMEOUTS * self.plan.timeout_s)
+        elif condition.has_bad_batch and (batch := replica.batch_number()) is not None:
+            replica.report_samples([batch])
+            if condition.is_bad(batch) and batch not in replica.bad_batches(suspected=True):
+                replica.report_error(ValueError("corrupt sample"))
 
     def _reduce(self, replica: Replica) -> Gradient:
         gradient = Gradient(_mixed(self.weights, replica.current_step()))

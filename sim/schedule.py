@@ -14,6 +14,7 @@ from random import Random
 from typing import NamedTuple
 
 from procguard.wire.messages import Settings
+from sim.gray import Ailment, GrayFault
 from sim.lighthouse import Disk
 
 LENGTH_S = 20.0
@@ -34,6 +35,8 @@ QUICK = 0.2
 EVALUATES, EVALUATE_EVERY = 0.5, 5
 GROUPS = 0.2
 EXTRA_COLLECTIVES = 0.2
+GRAY = 0.3
+"""The share of schedules, other than gentle ones, that also have a gray failure."""
 RANKS_MAX = 3
 FEW = 8
 """So many members at most have quick steps or several ranks: each step of each costs time here."""
@@ -153,6 +156,7 @@ class Schedule:
     """Of each replica."""
     next_lease_s: float | None = None
     """Standing lease of the lighthouse's later starts, if it is another."""
+    gray: GrayFault | None = None
 
     @property
     def longest_lease_s(self) -> float:
@@ -216,9 +220,23 @@ def schedule_of(seed: int, low: int = 2, high: int = 64) -> Schedule:
         schedule = replace(
             schedule, faults=tuple(sorted([*schedule.faults, fault], key=lambda each: each.at))
         )
+    if (chance := Random(f"gray {seed}")).random() < GRAY:
+        schedule = with_gray(schedule, chance.choice(list(Ailment)), chance)
     if standing.random() < OTHER_LEASE:
         return replace(schedule, next_lease_s=standing.choice(LEASES_S))
     return schedule
+
+
+def with_gray(schedule: Schedule, ailment: Ailment, random: Random) -> Schedule:
+    """The same, with a gray failure. A replica that cannot heal also crashes, so that it has to."""
+    victim, peer = random.sample(schedule.names, 2)
+    gray = GrayFault(random.uniform(FIRST_FAULT_S, LAST_FAULT_S), ailment, victim, peer)
+    faults = schedule.faults
+    if ailment is Ailment.CANNOT_HEAL:
+        faults = tuple(
+            sorted([*faults, Fault(gray.at, Kind.CRASH, (victim,), 0.5, 0.0, "")], key=lambda f: f.at)
+        )
+    return replace(schedule, gray=gray, faults=faults)
 
 
 def with_stops(schedule: Schedule, ways: tuple[str, ...]) -> Schedule:

@@ -61,8 +61,8 @@ class Manager(Replica):
         min_replica_size: minimum number of replicas required to commit a step.
         use_async_quorum: form the quorum during the forward pass. A replica then contributes no gradients to
             the step in which it heals.
-        timeout: for collectives, reconfiguration and healing. It must exceed the time to transfer the state,
-            because peers wait in a collective meanwhile.
+        timeout: for collectives, reconfiguration and a stalled state transfer. A transfer that takes longer
+            still finishes, but costs the job one step.
         quorum_timeout: for a quorum to form. The log shows which replicas are missing.
         connect_timeout: for the first response from the lighthouse.
         rank: rank within the replica. Default: ``RANK``, or 0.
@@ -94,6 +94,9 @@ class Manager(Replica):
             ``["SIGTERM", "SIGUSR1"]``. See ``should_stop``.
         stop_scope: "group" stops this replica, and "job" stops all replicas. Applies to ``stop_signals`` and
             to the deadline in ``PROCGUARD_STOP_AT``.
+        on_nonfinite: what to do with NaN or infinite gradients: "ignore", "warn", or "exclude" them from the
+            average. Use the same value on all replicas. ``PROCGUARD_ON_NONFINITE`` overrides it. Default:
+            "ignore".
 
     Raises:
         UsageError: an argument or environment variable is invalid.
@@ -134,6 +137,7 @@ class Manager(Replica):
         may_differ: Collection[str] = (),
         stop_signals: Sequence[str | int] = (),
         stop_scope: Literal["group", "job"] = "group",
+        on_nonfinite: Literal["ignore", "warn", "exclude"] | None = None,
     ) -> None:
         exit_by_error()
         if not callable(getattr(pg, "advertise", None)):
@@ -158,6 +162,7 @@ class Manager(Replica):
             proactive_recovery=proactive_recovery,
             hostname=hostname,
             check_state_every=check_state_every,
+            on_nonfinite=on_nonfinite,
         )
         if not isinstance(world_size_mode, WorldSizeMode):
             known = " or ".join(map(str, WorldSizeMode))
@@ -181,6 +186,7 @@ class Manager(Replica):
             learns_progress=options.progress_timeout == "auto",
             may_differ=names_of_keys(may_differ),
             authenticates=options.keys is not None,
+            on_nonfinite=options.on_nonfinite,
         )
         host = hostname or getattr(pg, "given_host", None)
         host = host or local_address_toward(

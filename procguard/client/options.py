@@ -13,7 +13,15 @@ from datetime import timedelta
 from typing import Literal
 
 from procguard.client.step.work import positive
-from procguard.env import Address, TrainerSettings, found_in, parse_address, parse_name
+from procguard.env import (
+    Address,
+    OnNonfinite,
+    TrainerSettings,
+    found_in,
+    parse_address,
+    parse_name,
+    parse_on_nonfinite,
+)
 from procguard.errors import ConfigError, UsageError
 from procguard.system.proc import process_name
 from procguard.transport.zmq.key_files import find_member, read_member
@@ -49,6 +57,7 @@ class ManagerOptions:
     """0: never."""
     stop_at: int | None = None
     """Unix seconds; None: nobody has said when."""
+    on_nonfinite: OnNonfinite = "ignore"
 
     @classmethod
     def resolve(
@@ -69,6 +78,7 @@ class ManagerOptions:
         proactive_recovery: bool | None,
         hostname: str | None,
         check_state_every: int = 0,
+        on_nonfinite: str | None = None,
         environ: Mapping[str, str] = os.environ,
     ) -> ManagerOptions:
         """Combine arguments and variables. Raises ``UsageError`` naming what cannot work."""
@@ -84,6 +94,10 @@ class ManagerOptions:
         name = _name("replica_id", replica_id) or _replica_id(found, world_size)
         retries = found.quorum_retries if found.quorum_retries is not None else quorum_retries
         every = found.check_state_every if found.check_state_every is not None else check_state_every
+        try:
+            policy = parse_on_nonfinite("ignore" if on_nonfinite is None else on_nonfinite)
+        except UsageError as error:
+            raise UsageError(f"on_nonfinite: {error}") from None
         return cls(
             lighthouse=lighthouse,
             where=where,
@@ -101,6 +115,7 @@ class ManagerOptions:
             progress_timeout=progress,
             check_state_every=_count("check_state_every", every),
             stop_at=found.stop_at,
+            on_nonfinite=found.on_nonfinite or policy,
             proactive=True if proactive is None else proactive,
             hostname=None if hostname is None else _host(hostname),
             keys=_keys(found, name),

@@ -148,6 +148,8 @@ class Core:
         """The state of one job, or of all when ``job_id`` is empty."""
         self._outbox.catch_up()
         jobs = [job for job in self.members.jobs.values() if job_id in ("", job.job_id)]
+        for job in jobs:
+            self._health.refresh(job, now)
         uptime_s = now - self._started_at
         return snapshot.snapshot(
             self.epoch,

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from procguard.wire.codec import Codec
+from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis
 from procguard.wire.messages import (
     Cause,
     Hello,
@@ -117,7 +118,7 @@ class LogLine(NamedTuple):
     text: Text
 
 
-FromTrainer = Joining | Joined | InQuorum | ProgressBounded | UncaughtError | Stop
+FromTrainer = Joining | Joined | InQuorum | ProgressBounded | UncaughtError | Stop | Diagnosis
 FromListener = (
     Ready
     | PeerNotices
@@ -127,6 +128,8 @@ FromListener = (
     | LighthouseHeard
     | LighthouseAway
     | LogLine
+    | Diagnose
+    | Abort
 )
 LinkMessage = FromTrainer | FromListener
 
@@ -139,6 +142,7 @@ LINK: Codec[LinkMessage] = Codec(
         4: Stop,
         5: Joining,
         6: ProgressBounded,
+        7: Diagnosis,
         32: Ready,
         33: PeerNotices,
         34: IncarnationOver,
@@ -147,5 +151,7 @@ LINK: Codec[LinkMessage] = Codec(
         37: RegroupPublished,
         38: LighthouseHeard,
         39: LighthouseAway,
+        40: Diagnose,
+        41: Abort,
     },
 )

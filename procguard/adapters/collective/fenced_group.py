@@ -113,6 +113,9 @@ class FencedGroup(ABC, Generic[Q]):
     In a forked child the group is inert.
     """
 
+    accepts_probes = True
+    """``handle()`` is a TCP address that ignores connections from anything but a peer."""
+
     def __init__(self, timeout: timedelta | None, host: str | None) -> None:
         self._timeout_s = None if timeout is None else seconds(timeout)
         FencedGroup.advertise(self, "127.0.0.1" if host is None else host)

@@ -21,6 +21,7 @@ import socket
 import threading
 import time
 import urllib.parse
+from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any
 
@@ -30,6 +31,7 @@ from procguard.errors import CheckpointError
 
 WAIT_SHARE = 0.9  # of the timeout, told to the source: it answers why, just before we would give up
 TIMEOUT_MAX_S = 86_400.0  # the system counts milliseconds in 31 bits
+PROGRESS_INTERVAL_S = 0.1
 REASON_BYTES_MAX = 1024  # of a refusal's text
 _MADV_POPULATE_WRITE = 23  # linux/mman.h
 
@@ -37,7 +39,15 @@ _MADV_POPULATE_WRITE = 23  # linux/mman.h
 class CheckpointFetch:
     """Fetches once. ``abort`` from any thread, before or during ``run``."""
 
-    def __init__(self, src_rank: int, metadata: str, step: int, timeout_s: float) -> None:
+    def __init__(
+        self,
+        src_rank: int,
+        metadata: str,
+        step: int,
+        timeout_s: float,
+        on_progress: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_progress = on_progress
         self._host, self._port, self._path = _parse(metadata)
         self._what = (
             f"step {step} from replica rank {src_rank} at http://{_bracketed(self._host)}:{self._port}"
@@ -46,6 +56,7 @@ class CheckpointFetch:
         self._timeout_s = min(timeout_s, TIMEOUT_MAX_S)
         self._tried: list[str] = []
         self._received_bytes = 0
+        self._report_at = time.monotonic() + PROGRESS_INTERVAL_S
         self._lock = threading.Lock()  # between abort and the close of the socket
         self._socket: socket.socket | None = None
         self._aborted = False
@@ -125,6 +136,9 @@ class CheckpointFetch:
                 self._received_bytes += received
                 if received < len(view):
                     raise CheckpointError("the connection ended in the middle of the state")
+                if (now := time.monotonic()) >= self._report_at:
+                    self._report_at = now + PROGRESS_INTERVAL_S
+                    self._on_progress()
 
             with closing(PagePrefault()) as prepare:
                 return decode(read_into, response.length, _memory_bytes(), prepare)

@@ -5,8 +5,8 @@ understands. While nothing is published the request is held, so that a healing r
 source is ready. Answers: 200 with a state stream; 400 not such a request; 403 unknown token; 409 another
 step; 503 nothing published in time, or the source aborted.
 
-A transfer reads the trainer's live arrays. ``withdraw`` therefore ends with none running: those that do
-not finish in time are cut, and a cut stream is one that no receiver accepts.
+A transfer reads the trainer's live arrays. ``withdraw`` therefore ends with none running: those that
+stop making progress are cut, and a cut stream is one that no receiver accepts.
 
 One thread a connection, all of them daemons, and a bounded number of both connections and transfers. One
 lock (``_changed``) around who may fetch what; it is never held while bytes move.
@@ -22,6 +22,7 @@ import socket
 import struct
 import sys
 import threading
+import time
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass
@@ -73,6 +74,8 @@ class CheckpointSource:
         self._aborted: tuple[str, ...] = ()
         """Tokens of rounds that are over: who comes with one waits for nothing, however late."""
         self._closed = False
+        self.sent_at = 0.0
+        """When a transfer last made progress."""
         self._server = _Server(self, listen(address, port, CONNECTION_COUNT_MAX))
         self._accepting = threading.Thread(
             target=self._server.serve_forever, name="procguard-checkpoint", daemon=True
@@ -96,16 +99,21 @@ class CheckpointSource:
             self._changed.notify_all()
 
     def withdraw(self, timeout_s: float) -> None:
-        """Refuse new transfers, wait for the running ones, cut those that take longer than that."""
+        """Refuse new transfers, wait for the running ones, cut them after that long without progress."""
         with self._changed:
             self._published = None
-            if not self._changed.wait_for(lambda: not self._sending, timeout_s):
-                _log.warning(
-                    "canceled %d checkpoint transfers that did not finish in %g s",
-                    len(self._sending),
-                    timeout_s,
-                )
-                self._cut()
+            sent_at = time.monotonic()
+            while not self._changed.wait_for(
+                lambda: not self._sending, sent_at + timeout_s - time.monotonic()
+            ):
+                if self.sent_at <= sent_at:
+                    count = len(self._sending)
+                    _log.warning(
+                        "canceled %d checkpoint transfers after %g s without progress", count, timeout_s
+                    )
+                    self._cut()
+                    return
+                sent_at = self.sent_at
 
     def abort(self) -> None:
         """Cut running transfers and answer waiting requests, now, and those yet to come of this round."""
@@ -236,11 +244,22 @@ class _Exchange(PromptRequests):
         self._begin(200, "application/octet-stream", publication.encoded.length_bytes)
         try:
             for part in publication.encoded.parts():
-                self.wfile.write(part)
+                self._send(memoryview(part).cast("B"))
             self.wfile.flush()
         except OSError:
             self.connection.shutdown(socket.SHUT_RDWR)  # what is still buffered is not worth another wait
             raise
+
+    def _send(self, part: memoryview) -> None:
+        if len(part) < WRITE_BUFFER_BYTES:
+            self.wfile.write(part)
+            self.server.source.sent_at = time.monotonic()
+            return
+        self.wfile.flush()
+        rest = part
+        while rest:  # on a slow link, each call returns what it has sent when the kernel's timeout expires
+            rest = rest[self.connection.send(rest) :]
+            self.server.source.sent_at = time.monotonic()
 
     def _answer(self, status: int, reason: str) -> None:
         text = reason.encode()

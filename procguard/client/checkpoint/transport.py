@@ -23,6 +23,7 @@ import os
 import socket
 import threading
 import weakref
+from collections.abc import Callable
 from datetime import timedelta
 from typing import Any, Protocol
 
@@ -70,7 +71,7 @@ class HTTPTransport:
     """Serves and fetches state dicts over HTTP.
 
     Args:
-        timeout: how long ``disallow_checkpoint`` and ``shutdown`` wait for running transfers.
+        timeout: how long ``disallow_checkpoint`` and ``shutdown`` wait for transfers that make no progress.
         host: the address at which peers reach this rank. Default: set by the Manager.
         port: the port to listen on. 0 selects a free one, within ``PROCGUARD_PORT_RANGE`` if that is set.
     """
@@ -84,6 +85,8 @@ class HTTPTransport:
         self._aborted = False
         self._closed = False
         self._port = port
+        self.on_progress: Callable[[], None] = lambda: None
+        """Called regularly while a fetch receives data."""
         self._source = CheckpointSource(port, bind_address(host))
         _transports.add(self)
 
@@ -119,7 +122,7 @@ class HTTPTransport:
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
         """Fetch a state into contiguous host memory. Fails if the source stalls for ``timeout``."""
-        fetch = CheckpointFetch(src_rank, metadata, step, _seconds(timeout))
+        fetch = CheckpointFetch(src_rank, metadata, step, _seconds(timeout), self.on_progress)
         with self._lock:
             self._check_open()
             if self._aborted:

@@ -40,6 +40,7 @@ from procguard.wire.messages import (
     QuorumFormed,
     QuorumRequest,
     QuorumWaiting,
+    StepReport,
 )
 from procguard.wire.protocol import Message
 
@@ -260,4 +261,18 @@ def together(ranks: list[Participant]) -> Participant:
         can_stand=all(rank.can_stand for rank in ranks),
         stops=stops,
         stop_reason=stop_reason,
+        report=_combined([rank.report for rank in ranks]),
+    )
+
+
+def _combined(ranks: list[StepReport | None]) -> StepReport | None:
+    """Return the most specific failure of any rank, with the compute time of the slowest."""
+    reports = [report for report in ranks if report is not None]
+    if len(reports) < len(ranks):
+        return None
+    return max(reports, key=lambda report: report.failure)._replace(
+        accepts_probes=all(report.accepts_probes for report in reports),
+        compute_s=max(report.compute_s for report in reports),
+        nonfinite_steps=max(report.nonfinite_steps for report in reports),
+        has_healed=any(report.has_healed for report in reports),
     )

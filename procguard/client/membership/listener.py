@@ -62,7 +62,12 @@ class ProcessWatch:
         if self._watcher.status is not None:
             phase, progress, step, stops = self._watcher.status.read()
             trainer = TrainerStatus(
-                _PHASES.get(phase, Phase.STARTING), progress, step, trainer.stopped, StopScope(stops)
+                _PHASES.get(phase, Phase.STARTING),
+                progress,
+                step,
+                trainer.stopped,
+                StopScope(stops),
+                *self._watcher.status.read_vitals(),
             )
         return trainer, cause_of(seen.death) if seen.death else None
 

@@ -176,7 +176,8 @@ class ThreadWatch:
 
     def look(self) -> tuple[TrainerStatus, Cause | None]:
         phase, progress, step, stops = self._status.read()
-        return TrainerStatus(Phase(phase), progress, step, stops=StopScope(stops)), None
+        vitals = self._status.read_vitals()
+        return TrainerStatus(Phase(phase), progress, step, False, StopScope(stops), *vitals), None
 
 
 def new_topic() -> bytes:

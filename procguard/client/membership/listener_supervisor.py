@@ -25,6 +25,7 @@ from typing import NamedTuple, Protocol
 from procguard.client.membership.listener_hosts import Listener
 from procguard.system.threads import RunsJobs
 from procguard.system.wakeup import Wakeup
+from procguard.wire.diagnosis_messages import Abort, Diagnose
 from procguard.wire.listener_messages import (
     ExcludedFromQuorum,
     FromTrainer,
@@ -143,6 +144,9 @@ class ListenerKeeper:
         self._heard_at = -inf
         """All that the lighthouse had published by then has come here."""
         self.lighthouse_is_away = False
+        self.diagnose: Callable[[Diagnose], None] = lambda request: None
+        self.abort: Callable[[Abort], None] = lambda abort: None
+        """Both are called on the failure thread, and only for a member that sends step reports."""
         self._closing = False
         self._settled = threading.Event()
         """The listener process is ready, or it is known that there is none for now."""
@@ -362,6 +366,10 @@ class ListenerKeeper:
             self._observer.excluded(message.quorum_id)
         elif isinstance(message, RegroupPublished):
             self._observer.regroup(message.regroup)
+        elif isinstance(message, Abort):
+            self.abort(message)
+        elif isinstance(message, Diagnose):
+            self.diagnose(message)
         elif isinstance(message, LighthouseAway):
             self.lighthouse_is_away = message.is_away
         elif isinstance(message, LighthouseHeard):

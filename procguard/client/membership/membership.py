@@ -23,6 +23,7 @@ from types import TracebackType
 from typing import Any, NamedTuple
 
 from procguard.client.group.client import GroupClient
+from procguard.client.membership.diagnosis import Diagnostics
 from procguard.client.membership.lighthouse_client import LighthouseClient
 from procguard.client.membership.listener_hosts import Listener, ListenerThread, new_topic
 from procguard.client.membership.listener_supervisor import FailureObserver, ListenerKeeper
@@ -151,6 +152,11 @@ class Membership:
             on_failure.pop_all()
         if self.group_world_size > 1:
             self._group = GroupClient(self.replica_id, self.group_rank, self._find_group, connect_rank)
+        self.training_thread: int | None = None
+        """The thread whose stack is reported during a stall."""
+        diagnostics = Diagnostics(self._hello.token, self._keeper.send)
+        self._keeper.diagnose = lambda request: diagnostics.receive(request, self.training_thread)
+        self._keeper.abort = getattr(observer, "aborted", self._keeper.abort)
         self._keeper.start()
         _register(self)
 
@@ -197,7 +203,8 @@ class Membership:
                 asks, timeout_s, lambda: keeper.incarnation_over, waited_s, self._wanted_stop
             )
             epoch = self._client.epoch
-        self._keeper.in_quorum(InQuorum(epoch, quorum.claim), asked_at)
+        if not quorum.is_trial:
+            self._keeper.in_quorum(InQuorum(epoch, quorum.claim), asked_at)
         return quorum
 
     @property
@@ -244,6 +251,10 @@ class Membership:
         """Set what the next heartbeat tells. From any thread, and from the handler of a signal."""
         if not self._detached:
             self.status.write(phase=phase, progress=progress, step=step, stops=stops)
+
+    def update_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
+        """Set the ``Heartbeat`` fields of the same names."""
+        self.status.write_vitals(compute_us, nonfinite_steps)
 
     def bound_progress(self, timeout_s: float) -> None:
         """Be given up after so many seconds of computing without a sign of progress."""

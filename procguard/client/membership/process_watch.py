@@ -20,7 +20,7 @@ mutex released, none of it,   that thread ended, no more      pidfd, or a beat's
 held by another thread
 ============================  ==============================  =======================================
 
-The page also carries the *status*: four numbers that the trainer writes without a system call and the
+The page also carries the *status*: a few numbers that the trainer writes without a system call and the
 listener reads at each beat, so that progress is seen even while the trainer holds its GIL.
 
 Runs in the trainer and in the listener: standard library only. It decides nothing about the job: that a
@@ -53,8 +53,8 @@ PROOF_INTERVAL_S = 0.001
 HANDOVER_PAUSE_S = 0.01
 
 # The page: the mutex, then 64-bit words on a cache line of their own.
-_OWNER, _PHASE, _PROGRESS, _STEP, _STOPS = range(5)
-_Words = ctypes.c_uint64 * 5
+_OWNER, _PHASE, _PROGRESS, _STEP, _STOPS, _COMPUTE_US, _NONFINITE_STEPS = range(7)
+_Words = ctypes.c_uint64 * 7
 
 _NO_OWNER, _OWNED_BY_LEADER, _OWNED_BY_THREAD = range(3)
 
@@ -140,6 +140,13 @@ class SharedStatus:
         """What was last written; zeros before that."""
         words = self._words
         return Status(words[_PHASE], words[_PROGRESS], words[_STEP], words[_STOPS])
+
+    def write_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
+        """Store the ``Heartbeat`` fields of the same names."""
+        self._words[_COMPUTE_US], self._words[_NONFINITE_STEPS] = compute_us, nonfinite_steps
+
+    def read_vitals(self) -> tuple[int, int]:
+        return self._words[_COMPUTE_US], self._words[_NONFINITE_STEPS]
 
 
 class WatchedProcess:

@@ -353,7 +353,8 @@ class Requests:
         if me in [(p.replica_id, p.incarnation, p.round) for p in members]:
             self.quorum = formed.quorum
             self.epoch = formed.epoch
-            self._last_quorum = formed.quorum
+            if not formed.quorum.is_trial:
+                self._last_quorum = formed.quorum
             self.give_up()
 
     def _flush(self) -> tuple[Effect, ...]:

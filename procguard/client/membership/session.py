@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis
 from procguard.wire.listener_messages import (
     ExcludedFromQuorum,
     FromTrainer,
@@ -93,6 +94,8 @@ class TrainerStatus(NamedTuple):
     step: int = 0
     stopped: bool = False
     stops: StopScope = StopScope.NONE
+    compute_us: int = 0
+    nonfinite_steps: int = 0
 
 
 class ToLighthouse(Struct, frozen=True):
@@ -182,6 +185,9 @@ class Session:
             Rejected: self._rejected,
             Excluded: self._excluded,
             Ack: self._ack,
+            Diagnose: self._forward,
+            Abort: self._forward,
+            Diagnosis: self._diagnosis,
         }
 
     def receive(self, message: Message, now: float) -> tuple[Effect, ...]:
@@ -266,6 +272,8 @@ class Session:
             seen.progress,
             seen.step,
             seen.stops,
+            seen.compute_us,
+            seen.nonfinite_steps,
         )
         self._effects.append(ToLighthouse(beat, self._beats_one_way))
         # Each way in turn, so that a lost packet in one of them does not silence us; an answer can only
@@ -450,6 +458,12 @@ class Session:
 
     def _excluded(self, excluded: Excluded, now: float) -> None:
         self._effects.append(ToTrainer(ExcludedFromQuorum(excluded.quorum_id)))
+
+    def _forward(self, message: Diagnose | Abort, now: float) -> None:
+        self._effects.append(ToTrainer(message))
+
+    def _diagnosis(self, diagnosis: Diagnosis, now: float) -> None:
+        self._effects.append(ToLighthouse(diagnosis))
 
     def _ack(self, ack: Ack, now: float) -> None:
         if self._final is not None and ack.kind == KIND_OF[type(self._final)]:

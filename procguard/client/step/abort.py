@@ -16,6 +16,7 @@ from typing import Protocol
 
 from procguard.client.checkpoint.transport import CheckpointTransport
 from procguard.client.step.fence import DEPARTURE_GRACE_S, Fence, Outcome
+from procguard.wire.diagnosis_messages import Abort
 from procguard.wire.messages import Cause, Incarnation, Notice, Quorum, QuorumId, Regroup
 
 _log = logging.getLogger(__name__)
@@ -90,7 +91,7 @@ class FencedAbort:
         with self._lock:
             return self._ended == quorum_id
 
-    def end(self, quorum_id: QuorumId, why: str) -> None:
+    def end(self, quorum_id: QuorumId, why: str, *, keep_transfers: bool = False) -> None:
         """Abort that quorum's collectives and transfers, if it is still the one in use."""
         with self._lock:
             current = self._fence.current
@@ -98,7 +99,7 @@ class FencedAbort:
                 return
             self._fence.end()
             self._ended = quorum_id.packed
-            if self._transport is not None:
+            if self._transport is not None and not keep_transfers:
                 self._transport.abort()
         # Outside the lock: it names its quorum, so it cannot hit another, and what it ends calls back here.
         try:
@@ -140,6 +141,12 @@ class FencedAbort:
             current = self._fence.current
         if current is not None and current.quorum_id < quorum_id:
             self.end(current.quorum_id, "a quorum formed without this replica")
+
+    def aborted(self, abort: Abort) -> None:
+        """The lighthouse has found that the step cannot complete."""
+        if not self.has_ended(abort.quorum_id.packed):
+            _log.warning("The lighthouse aborted quorum %s: %s", abort.quorum_id, abort.reason)
+        self.end(abort.quorum_id, abort.reason)
 
     def regroup(self, regroup: Regroup) -> None:
         """The members of a standing quorum ask again. Who hears too late of it has begun a step to which the

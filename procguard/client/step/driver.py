@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -27,6 +28,7 @@ from procguard.client.step.heal_plan import RecoveryPlan
 from procguard.client.step.machine import Round, StepMachine, StepOptions, Terms
 from procguard.client.step.process_group import ProcessGroup
 from procguard.client.step.progress_bound import ProgressBound
+from procguard.client.step.recorder import StepRecorder, failure_of
 from procguard.client.step.state_check import StateCheck
 from procguard.client.step.stop import scope_of
 from procguard.client.step.train_state import DEFAULT_PART, Phases, TrainState
@@ -35,12 +37,13 @@ from procguard.errors import (
     CheckpointError,
     CollectiveAborted,
     CollectiveError,
+    ProcGuardError,
     QuorumForgone,
     UsageError,
     without_frames,
 )
 from procguard.system.threads import JobThread, RunsJobs
-from procguard.wire.messages import Phase, Quorum, StopScope
+from procguard.wire.messages import Failure, Phase, Quorum, StopScope
 
 _log = logging.getLogger(__name__)
 
@@ -93,6 +96,8 @@ class StepDriver:
         member = self._membership
         self._machine = StepMachine(options, replica_id, member.group_rank, member.group_world_size)
         self._progress_bound = ProgressBound(self._bound_progress) if options.learns_progress else None
+        accepts_probes = getattr(pg, "accepts_probes", False)
+        self._recorder = StepRecorder(options.timeout.total_seconds(), clock(), accepts_probes=accepts_probes)
         self._phases = Phases(self._update_status)
         self._progress = ManagerProgress(self._phases)
         self._formation = Formation(
@@ -105,6 +110,7 @@ class StepDriver:
             self._state,
             host,
             self._state_check.tell,
+            self._recorder,
         )
         self._quorum_thread = start_worker("procguard-quorum")
 
@@ -148,6 +154,8 @@ class StepDriver:
         if allow_heal and not (this.may_read_state or this.reuses):
             this.snapshot = self._state.snapshot()
         this.queued = QueuedWork()
+        self._recorder.begin()
+        self._membership.training_thread = threading.get_ident()
         if not this.standing:
             this.formed = self._request(this)
         machine.begin(this, self._clock())
@@ -201,6 +209,7 @@ class StepDriver:
             UsageError: the training loop would produce a wrong result.
             ProcGuardError: more than ``max_retries`` consecutive steps failed.
             ReplicaGroupLost: another rank of this replica exited or did not vote. Exit this process too.
+            ReplicaQuarantined: this replica kept failing in quarantine. Exit, and replace its node.
         """
         this = self._this_round("should_commit")
         limit = max(self._options.timeout, positive_or(self._options.timeout, "timeout", timeout))
@@ -213,6 +222,10 @@ class StepDriver:
             with self._phases.during(Phase.HEAL):
                 self._transport.disallow_checkpoint()
         assert this.quorum is not None
+        if this.error is not None and self._plan().healers:
+            self._transport.abort()  # frees peers whose transfer has not started
+        if this.is_trial:
+            this.fail(ProcGuardError("this replica is quarantined"))
         machine = self._machine
         commits = machine.vote(this)
         if machine.is_grouped:
@@ -225,7 +238,7 @@ class StepDriver:
         else:
             self._state.fail()
         is_last = self._end_step(this.quorum)
-        self._phases.progressed()
+        self._record(this)
         if not is_last:
             machine.check_retries(this, self._state.progress.commit_failures)
         return commits
@@ -244,7 +257,8 @@ class StepDriver:
     def report_error(self, error: Exception) -> None:
         """Prevent this step from committing, and abort its collectives. Thread-safe.
 
-        A ``CollectiveError`` from an earlier quorum is ignored.
+        A replica that keeps reporting errors while the others do not is quarantined. A ``CollectiveError``
+        does not count toward that, and one from an earlier quorum is ignored.
         """
         this = self._round
         if this is None:
@@ -252,7 +266,7 @@ class StepDriver:
         present = this.quorum.quorum_id.packed if this.quorum else None
         if isinstance(error, CollectiveError) and error.quorum_id != present:
             return
-        self._fail(this, error)
+        self._fail(this, error, is_reported=True)
 
     def request_stop(self, scope: Literal["group", "job"] = "group", reason: str = "") -> None:
         """Request a graceful stop; see ``should_stop``. Safe in any thread or signal handler.
@@ -308,13 +322,35 @@ class StepDriver:
         this = self._round
         return this is not None and this.reopen(self._request)
 
-    def _fail(self, this: Round, error: Exception) -> None:
+    def _fail(self, this: Round, error: Exception, *, is_reported: bool = False) -> None:
         """This step does not commit here; whoever waits for us in it need not wait any longer."""
-        if self._is_inherited() or not this.fail(error):
+        if self._is_inherited() or this.concluded:
+            return
+        self._recorder.fail(failure_of(error, is_reported=is_reported), error)
+        if not this.fail(error):
             return
         _log.warning("Step %d will not commit: %s", self._committed_step(), str(error) or repr(error))
         if this.quorum is not None and not isinstance(error, CollectiveAborted):
-            self._abort.end(this.quorum.quorum_id, f"error in step {self._committed_step()}")
+            # A transfer that outlasts the collective's timeout must finish, or its receiver could never heal.
+            serves = (
+                isinstance(error, CollectiveError) and this.is_known and bool(this.plan and this.plan.healers)
+            )
+            self._abort.end(
+                this.quorum.quorum_id, f"error in step {self._committed_step()}", keep_transfers=serves
+            )
+
+    def _record(self, this: Round) -> None:
+        """Prepare the report about a step that has ended, and send a sign of progress."""
+        quorum, recorder = this.quorum, self._recorder
+        index = self._machine.batch_index(this) if quorum is not None else None
+        batch = None if index is None or this.has_committed else self._state.progress.batches + index
+        counts = index is not None and (this.has_committed or this.is_trial)
+        self._phases.progressed()
+        recorder.end(
+            quorum.quorum_id.packed if quorum else 0, batch, counts=counts, has_healed=this.has_healed
+        )
+        if quorum is not None and quorum.directive is not None:  # an older lighthouse has no use for them
+            self._membership.update_vitals(recorder.compute_us, recorder.nonfinite_steps)
 
     def _verify(self, this: Round) -> None:
         """Run the checks that follow the step's collectives."""
@@ -357,6 +393,8 @@ class StepDriver:
         """End a step that never reached ``should_commit``."""
         with self._phases.during(Phase.QUORUM):
             error = last.formed.exception()
+        if error is None and last.error is None:
+            self._recorder.fail(Failure.LOCAL, ProcGuardError("a step that never reached should_commit"))
         if last.quorum is not None:  # peers may wait for us in its collectives
             self._abort.end(last.quorum.quorum_id, "the training loop started another step")
             for work in last.pending:
@@ -368,6 +406,7 @@ class StepDriver:
         self._state.fail()
         if last.quorum is not None:
             self._end_step(last.quorum)
+        self._record(last)
 
     def _request_stop(self, scope: StopScope, reason: str) -> None:
         stop = self._machine.stop
@@ -431,6 +470,7 @@ class StepDriver:
 
     def _update_status(self, phase: Phase, progress: int) -> None:
         self._membership.update_status(phase=phase, progress=progress, step=self._committed_step())
+        self._recorder.enter(phase, self._clock())
         self._progress.enter(phase)
         if self._progress_bound is not None:
             self._progress_bound.see(phase, self._committed_step())

@@ -13,6 +13,7 @@ from procguard.client.step.description import Description, all_check_steps, diff
 from procguard.client.step.heal_plan import RecoveryPlan
 from procguard.client.step.machine import Round, StepMachine
 from procguard.client.step.process_group import ProcessGroup
+from procguard.client.step.recorder import StepRecorder, failure_of
 from procguard.client.step.train_state import Phases, TrainState
 from procguard.errors import (
     CheckpointError,
@@ -20,11 +21,21 @@ from procguard.errors import (
     CollectiveError,
     QuorumForgone,
     QuorumTimeout,
+    ReplicaQuarantined,
     UnsupportedState,
     UsageError,
 )
 from procguard.wire.divergence import with_sum
-from procguard.wire.messages import BROKEN_QUORUM, Divergence, Participant, Phase, Quorum, Rank, StopScope
+from procguard.wire.messages import (
+    BROKEN_QUORUM,
+    Divergence,
+    Failure,
+    Participant,
+    Phase,
+    Quorum,
+    Rank,
+    StopScope,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -52,7 +63,12 @@ class Formation:
         state: TrainState,
         host: str,
         diverged: Callable[[Divergence | None], None] = lambda divergence: None,
+        recorder: StepRecorder | None = None,
     ) -> None:
+        self._recorder = recorder or StepRecorder(0.0, 0.0, accepts_probes=False)
+        self._quarantine = ""
+        if hasattr(transport, "on_progress"):
+            transport.on_progress = phases.progressed
         self._machine = machine
         self._options = machine.options
         self._membership = membership
@@ -85,6 +101,9 @@ class Formation:
             except QuorumForgone as error:
                 self._forgo(this, error)
                 return
+            if self._is_quarantined(quorum):
+                self._machine.adopt_trial(this, quorum)
+                return
             if not self._abort.install(quorum):
                 _log.info("A member of quorum %s failed or left; requesting a new quorum", quorum.quorum_id)
             elif self._configure(this, quorum, plan := self._plan(this, quorum)):
@@ -106,6 +125,20 @@ class Formation:
                 raise
         if not this.behind:
             this.snapshot = None  # it may hold copies
+
+    def _is_quarantined(self, quorum: Quorum) -> bool:
+        reason = quorum.directive.quarantine if quorum.directive else ""
+        if quorum.directive is not None and quorum.directive.must_exit:
+            raise ReplicaQuarantined(
+                f"replica {self._membership.replica_id} was quarantined and kept failing its probes: "
+                f"{reason}. Check this node, and restart the replica on another one"
+            )
+        if reason and not self._quarantine:
+            _log.warning("This replica is quarantined: %s. Its steps do not commit until it recovers", reason)
+        elif self._quarantine and not reason:
+            _log.warning("This replica was readmitted")
+        self._quarantine = reason
+        return bool(reason)
 
     def _plan(self, this: Round, quorum: Quorum) -> RecoveryPlan:
         return self._machine.plan(
@@ -148,6 +181,7 @@ class Formation:
             can_stand=self._membership.can_stand and this.may_stand,
             stops=stops,
             stop_reason=stop_reason,
+            report=self._recorder.report,
         )
 
     def _configure(self, this: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:
@@ -165,11 +199,20 @@ class Formation:
                 _log.info("%s; requesting a new quorum", error)
                 return False
             except CollectiveError as error:
-                this.fail(error)
+                self._failed_to_connect(this, quorum, error)
             else:
                 self._configured = quorum_id
                 self.checks_steps = all_check_steps(quorum)
         return True
+
+    def _failed_to_connect(self, this: Round, quorum: Quorum, error: CollectiveError) -> None:
+        failure, text = failure_of(error, is_reported=False), str(error)
+        named = [
+            each.replica_id for each in quorum.participants if f"({each.ranks[self._rank].handle})" in text
+        ]
+        self._recorder.fail(failure, error, named if failure is Failure.TIMEOUT else ())
+        if this.fail(error):
+            _log.warning("Step %d will not commit: %s", self._state.progress.step, error)
 
     def _are_alike(self, this: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:
         """Whether all train the same. Who differs from those that are up to date has to go; the others lose
@@ -211,5 +254,7 @@ class Formation:
                 )
         except CheckpointError as error:
             _log.warning("Healing from %s failed; retrying in the next step: %s", source.replica_id, error)
+            if this.error is None and not self._abort.has_ended(quorum.quorum_id.packed):
+                self._recorder.fail(Failure.HEAL, error)
         else:
             _log.info("Fetched the state of step %d from %s", plan.step, source.replica_id)

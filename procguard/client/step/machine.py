@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from procguard.client.step.heal_plan import RecoveryPlan, recovery_plan
 from procguard.client.step.stop import StopAgreement
 from procguard.client.step.work import AwaitedFuture
+from procguard.env import OnNonfinite
 from procguard.errors import CollectiveAborted, CollectiveMismatch, ProcGuardError, QuorumForgone, UsageError
 from procguard.wire.divergence import StateSum
 from procguard.wire.messages import Notice, Participant, Quorum, QuorumId, StopScope
@@ -61,6 +62,7 @@ class StepOptions(NamedTuple):
     may_differ: tuple[str, ...] = ()
     authenticates: bool = False
     """The connection to the lighthouse is encrypted, so a quorum can carry a secret."""
+    on_nonfinite: OnNonfinite = "ignore"
 
 
 class Terms(NamedTuple):
@@ -124,6 +126,11 @@ class Round:
     """The first error of this step, which prevents its commit."""
     concluded: bool = False
     _lock: threading.Lock = field(default_factory=threading.Lock, repr=False)
+
+    @property
+    def is_trial(self) -> bool:
+        """This replica is quarantined, and runs the step on its own without committing it."""
+        return self.quorum is not None and self.quorum.is_trial
 
     def fail(self, error: Exception) -> bool:
         """Record an error. Returns False if the round has already failed or concluded."""
@@ -273,6 +280,22 @@ class StepMachine:
         this.plan = recovery_plan(quorum, ours.replica_id, self._group_rank, init_sync=False)
         this.quorum = quorum
 
+    def adopt_trial(self, this: Round, trial: Quorum) -> None:
+        """Run the round as a trial step.
+
+        If it is the last step, the former peers count as members that are ahead, so that this replica does
+        not save its outdated state in their place.
+        """
+        (ours,) = members = trial.participants
+        if ours.stops and self._last is not None:
+            ahead = ours._replace(step=ours.step + 1, stops=StopScope.NONE, stop_reason="")
+            names = {each.replica_id for each in self._last[0].participants} - {ours.replica_id}
+            members = (*[ahead._replace(replica_id=name) for name in sorted(names)], ours)
+        quorum = trial._replace(participants=members)
+        this.plan = recovery_plan(quorum, ours.replica_id, self._group_rank, init_sync=False)
+        this.behind = this.plan.is_behind
+        this.quorum = quorum
+
     # --- heal ---------------------------------------------------------------------------------------
 
     def heal_first(self) -> None:
@@ -300,6 +323,15 @@ class StepMachine:
             this.contributors = ranks
         return this.contributors
 
+    def batch_index(self, this: Round) -> int | None:
+        """Return which of the step's batches this replica takes, or None if it contributes none."""
+        assert this.plan is not None and this.quorum is not None
+        contributors, directive = self.contributors(this), this.quorum.directive
+        if this.plan.replica_rank not in contributors:
+            return None
+        shift = directive.batch_shift if directive else 0
+        return (contributors.index(this.plan.replica_rank) + shift) % len(contributors)
+
     def vote(self, this: Round) -> bool:
         """Conclude the round and return whether it can commit on this rank."""
         error, plan = this.conclude(), this.plan
@@ -317,7 +349,7 @@ class StepMachine:
 
     def check_retries(self, this: Round, failures: int) -> None:
         """Raise if training should not continue after this many consecutive failed steps."""
-        if isinstance(this.error, QuorumForgone):
+        if isinstance(this.error, QuorumForgone) or this.is_trial:
             return
         if self._mismatches >= MISMATCHES_MAX:
             self._mismatches = 0

@@ -15,6 +15,9 @@ works then give out these.
 A group whose ``checks_steps`` attribute is true takes ``allreduce(..., step=N)`` and fails with
 ``CollectiveMismatch`` instead of combining operands of different steps. If ``confirms_steps`` is true as
 well, the group has ``confirm(step)``, whose work must succeed before the step commits.
+
+If ``accepts_probes`` is true, peers may open and close TCP connections to the handle to test the network. A
+``CollectiveTimeout`` from ``configure`` should name the handles that did not respond, each in parentheses.
 """
 
 from __future__ import annotations

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
@@ -14,7 +15,8 @@ from typing import Any
 
 from procguard.client.checkpoint.device import finish_writes
 from procguard.client.step.driver import StepDriver
-from procguard.client.step.machine import StepOptions, WorldSizeMode
+from procguard.client.step.machine import Round, StepOptions, WorldSizeMode
+from procguard.client.step.nonfinite import counter_like, floating, is_finite
 from procguard.client.step.process_group import Work
 from procguard.client.step.work import (
     CompletedWork,
@@ -28,10 +30,13 @@ from procguard.client.step.work import (
     unconverted,
     zeroed,
 )
+from procguard.env import OnNonfinite
 from procguard.errors import ProcGuardError, UsageError, without_frames
 from procguard.wire.messages import Divergence, Notice, Participant, Phase
 
 __all__ = ["Replica", "StepOptions", "WorldSizeMode"]
+
+_log = logging.getLogger(__name__)
 
 
 class Replica(StepDriver):
@@ -46,7 +51,7 @@ class Replica(StepDriver):
         Args:
             buffers: one array or tensor, or a sequence of them. Each rank reduces its shard of a DTensor.
             op: "sum", "avg", "max", "min", or the matching ``ReduceOp``. "avg" divides by
-                ``num_participants()``.
+                ``num_participants()``, less the replicas that ``on_nonfinite`` excludes from this call.
             on_lost: avoids copying the buffers. A failed operation may then keep writing to them, so this
                 callback must replace them. It runs on the thread that waits for the work or calls
                 ``should_commit``.
@@ -67,23 +72,31 @@ class Replica(StepDriver):
                 if op == "avg" and self.batch_number() is not None:
                     raise ProcGuardError("this replica could not heal, so the average would lack its share")
                 zeroed(many)
+            count = self._screen(many) if op == "avg" and self.on_nonfinite != "ignore" else None
+            if this.is_trial:
+                return CompletedWork(buffers, self._convert_future)
             extra: dict[str, Any] = {} if on_lost is None else {"in_place": True}
             if self._formation.checks_steps:
                 extra["step"] = self.current_step()
-            work = self._pg.allreduce(many, "sum" if op == "avg" else op, **extra)
+            work = self._pg.allreduce(
+                many if count is None else [*many, count], "sum" if op == "avg" else op, **extra
+            )
         except UsageError as error:
             # Or the step would count without what it could not reduce.
             self._fail(this, UsageError(str(error)))
             raise
         except Exception as error:  # noqa: BLE001  # the backend's own, or of buffers that cannot be set
-            self._fail(this, without_frames(error))
+            self._fail(this, without_frames(error), is_reported=not isinstance(error, ProcGuardError))
             return CompletedWork(buffers, self._convert_future)
         divisor = len(self._contributors()) if op == "avg" else 1
+        finish = partial(_divide, many, divisor) if divisor > 1 else None
+        if count is not None:
+            finish = partial(self._divide_by_count, this, many, count)
         managed = ManagedWork(
             work,
             buffers,
             timeout=self._options.timeout,
-            finish=partial(_divide, many, divisor) if divisor > 1 else None,
+            finish=finish,
             on_error=partial(self._fail, this),
             waiting=partial(self._phases.during, Phase.COLLECTIVE),
             convert=self._convert_future,
@@ -92,6 +105,65 @@ class Replica(StepDriver):
         this.pending.append(managed)
         this.has_reduced = this.has_reduced or bool(many)
         return managed
+
+    def _screen(self, buffers: Sequence[Any]) -> Any:
+        """Apply ``on_nonfinite``. With "exclude", returns a buffer whose sum counts the included replicas."""
+        checked = floating(buffers)
+        is_included = all(map(is_finite, checked))
+        excludes = self.on_nonfinite == "exclude"
+        if not is_included:
+            action = "they are excluded" if excludes else "on_nonfinite='exclude' would exclude them"
+            step = self.current_step()
+            _log.warning("Replica %s has non-finite values in step %d; %s", self._replica_id, step, action)
+        if not excludes or not checked:
+            return None
+        if not is_included:
+            self.report_nonfinite()
+            zeroed(buffers)
+        return counter_like(checked[0], int(is_included and self.is_participating()))
+
+    def _divide_by_count(self, this: Round, buffers: Sequence[Any], count: Any) -> None:
+        if included := int(count[0]):
+            _divide(buffers, included)
+        else:
+            self._fail(this, FloatingPointError("non-finite values on all replicas"), is_reported=True)
+
+    @cached_property
+    def on_nonfinite(self) -> OnNonfinite:
+        """What happens to NaN and infinite gradients: "ignore", "warn" or "exclude"."""
+        return self._options.on_nonfinite
+
+    def report_nonfinite(self) -> None:
+        """Report that this replica's gradients were excluded from this step as non-finite. Thread-safe.
+
+        A replica that does so in several steps in a row is quarantined, unless the others do too.
+        """
+        self._recorder.mark_nonfinite()
+
+    def report_samples(self, indices: Sequence[int]) -> None:
+        """Name samples that this step uses. The data must be selected by ``batch_number``.
+
+        If the step then fails with ``report_error``, another replica retries the batch. That shows whether
+        the replica or the data is at fault. See ``bad_batches``.
+        """
+        self._recorder.add_samples(indices)
+
+    def bad_batches(self, suspected: bool = False) -> dict[int, str]:
+        """Describe this step's batches that fail on any replica, by batch number. Waits for the quorum.
+
+        All replicas get the same result.
+
+        Args:
+            suspected: include batches that keep failing while no replica succeeds, so that the cause may be
+                something other than the data.
+        """
+        self.wait_quorum()
+        quorum = self._last_round("bad_batches").quorum
+        bad = quorum.directive.bad_batches if quorum and quorum.directive else ()
+        first = self.batches_committed()
+        return {
+            each.number: each.text for each in bad if each.number >= first and (each.is_certain or suspected)
+        }
 
     def wrap_future(self, future: Any, default: Any, timeout: timedelta | None = None) -> Any:
         """Return a future that, on error, fails the current step and resolves to ``default``.
@@ -135,8 +207,8 @@ class Replica(StepDriver):
         has failed.
         """
         self.wait_quorum()
-        me, contributors = self._plan().replica_rank, self._contributors()
-        return self.batches_committed() + contributors.index(me) if me in contributors else None
+        index = self._machine.batch_index(self._last_round("batch_number"))
+        return None if index is None else self.batches_committed() + index
 
     def num_participants(self) -> int:
         """Return the number of contributing replicas, or 0 before the first step. Waits for the quorum."""

@@ -71,8 +71,10 @@ def attribute(
     named_as_silent = {peer for _, peer in silent}
     blamed = (
         _unreachable(failed_probes, replicas, up_to_date, is_confirmed=True)
-        or _late(reports)
-        or _unreachable(silent, sorted(replicas, key=named_as_silent.__contains__), up_to_date, is_confirmed=False)
+        or late(reports)
+        or _unreachable(
+            silent, sorted(replicas, key=named_as_silent.__contains__), up_to_date, is_confirmed=False
+        )
         or _unhealed(reports)
     )
     return blamed if 2 * len(blamed) <= len(replicas) else {}
@@ -92,7 +94,8 @@ def _unreachable(
     return blamed
 
 
-def _late(reports: Mapping[str, StepReport]) -> dict[str, Blame]:
+def late(reports: Mapping[str, StepReport]) -> dict[str, Blame]:
+    """Return the replicas that were still computing when a peer timed out."""
     waiters = [report for report in reports.values() if report.failure is Failure.TIMEOUT]
     if not waiters:
         return {}

@@ -20,16 +20,26 @@ from procguard.lighthouse.health.assessment import (
     stall_cost_s,
 )
 from procguard.lighthouse.health.attribution import Blame, Fault, Link, attribute
-from procguard.lighthouse.health.probes import Probes, ring_pairs
+from procguard.lighthouse.health.probes import Probes, reliable, ring_pairs
 from procguard.lighthouse.health.quarantine import Quarantines, can_continue, held, only_holder
 from procguard.lighthouse.health.records import HealthOptions, Stall
 from procguard.lighthouse.health.review import Review, nonfinite_blames
 from procguard.lighthouse.health.stragglers import FACTOR_TO_RECOVER, find_stragglers, worth_evicting
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
+from procguard.lighthouse.quorum.rules import Waiting
 from procguard.lighthouse.timers import Timer, Timers
 from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis
-from procguard.wire.messages import Directive, Excluded, Failure, Participant, Quorum, QuorumId, clipped
+from procguard.wire.messages import (
+    Directive,
+    Excluded,
+    Failure,
+    Participant,
+    Quorum,
+    QuorumId,
+    Reason,
+    clipped,
+)
 from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
 
 BLOCKED_S = 0.4
@@ -53,6 +63,7 @@ class _Probing:
     rounds: int = 0
     next_at: float = 0.0
     is_running: bool = False
+    failed: frozenset[Link] = frozenset()
 
 
 class HealthMonitor:
@@ -100,8 +111,10 @@ class HealthMonitor:
         self._quarantines.release_for_size(job, now)
         return [member for member in job.live() if member.health.quarantine is None]
 
-    def admit(self, job: Job, participants: Sequence[Participant], now: float) -> list[Participant]:
-        """Return the participants of the quorum that is about to form. Empty if it must not form yet."""
+    def admit(
+        self, job: Job, participants: Sequence[Participant], now: float
+    ) -> list[Participant] | Waiting | None:
+        """Return the participants of the quorum that is about to form, or what it has to wait for first."""
         health = job.health
         members = [job.members[participant.replica_id] for participant in participants]
         holder = only_holder(job, participants)
@@ -109,13 +122,13 @@ class HealthMonitor:
             self._quarantines.release(job, holder, "it holds the only up-to-date state", now)
             members = sorted([*members, holder], key=lambda member: member.replica_id)
         elif holder is not None and not holder.overdue(now, self._join_timeout_s):
-            return []
+            return Waiting(Reason.TOO_FEW_REPLICAS, len(members), len(members) + 1, (holder.replica_id,))
         if not health.is_reviewed:
             health.is_reviewed = True
             members = self._review.run(job, members, now)
         if now < health.form_at:
             self._timers.start(Timer.BACKOFF, job, now, health.form_at - now)
-            return []
+            return None
         return [member.request for member in members if member.request]
 
     def directive(self, job: Job, participants: Sequence[Participant]) -> Directive | None:
@@ -163,6 +176,10 @@ class HealthMonitor:
             self._examine(job, members, now)
             self._track(job, assess(job, now), now)
 
+    def refresh(self, job: Job, now: float) -> None:
+        """Bring the stragglers up to date for a snapshot."""
+        self._compare(job, quorum_members(job), now)
+
     def _compare(self, job: Job, members: Sequence[Member], now: float) -> None:
         """Find stragglers and replicas with non-finite gradients, and schedule their eviction."""
         progress = job.health.progress
@@ -199,6 +216,7 @@ class HealthMonitor:
         probing = self._probing.setdefault(job, _Probing())
         if probing.commits != progress.commits:
             probing.commits, probing.rounds, probing.next_at = progress.commits, 0, 0.0
+            probing.failed = frozenset()
         self._abort_if_cut(job, members)
         if probing.is_running or now < probing.next_at or probing.rounds >= PROBE_ROUNDS_MAX:
             return
@@ -229,7 +247,10 @@ class HealthMonitor:
         probing.next_at = now + PROBE_PAUSE_S * 2**probing.rounds
         probing.rounds += 1
         if failed is not None:
-            job.health.failed_links, job.health.probed_commits = failed, commits
+            job.health.failed_links, job.health.probed_commits = reliable(failed, probing.failed), commits
+            if failed and not job.health.failed_links:
+                probing.next_at = now
+            probing.failed = failed
             self._abort_if_cut(job, quorum_members(job))
 
     def _abort_if_cut(self, job: Job, members: Sequence[Member]) -> None:

@@ -7,6 +7,7 @@ the wrong end of a link look responsible.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -42,6 +43,23 @@ def ring_pairs(members: Sequence[Member]) -> list[tuple[Member, Member]]:
     """Pair each member with its nearest neighbors in the ring, which in a small job are all others."""
     pairs = [(a, members[(i + step) % len(members)]) for i, a in enumerate(members) for step in _DISTANCES]
     return [(a, b) for a, b in dict.fromkeys(pairs) if a is not b]
+
+
+def reliable(failed: frozenset[Link], failed_before: frozenset[Link]) -> frozenset[Link]:
+    """Return the failed links that can be attributed.
+
+    Ranks do not probe at exactly the same time. A cut that begins or ends meanwhile can look like one bad
+    link, so a lone failure in one direction only counts when the next round shows it too.
+    """
+    peers: dict[str, set[str]] = defaultdict(set)
+    for a, b in failed:
+        peers[a].add(b)
+        peers[b].add(a)
+    return frozenset(
+        (a, b)
+        for a, b in failed
+        if (b, a) in failed or (a, b) in failed_before or len(peers[a]) > 1 or len(peers[b]) > 1
+    )
 
 
 class Probes:

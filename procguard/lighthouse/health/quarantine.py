@@ -33,16 +33,18 @@ FORGET_STRIKES_S = 600.0
 BACKOFF_S_MAX = 600.0
 
 
-def mark_current(members: Sequence[Member]) -> None:
+def mark_current(job: Job, members: Sequence[Member]) -> None:
     """Note which members hold the newest state among their most recent requests.
 
     When a connection breaks during a collective, some members may commit the step and others not. The others
     stay current, because they can repeat that step.
     """
     newest = max([_state(member) for member in members])
+    claimed = dict(job.previous.members) if job.claimed and job.previous else {}
     for member in members:
         state = _state(member)
-        member.health.is_current = state == newest or (member.health.is_current and state[0] == newest[0] - 1)
+        was_current = member.health.is_current or claimed.get(member.replica_id) == member.incarnation
+        member.health.is_current = state == newest or (was_current and state[0] == newest[0] - 1)
 
 
 def _state(member: Member) -> tuple[int, int]:
@@ -189,7 +191,7 @@ def only_holder(job: Job, participants: Sequence[Participant]) -> Member | None:
     """Return a quarantined member whose state is newer than that of all these participants, if any."""
     members = [job.members[participant.replica_id] for participant in participants]
     quarantined = [member for member in held(job) if not _is_final(member)]
-    mark_current([*members, *quarantined])
+    mark_current(job, [*members, *quarantined])
     if any(member.health.is_current for member in members):
         return None
     return max(quarantined, key=_state)

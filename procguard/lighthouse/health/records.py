@@ -82,6 +82,8 @@ class MemberHealth:
     """Rises with each failed step that it causes, and falls with each commit."""
     is_at_fault: bool = False
     """Its errors are known not to follow the data."""
+    missed: tuple[int, StepReport] | None = None
+    """A quorum whose other members continued without it, and the report of one that had timed out."""
     strikes: int = 0
     readmitted_at: float = -inf
     quarantine: Quarantine | None = None

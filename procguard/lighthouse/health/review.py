@@ -10,7 +10,7 @@ import logging
 from collections.abc import Mapping, Sequence
 
 from procguard.lighthouse.events import Outbox
-from procguard.lighthouse.health.attribution import Blame, Fault, attribute, named
+from procguard.lighthouse.health.attribution import Blame, Fault, attribute, late, named
 from procguard.lighthouse.health.quarantine import Quarantines
 from procguard.lighthouse.health.records import HealthOptions
 from procguard.lighthouse.members import Job, Member
@@ -48,8 +48,8 @@ class Review:
         """Return the members that may form the next quorum. Call it once per quorum."""
         health, last = job.health, job.health.quorum
         assert last is not None
-        self._forgive(job, members)
         returned = [member for member in members if member.answer is last]
+        self._forgive(job, returned)
         reports = {  # a report about an earlier quorum means that no step ran in this one
             member.replica_id: report if report.quorum == last.quorum_id.packed else _NO_STEP
             for member in returned
@@ -60,13 +60,15 @@ class Review:
             blamed |= nonfinite_blames({n: r.nonfinite_steps for n, r in reports.items()}, self._limit)
         if health.cut or any(report.failure for report in reports.values()):
             blamed |= self._failed_step(job, returned, reports, now)
-        for member in returned:
+        blamed |= self._late_arrivals(members)
+        for member in members:
             member.health.eviction = None
         health.failed_links = frozenset()
         remaining = self._quarantines.impose(job, members, blamed, now) if blamed and self._limit else members
-        has_errors = any(report.failure is Failure.LOCAL for report in reports.values())
+        failures = {report.failure for report in reports.values()}
+        fails_quickly = Failure.LOCAL in failures or failures == {Failure.PEER}
         repeats = health.progress.failed_in_a_row - BACKOFF_AFTER
-        if has_errors and repeats >= 0 and len(remaining) == len(members):
+        if fails_quickly and repeats >= 0 and len(remaining) == len(returned) == len(last.participants):
             health.form_at = now + min(BACKOFF_LAST_S, BACKOFF_FIRST_S * 2 ** min(repeats, 10))
         return remaining
 
@@ -87,6 +89,20 @@ class Review:
                     record.is_at_fault or member.replica_id in at_fault
                 )
 
+    def _late_arrivals(self, members: Sequence[Member]) -> dict[str, Blame]:
+        """Score members that were so late for a step that the next quorum formed without them."""
+        convicted = {}
+        for member in members:
+            record = member.health
+            missed, record.missed = record.missed, None
+            if missed is None or record.report is None or record.report.quorum != missed[0]:
+                continue
+            blame = late({"": missed[1], member.replica_id: record.report}).get(member.replica_id)
+            record.score += blame is not None
+            if blame is not None and record.score >= self._limit:
+                convicted[member.replica_id] = blame
+        return convicted
+
     def _failed_step(
         self, job: Job, returned: Sequence[Member], reports: Mapping[str, StepReport], now: float
     ) -> dict[str, Blame]:
@@ -102,6 +118,10 @@ class Review:
         blamed = attribute(reports, names, cut, current)
         if len(returned) < len(last.participants):  # the missing member explains what its peers saw
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is Fault.ERROR}
+            waiter = next((report for report in reports.values() if report.failure is Failure.TIMEOUT), None)
+            for member in job.members.values():
+                if waiter is not None and member.answer is last and member.request is None:
+                    member.health.missed = last.quorum_id.packed, waiter
         if _has_healed_another(job, returned):  # a busy source makes the others wait their turn
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
         self._describe(job, reports, blamed, now)

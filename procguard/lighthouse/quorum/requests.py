@@ -191,10 +191,10 @@ class QuorumRequests:
         job.join_timeout_expired = False
         if not isinstance(outcome, Formed):
             self._wait(job, outcome, now)
-        elif admitted := self._health.admit(job, outcome.participants, now):
+        elif isinstance(admitted := self._health.admit(job, outcome.participants, now), list):
             self._form(job, Formed(tuple(admitted), outcome.excluded), now)
         else:
-            self._wait(job, None, now)
+            self._wait(job, admitted, now)
 
     def answer_quarantined(self, job: Job, now: float) -> None:
         """Tell quarantined members to run a trial step, or to exit."""

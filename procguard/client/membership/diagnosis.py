@@ -1,0 +1,121 @@
+"""Answers the lighthouse's ``Diagnose``: probes the data path to peers, or captures the training stack."""
+
+from __future__ import annotations
+
+import selectors
+import socket
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from procguard.wire.diagnosis_messages import Diagnose, Diagnosis
+from procguard.wire.messages import TEXT_MAX, clipped
+
+ATTEMPTS = 5
+ATTEMPT_INTERVAL_S = 0.25
+FRAMES_MAX = 25
+ANSWERS_KEPT = 32
+
+
+def unreachable(addresses: Sequence[str]) -> tuple[str, ...]:
+    """Return the ``host:port`` addresses that accept none of several TCP connections.
+
+    The peer's kernel completes the handshake, so a peer that is busy or starved of CPU still passes. A delay
+    in this process only gives the attempts more time. Addresses that do not resolve are not judged.
+    """
+    targets = {address: found for address in addresses if (found := _resolved(address))}
+    with selectors.PollSelector() as selector:
+        try:
+            for _ in range(ATTEMPTS):
+                for address, candidates in targets.items():
+                    for family, sockaddr in candidates:
+                        _connect(selector, address, family, sockaddr)
+                _collect(selector, targets)
+        except OSError:  # out of file descriptors, which says nothing about the network
+            return ()
+        finally:
+            for key in list(selector.get_map().values()):
+                key.data[1].close()
+    return tuple(targets)
+
+
+def _resolved(address: str) -> list[tuple[int, Any]]:
+    host, _, port = address.rpartition(":")
+    try:
+        found = socket.getaddrinfo(host.strip("[]"), int(port), type=socket.SOCK_STREAM)
+    except (OSError, ValueError, OverflowError):
+        return []
+    return [(family, sockaddr) for family, _, _, _, sockaddr in found]
+
+
+def _connect(selector: selectors.BaseSelector, address: str, family: int, sockaddr: Any) -> None:
+    sock = socket.socket(family, socket.SOCK_STREAM)
+    sock.setblocking(False)
+    sock.connect_ex(sockaddr)
+    selector.register(sock, selectors.EVENT_WRITE, (address, sock))
+
+
+def _collect(selector: selectors.BaseSelector, targets: dict[str, Any]) -> None:
+    """Wait for one interval, and remove the targets that have accepted a connection."""
+    deadline = time.monotonic() + ATTEMPT_INTERVAL_S
+    is_last = False
+    while targets and not is_last:
+        remaining_s = deadline - time.monotonic()
+        is_last = remaining_s <= 0
+        for key, _ in selector.select(max(0.0, remaining_s)):
+            address, sock = key.data
+            selector.unregister(sock)
+            with sock, suppress(OSError):
+                sock.getpeername()
+                targets.pop(address, None)
+
+
+def stack_of(thread_id: int | None) -> str:
+    """Return the Python stack of a thread, by default of the main thread."""
+    frames = sys._current_frames()
+    frame = frames.get(thread_id or 0) or frames.get(threading.main_thread().ident or 0)
+    return clipped("".join(traceback.format_stack(frame, FRAMES_MAX))[-TEXT_MAX:]) if frame else ""
+
+
+def in_thread(work: Callable[[], None]) -> None:
+    with suppress(RuntimeError):  # no thread can be started; the lighthouse treats silence as inconclusive
+        threading.Thread(target=work, name="procguard-diagnosis", daemon=True).start()
+
+
+class Diagnostics:
+    """Runs each request once, outside the failure thread, and repeats the answer when asked again."""
+
+    def __init__(
+        self,
+        token: bytes,
+        send: Callable[[Diagnosis], None],
+        probe: Callable[[Sequence[str]], tuple[str, ...]] = unreachable,
+        run: Callable[[Callable[[], None]], None] = in_thread,
+    ) -> None:
+        self._token, self._send, self._probe, self._run = token, send, probe, run
+        self._answers: dict[int, list[Diagnosis]] = {}
+        """By request number. Empty while the probe is running."""
+
+    def receive(self, request: Diagnose, training_thread: int | None = None) -> None:
+        if not request.addresses:
+            self._run(
+                lambda: self._send(Diagnosis(self._token, request.number, (), stack_of(training_thread)))
+            )
+            return
+        if request.number in self._answers:
+            for known in self._answers[request.number]:
+                self._send(known)
+            return
+        answer = self._answers[request.number] = []
+        if len(self._answers) > ANSWERS_KEPT:
+            del self._answers[next(iter(self._answers))]
+
+        def probe() -> None:
+            answer.append(Diagnosis(self._token, request.number, self._probe(request.addresses), ""))
+            self._send(answer[0])
+
+        self._run(probe)

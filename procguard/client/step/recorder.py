@@ -1,0 +1,114 @@
+"""Records what the lighthouse needs to attribute failed and slow steps. Pure: times are passed in."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Sequence
+from statistics import median_low
+
+from procguard.errors import CollectiveError, CollectiveTimeout, ProcGuardError
+from procguard.wire.messages import Failure, Phase, StepReport, clipped
+
+COMPUTE_SAMPLES_MIN, COMPUTE_SAMPLES_MAX = 8, 15
+ERROR_LENGTH_MAX = 300
+SAMPLES_SHOWN_MAX = 64
+SILENT_PEERS_MAX = 8
+
+
+def failure_of(error: Exception, *, is_reported: bool) -> Failure:
+    """Classify an error. Only one that the training loop reports can be local, never a collective's."""
+    if isinstance(error, CollectiveTimeout):
+        return Failure.TIMEOUT
+    return Failure.LOCAL if is_reported and not isinstance(error, CollectiveError) else Failure.PEER
+
+
+def describe(error: Exception) -> str:
+    text = " ".join(str(error).split())
+    if not isinstance(error, ProcGuardError):
+        text = f"{type(error).__name__}: {text}".removesuffix(": ")
+    return clipped(text, ERROR_LENGTH_MAX)
+
+
+class StepRecorder:
+    """The evidence about one rank's steps.
+
+    Attributes:
+        report: describes the last step that ended.
+        nonfinite_steps: consecutive steps in which this rank's gradients were excluded.
+    """
+
+    def __init__(self, timeout_s: float, now: float, *, accepts_probes: bool) -> None:
+        self.report = self._blank = StepReport(accepts_probes, timeout_s=timeout_s)
+        self.nonfinite_steps = 0
+        self._computing_since: float | None = now
+        self._compute_s = 0.0
+        self._recent_s: deque[float] = deque(maxlen=COMPUTE_SAMPLES_MAX)
+        self._lock = threading.Lock()
+        self.begin()
+
+    def begin(self) -> None:
+        """Start a step."""
+        self._failure, self._error = Failure.NONE, ""
+        self._silent_peers: tuple[str, ...] = ()
+        self._samples: list[Sequence[int]] = []
+        self._is_nonfinite = False
+
+    def enter(self, phase: Phase, now: float) -> None:
+        """Record the current phase. Calls must not overlap."""
+        since, self._computing_since = self._computing_since, now if phase is Phase.COMPUTE else None
+        if since is not None:
+            self._compute_s += max(0.0, now - since)
+
+    def fail(self, failure: Failure, error: Exception, silent_peers: Sequence[str] = ()) -> None:
+        """Record an error, from any thread. The first of the most specific kind is kept.
+
+        After a failed transfer, local errors are only a consequence of the missing state.
+        """
+        with self._lock:
+            if failure > self._failure and self._failure is not Failure.HEAL:
+                self._failure, self._error = failure, describe(error)
+            self._silent_peers = self._silent_peers or tuple(silent_peers[:SILENT_PEERS_MAX])
+
+    def add_samples(self, indices: Sequence[int]) -> None:
+        self._samples.append(indices)
+
+    def mark_nonfinite(self) -> None:
+        self._is_nonfinite = True
+
+    def end(self, quorum: int, batch: int | None, *, counts: bool, has_healed: bool) -> None:
+        """End a step. Call ``enter`` first, so that the compute time is up to date.
+
+        Args:
+            quorum: its packed quorum ID.
+            batch: its batch number if the step did not commit.
+            counts: this rank contributed to a commit, or ran a trial step.
+        """
+        compute_s, self._compute_s = self._compute_s, 0.0
+        if counts:
+            self._recent_s.append(compute_s)
+            self.nonfinite_steps = self.nonfinite_steps + 1 if self._is_nonfinite else 0
+        has_batch = batch is not None and bool(self._samples)
+        self.report = StepReport(
+            self._blank.accepts_probes,
+            quorum,
+            self._failure,
+            self._error,
+            self._silent_peers,
+            compute_s,
+            self._blank.timeout_s,
+            self.nonfinite_steps,
+            has_healed,
+            batch if has_batch else None,
+            self._listed_samples() if has_batch and self._failure is Failure.LOCAL else "",
+        )
+
+    @property
+    def compute_us(self) -> int:
+        """The median compute time of the recent steps in microseconds, or 0 if there are too few."""
+        return int(median_low(self._recent_s) * 1e6) if len(self._recent_s) >= COMPUTE_SAMPLES_MIN else 0
+
+    def _listed_samples(self) -> str:
+        indices = [index for part in self._samples for index in part]
+        more = f" and {len(indices) - SAMPLES_SHOWN_MAX} more" if len(indices) > SAMPLES_SHOWN_MAX else ""
+        return clipped(", ".join(map(str, indices[:SAMPLES_SHOWN_MAX])) + more, 2000)
