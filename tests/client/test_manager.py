@@ -110,6 +110,7 @@ def test_its_arguments_are_torchfts_in_order_and_default_and_ours_are_named() ->
         "may_differ": (),
         "stop_signals": (),
         "stop_scope": "group",
+        "on_nonfinite": None,
     }
 
 
