@@ -317,6 +317,7 @@ class Accelerator(accelerate.Accelerator):
         if self._manager is not None and not self._has_ended:
             self._writer.finish(self._options.get("timeout", PATIENCE))
             self._has_ended = True
+            self.wait_for_everyone()  # the first rank to leave announces that the whole replica is done
             self._manager.shutdown()
         super().end_training()
 

@@ -291,4 +291,6 @@ def _sum(theirs: Any, ours: Any, ours_before: Any) -> Any:
     """Their counters, and what ours have grown by."""
     if isinstance(ours, dict):
         return {name: _sum(theirs[name], ours[name], ours_before[name]) for name in ours}
-    return ours if isinstance(ours, bool) else theirs + ours - ours_before
+    if isinstance(ours, bool):
+        return theirs if ours == ours_before else ours
+    return theirs + ours - ours_before

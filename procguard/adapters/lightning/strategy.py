@@ -330,6 +330,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         """See the last checkpoint written."""
         self._writer.finish(self._replica.arguments.get("timeout", PATIENCE))
         self.checkpoint_io.teardown()  # or others would hear that we left while it writes in the background
+        self.barrier()  # the first rank to leave announces that the whole replica is done
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:
         checkpoint: dict[str, Any] = super().load_checkpoint(checkpoint_path, weights_only)

@@ -44,7 +44,7 @@ class TrainerReplica:
         each_its_own: Sequence[str],
     ) -> Manager:
         """Join the job."""
-        arguments = self.arguments | {"rank": self.rank, "world_size": self.ranks}
+        arguments: dict[str, Any] = self.arguments | {"rank": self.rank, "world_size": self.ranks}
         group = arguments["pg"] = arguments["pg"] or process_group_for(device)
         if self._is_prepared:
             group.confirms_steps = True

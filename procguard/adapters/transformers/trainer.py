@@ -128,7 +128,7 @@ class ProcGuardTrainer(BaseTrainer):
             return super().train(*args, **kwargs)
         finally:
             self.args.dataloader_persistent_workers = persistent
-            vars(self.accelerator).pop("prepare_data_loader", None)
+            self.accelerator.__dict__.pop("prepare_data_loader", None)
             manager.shutdown()
             self._manager = self._reducer = None
             del self._writer
@@ -146,7 +146,7 @@ class ProcGuardTrainer(BaseTrainer):
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> tuple[Any, ...]:
         """One epoch for the whole training; ``Epochs`` tells of the real ones."""
-        vars(self.accelerator).pop("prepare_data_loader", None)
+        self.accelerator.__dict__.pop("prepare_data_loader", None)
         replica, max_steps = self._replica, args.max_steps
         seed = args.seed if args.data_seed is None else args.data_seed
         replica.inspect(self.model)

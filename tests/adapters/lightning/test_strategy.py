@@ -253,11 +253,13 @@ def test_who_heals_has_the_others_counters_and_its_own_progress_since(tmp_path: 
     loops = [TrainingLoops(each) for each in (ahead, behind)]
     ahead.fit_loop.epoch_progress.current.processed = 4
     ahead.fit_loop.epoch_loop.batch_progress.increment_by(7)
+    ahead.fit_loop.epoch_loop.val_loop.batch_progress.is_last_batch = True
     loops[0].begin_step()
     for each in (ahead, behind):
         each.fit_loop.epoch_loop.batch_progress.increment_ready()
     loops[1].load_state_dict(loops[0].state_dict())
     assert loops[1].epochs_done == 4
+    assert behind.fit_loop.epoch_loop.val_loop.batch_progress.is_last_batch
     progress = behind.fit_loop.epoch_loop.batch_progress
     assert progress.state_dict() == ahead.fit_loop.epoch_loop.batch_progress.state_dict()
     assert (progress.current.ready, progress.current.completed) == (8, 7)
