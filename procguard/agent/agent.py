@@ -17,13 +17,16 @@ import shutil
 import socket
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from math import inf
 from queue import Empty, SimpleQueue
-from typing import Literal, Protocol
+from typing import Any, Literal, Protocol
 from uuid import uuid4
 
 from procguard.agent import core
 from procguard.agent.core import AgentCore, Ending, Outcome, Phase
+from procguard.agent.diagnosis.investigator import Investigator, Stall
+from procguard.agent.diagnosis.root_cause import Diagnosis
 from procguard.agent.environment import SIGNALS, places
 from procguard.agent.files.console import Console
 from procguard.agent.files.event_lines import EventLines
@@ -31,14 +34,17 @@ from procguard.agent.files.logs import DefaultLogsSpecs, run_folder
 from procguard.agent.files.run_record import RunFolder, RunRecord, left_runs
 from procguard.agent.preparation import Preparation
 from procguard.agent.readiness.readiness import Readiness
+from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.results import Ends
 from procguard.agent.round_calls import RoundCalls
 from procguard.agent.spec import DEFAULT_ROLE, RunResult, WorkerGroup, WorkerSpec, WorkerState
 from procguard.agent.standalone import StandaloneRendezvous
 from procguard.agent.torch_compat.rendezvous import TorchRendezvous
+from procguard.agent.warm.standby import Standby
 from procguard.agent.watch.liveness import Hang, Liveness, session_of
 from procguard.agent.watch.step_watch import StepWatch
-from procguard.agent.workers import OnAgentDeath, Workers, local_rank_of
+from procguard.agent.worker_hook import WorkerHook
+from procguard.agent.workers import OnAgentDeath, Workers, WorkerStart, local_rank_of
 from procguard.client.rendezvous.rounds import Round
 from procguard.errors import NodeUnfit, SignalException, UsageError
 from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted
@@ -50,6 +56,8 @@ _log = logging.getLogger(__name__)
 
 STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 WAITING_S, WAITING_AGAIN_S = 3.0, 60.0
+REPORT_INTERVAL_S = 1.0
+"""The longest interval at which workers report collectives, and an agent reports to ``--replicas``."""
 _STATES = {ExitKind.CLEAN: "SUCCEEDED", ExitKind.OPERATOR: "TERMINATED"}
 """Of a worker that has ended, in the events' words; any other is FAILED."""
 
@@ -83,11 +91,13 @@ class LocalElasticAgent:
             next agent with the same run ID and log directory. Function workers are always killed.
         signals_to_handle: Signals that stop the agent. They are also sent to the workers.
         forward_signals: Signals that are sent to the workers without stopping the agent.
-        progress_timeout: Seconds allowed between reported steps, or ``"auto"`` to derive the timeout from
-            observed step times.
+        progress_timeout: Seconds allowed between reported steps or collectives, or ``"auto"`` to derive
+            the timeout from observed step times.
         stalled_restarts: Fail after this many consecutive restarts without a new step. 0 means no limit.
         node_check: A command to run before each attempt. If it fails, this node leaves the job.
         node_check_timeout: Seconds after which the node check is skipped with a warning.
+        diagnosis: Load a hook into Python workers that reports their collectives, stacks and exceptions.
+        warm_restart: Restart Python workers from a standby process that has imported their packages.
     """
 
     def __init__(
@@ -110,7 +120,13 @@ class LocalElasticAgent:
         stalled_restarts: int = 3,
         node_check: Sequence[str] = (),
         node_check_timeout: float = 30.0,
+        diagnosis: bool = True,
+        warm_restart: bool = False,
     ) -> None:
+        self._diagnoses, self._is_warm = diagnosis, warm_restart
+        self.diagnosis = Diagnosis()
+        """The root cause across all nodes, after a failed run."""
+        self._supervisor = SupervisorLink.take(os.environ)
         self._spec = spec
         self._layout = self._logs = logs_specs or DefaultLogsSpecs()
         if hasattr(self._layout, "reify"):  # torch's LogsSpecs places the workers' files itself
@@ -138,7 +154,7 @@ class LocalElasticAgent:
         self._run_id = self._rendezvous.run_id if self._rendezvous else run_id or f"run-{uuid4().hex[:12]}"
         self._group = WorkerGroup(spec)
         self._core = AgentCore()
-        self._inbox: SimpleQueue[core.Event | WorkerEvent | Hang] = SimpleQueue()
+        self._inbox: SimpleQueue[core.Event | WorkerEvent | Hang | Stall] = SimpleQueue()
         self._outcome: Outcome | None = None
         self._ends = Ends()
         self._folder: RunFolder | None = None
@@ -186,11 +202,12 @@ class LocalElasticAgent:
             with stop_signals(self._signalled, self._ending_signals | self._forwarded):
                 self._begin(left)
                 while self._outcome is None:
-                    self._live.look(self._pids())
+                    self._look()
                     self._say_waiting()
                     say_in_s = max(0.0, self._say_at - time.monotonic())
+                    timeout_s = min(self._live.interval_s, say_in_s, REPORT_INTERVAL_S)
                     with contextlib.suppress(Empty):
-                        self._take(self._inbox.get(timeout=min(self._live.interval_s, say_in_s)))
+                        self._take(self._inbox.get(timeout=timeout_s))
                 self._finish(self._outcome)
             return self._result(self._outcome)
 
@@ -208,12 +225,24 @@ class LocalElasticAgent:
         common = {"run_id": self._run_id, "role": spec.role, "entry_point": spec.get_entrypoint_name()}
         self._events = EventLines(folder, spec.event_log_handler, common)
         stack.callback(self._events.close)
+        interval_s = min(REPORT_INTERVAL_S, self._steps.interval_s)
+        self._hook = WorkerHook(
+            stack, diagnose=self._diagnoses, log_imports=self._is_warm, interval_s=interval_s
+        )
+        share = getattr(self._rendezvous, "share", None)
+        self._investigator = Investigator(
+            self._hook, self._steps, share, self._hostname, self._inbox.put, self._record
+        )
+        stack.callback(self._investigator.close)
         self._workers = Workers(folder, self._inbox.put, self._on_agent_death)
         stack.callback(self._workers.close)
+        self._standby = Standby(self._hook, self._record) if self._is_warm else None
+        if self._standby:
+            stack.callback(self._standby.close)
         self._console = Console(spec, self._prefix, self._hostname)
         stack.callback(self._console.close)
         self._live = Liveness(os.environ, folder, self._stuck_timeout_s, self._steps, self._inbox.put, stack)
-        self._preparation = Preparation(spec, self._layout, folder, self._run_id, stack)
+        self._preparation = Preparation(spec, self._layout, folder, self._run_id, self._hook, stack)
         if self._health_check_server:
             self._health_check_server.start()
             stack.callback(self._health_check_server.stop)
@@ -261,11 +290,25 @@ class LocalElasticAgent:
         self._set_round(left.round)
         files = self._preparation.files(left.round)
         self._ends.begin(left.round, files)
+        self._investigator.begin_round(left.round, self._group.workers)
         self._console.show(self._group.workers, files, from_end=True)
         _log.warning("Adopted %d workers from a previous agent", len(adopted))
         return running
 
+    def _record(self, name: str, **fields: Any) -> None:
+        self._events.write(name, "AGENT", **fields)
+
+    def _look(self) -> None:
+        self._live.look(self._pids())
+        if self._core.phase in (Phase.RUNNING, Phase.FINISHED):
+            self._investigator.look(self._pids())
+        self._supervisor.report(self._ends.round.number, self._steps.last_step)
+
     def _finish(self, outcome: Outcome) -> None:
+        self._supervisor.report(self._ends.round.number, self._steps.last_step)
+        if outcome.ending is Ending.FAILED:
+            is_known_to_all = bool(self._rendezvous and self._rendezvous.called_off())
+            self.diagnosis = self._investigator.conclude(wait=is_known_to_all)
         self._events.status(self._core.state.name, reason=outcome.text)
         self._calls.end(outcome)
         self._console.end_round()
@@ -281,6 +324,8 @@ class LocalElasticAgent:
         if self._calls.error is not None:
             raise self._calls.error
         result = self._ends.result(self._core.state, self._group.workers, self._hostname)
+        for rank in result.failures.keys() - set(self.diagnosis.culprits) if self.diagnosis.culprits else ():
+            result.failures[rank] = replace(result.failures[rank], is_secondary=True)
         for worker in self._group.workers:
             if worker.global_rank in result.return_values:
                 result.return_values[worker.global_rank] = self._preparation.result(worker.local_rank)
@@ -319,7 +364,7 @@ class LocalElasticAgent:
         else:
             self._inbox.put(core.Signalled(number))
 
-    def _take(self, event: core.Event | WorkerEvent | Hang) -> None:
+    def _take(self, event: core.Event | WorkerEvent | Hang | Stall) -> None:
         if isinstance(event, WorkerEnded):
             self._ended(event)
         elif isinstance(event, WorkerStarted):
@@ -329,12 +374,45 @@ class LocalElasticAgent:
             self._events.status("START", worker)
         elif isinstance(event, Hang):
             self._hangs(event)
+        elif isinstance(event, Stall):
+            self._stalled(event)
         elif isinstance(event, core.Joined):
-            ranks = {worker.id: worker.global_rank for worker in self._group.workers if worker.id}
-            self._in_vain = self._live.begin_round(event.round.restart_count, ranks)
-            self._step(core.NotJoined(self._in_vain, Ending.FAILED) if self._in_vain else event)
+            self._joined(event)
         elif isinstance(event, core.Event):
+            if isinstance(event, core.WorkersStopped):
+                self._collect_exits()
             self._step(event)
+
+    def _joined(self, event: core.Joined) -> None:
+        ranks = {worker.id: worker.global_rank for worker in self._group.workers if worker.id}
+        next_ranks = [worker.global_rank for worker in places(event.round, self._spec.local_world_size)]
+        self._in_vain = self._live.begin_round(event.round.restart_count, ranks, next_ranks)
+        if self._ends.round.number and self._supervisor.has_job_finished:
+            self._in_vain = "not restarting, because another replica has finished the job"
+        self._step(core.NotJoined(self._in_vain, Ending.FAILED) if self._in_vain else event)
+
+    def _collect_exits(self) -> None:
+        """An exit that the agent forced after a timeout is not evidence against that rank."""
+        failures, hung = self._ends.failures(self._group.workers, self._hostname), self._ends.hung_ranks
+        own = {rank: failure for rank, failure in failures.items() if rank not in hung or failure.message}
+        self._investigator.stop_ends(own, self._ends.finished - hung)
+
+    def _stalled(self, stall: Stall) -> None:
+        running = self._pids()
+        if stall.round is not self._ends.round or self._core.phase is not Phase.RUNNING or not running:
+            return
+        blamed = [
+            rank for rank in running if self._group.workers[rank].global_rank in stall.diagnosis.culprits
+        ]
+        for rank in blamed or running:
+            self._ends.hangs(rank, stall.why, has_own_signal=False)
+        first = min(blamed or running)
+        path = self._ends.keep_stacks(first, "")
+        text = "; ".join(part for part in (f"the workers {stall.why}", stall.diagnosis.summary) if part)
+        _log.warning(
+            "%s", f"{text}{f' (stacks: {path})' if path else ''}\n{stall.diagnosis.details}".rstrip()
+        )
+        self._step(core.WorkerHangs(first, text))
 
     def _ended(self, event: WorkerEnded) -> None:
         worker, exit_ = self._group.workers[local_rank_of(event.worker_id)], event.exit
@@ -360,6 +438,7 @@ class LocalElasticAgent:
             return
         self._ends.hangs(rank, hang.why, has_own_signal=hang.timer is not None)
         if hang.timer is not None:
+            self._investigator.stop_begins(self._pids(), hang.why, has_failed=True)
             self._workers.signal(hang.timer.signal, rank)
         self._step(core.WorkerHangs(rank, f"local rank {rank} {hang.why}", is_stuck=hang.is_stuck))
 
@@ -394,7 +473,10 @@ class LocalElasticAgent:
 
     def _stop(self, stop: core.StopWorkers) -> None:
         began_at = time.time()
-        self._ends.stop_begins(began_at)
+        has_failed = self._core.state in (WorkerState.FAILED, WorkerState.UNHEALTHY)
+        if stop.signal is None:
+            self._investigator.stop_begins(self._pids(), stop.because, has_failed=has_failed)
+        self._ends.stop_begins(time.time())
 
         def stopped(unkillable: list[int]) -> None:
             self._kill_at = -inf
@@ -421,6 +503,8 @@ class LocalElasticAgent:
             self._set_round(round_)
         files = self._preparation.files(round_)
         self._ends.begin(round_, files)
+        self._hook.begin_round()
+        self._investigator.begin_round(round_, self._group.workers)
         self._write_record()
         ranks = ", ".join(str(worker.global_rank) for worker in self._group.workers)
         where = f"; logs in {self._folder.path}" if self._folder else ""
@@ -434,12 +518,16 @@ class LocalElasticAgent:
             given = {}
         variables = {SIGNALS: self._signal_names, **given, **self._live.worker_environment}
         try:
-            self._workers.start(self._preparation.starts(round_, self._group.workers, files, variables))
+            self._start_workers(self._preparation.starts(round_, self._group.workers, files, variables))
             self._console.show(self._group.workers, files)
         except UsageError as error:
             self._inbox.put(core.NotStarted(str(error)))
         except (NodeUnfit, OSError) as error:  # in a folder that it could write to a moment ago
             self._inbox.put(core.NotStarted(str(error), Ending.NO_ROOM))
+
+    def _start_workers(self, starts: Sequence[WorkerStart]) -> None:
+        with self._standby.starting(starts) if self._standby else contextlib.nullcontext() as forker:
+            self._workers.start(starts, forker)
 
     def _set_round(self, round_: Round) -> None:
         group = self._group

@@ -30,11 +30,14 @@ _LIVING = (MemberState.ALIVE, MemberState.SUSPECT)
 class EmbeddedLighthouse:
     """Listens on ``bind`` from when it is made until the end of its context.
 
+    With ``outlives_members``, a normal exit from the context waits until all members have left.
+
     Raises:
         UsageError: it cannot; its own error says why.
     """
 
-    def __init__(self, port: int, bind: str) -> None:
+    def __init__(self, port: int, bind: str, *, outlives_members: bool = False) -> None:
+        self._is_needed = self._has_members if outlives_members else self._has_running_nodes
         self._loopback, self.port = "::1" if ":" in bind else "127.0.0.1", port
         self._manager = ProcessManager()
         command = [sys.executable, "-m", "procguard.lighthouse.cli", "--port", str(port), "--bind"]
@@ -56,11 +59,19 @@ class EmbeddedLighthouse:
         """End it, once the others have heard that the run is over; at once where node 0 alone is to end."""
         is_told_to_end = kind is not None and issubclass(kind, (SignalException, KeyboardInterrupt))
         with closing(self._manager):
-            while kind is None and self._has_running_nodes():  # they need it to learn the job's result
+            while kind is None and self._is_needed():  # they need it to learn the job's result
                 time.sleep(10 * LOOK_S)
             until = time.monotonic() + (0.0 if is_told_to_end else LAST_NODES_S)
             while time.monotonic() < until and self._has_members():
                 time.sleep(LOOK_S)
+
+    def keep_running(self) -> bool:
+        """Restart the lighthouse if it was killed. Returns whether it had to."""
+        status = self._manager.get_worker_status(NAME)
+        was_killed = (
+            status.pid is None and status.last_exit is not None and status.last_exit.signal is not None
+        )
+        return was_killed and self._manager.start_worker(NAME)
 
     def _has_running_nodes(self) -> bool:
         found = self._ask(LAST_NODES_S)

@@ -1,8 +1,7 @@
 """Who failed first, and the report that says so at the end of a run.
 
-The first failure is the cause; what follows is mostly its echo in a collective. "First" is when a worker has
-written its error, or else when it has ended: one that raised first may well end last, with its teardown
-before it, or by the agent's own signal.
+Unless the diagnosis names another rank, the first failure is the cause. A worker fails when it writes its
+error, or else when it exits: the one that raised first may exit last, or only on the agent's signal.
 
 Pure.
 """
@@ -12,7 +11,9 @@ from __future__ import annotations
 import signal
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from textwrap import indent
 
+from procguard.agent.diagnosis.root_cause import Diagnosis
 from procguard.agent.spec import ProcessFailure
 from procguard.exit_codes import FAILED, SIGNAL_BASE
 from procguard.process.exits import Exit
@@ -30,8 +31,8 @@ def exit_code_of(exit_: Exit) -> int:
 
 
 def root_cause(failures: Sequence[ProcessFailure]) -> ProcessFailure:
-    """The first of them."""
-    return min(failures, key=lambda failure: failure.timestamp)
+    """The first of them that another rank did not cause, or else the first."""
+    return min(failures, key=lambda failure: (failure.is_secondary, failure.timestamp))
 
 
 def status_of(failure: ProcessFailure) -> int:
@@ -47,6 +48,7 @@ def report(
     stopped: Sequence[int],
     restarts: int,
     told_to_all: str = "",
+    diagnosis: Diagnosis | None = None,
 ) -> str:
     """What a person reads who wants to know why the job has ended.
 
@@ -55,9 +57,8 @@ def report(
         stopped: the ranks that the agent has ended, which had not failed.
         told_to_all: why the job has ended, as all nodes know it; this one knows its own workers only.
     """
-    first = root_cause(failures)
-    others = sorted((failure for failure in failures if failure is not first), key=lambda one: one.timestamp)
-    lines = [*_lines(name, first, others, restarts)]
+    after = f" after {restarts} restart{'s' if restarts > 1 else ''}" if restarts else ""
+    lines = [*_lines(f"{name} FAILED{after}.", failures, diagnosis or Diagnosis())]
     if stopped:
         lines += ["", f"Terminated by the agent: rank {', '.join(map(str, sorted(stopped)))}"]
     if told_to_all:
@@ -65,25 +66,33 @@ def report(
     return "\n".join([RULE, *lines, RULE])
 
 
-def _lines(
-    name: str, first: ProcessFailure, others: Sequence[ProcessFailure], restarts: int
-) -> Iterator[str]:
-    after = f" after {restarts} restart{'s' if restarts > 1 else ''}" if restarts else ""
-    yield f"{name} FAILED{after}. First observed failure on rank {first.rank}:"
-    yield ""
-    yield from _full(first)
-    if others:
+def _lines(title: str, failures: Sequence[ProcessFailure], diagnosis: Diagnosis) -> Iterator[str]:
+    ordered = sorted(failures, key=lambda failure: (failure.is_secondary, failure.timestamp))
+    has_culprit = bool(diagnosis.culprits)
+    if ordered and (not diagnosis.summary or (diagnosis.is_failure and not ordered[0].is_secondary)):
+        first, *ordered = ordered
+        yield f"{title} First observed failure on rank {first.rank}:"
         yield ""
-        yield "Later failures, possibly caused by the first:"
-        for failure in others[:OTHERS_SHOWN_MAX]:
+        yield from _full(first, diagnosis)
+        heading = "Later failures, possibly caused by the first:"
+    else:
+        yield f"{title} {'Root cause' if has_culprit else 'No rank can be blamed'}: {diagnosis.summary}"
+        yield from ["", indent(diagnosis.details, "  ")] if diagnosis.details else []
+        heading = "Affected ranks on this node:"
+    if ordered:
+        yield ""
+        yield heading
+        for failure in ordered[:OTHERS_SHOWN_MAX]:
             message = f": {failure.message.splitlines()[0]}" if failure.message else ""
             yield f"  rank {failure.rank} on {failure.hostname}, {_time(failure)}: {failure.text}{message}"
-        if len(others) > OTHERS_SHOWN_MAX:
-            yield f"  and {len(others) - OTHERS_SHOWN_MAX} more"
+        if len(ordered) > OTHERS_SHOWN_MAX:
+            yield f"  and {len(ordered) - OTHERS_SHOWN_MAX} more"
 
 
-def _full(failure: ProcessFailure) -> Iterator[str]:
+def _full(failure: ProcessFailure, diagnosis: Diagnosis) -> Iterator[str]:
     yield f"  reason:     {failure.text}"
+    if diagnosis.summary:
+        yield f"  root cause: {diagnosis.summary}"
     yield f"  host:       {failure.hostname} (local rank {failure.local_rank}, pid {failure.pid})"
     yield f"  time:       {_time(failure)}"
     if failure.error_file:
@@ -96,9 +105,11 @@ def _full(failure: ProcessFailure) -> Iterator[str]:
     elif failure.exitcode == -signal.SIGKILL and not failure.ended_by_agent:
         yield "  cause:      SIGKILL leaves no traceback. It usually comes from the out-of-memory killer"
         yield "              (check `dmesg` on that host) or from `kill -9`"
+    elif diagnosis.details:
+        yield ""
+        yield indent(diagnosis.details, "  ")
     elif not failure.stderr_file:
-        yield "  traceback:  not recorded; see the output above. To show it here, use --run-path or"
-        yield "              decorate main() with @record (from torch or procguard.agent)"
+        yield "  traceback:  none was recorded; see the output above"
 
 
 def _time(failure: ProcessFailure) -> str:

@@ -74,6 +74,8 @@ class LaunchConfig:
     master_port: int | None = None
     metrics_cfg: dict[str, str] = field(default_factory=dict)
     numa_options: Any = None
+    diagnosis: bool = True
+    warm_restart: bool = False
 
 
 class elastic_launch:
@@ -161,6 +163,8 @@ def _run(
         stalled_restarts=config.stalled_restarts,
         node_check=config.node_check,
         node_check_timeout=config.node_check_timeout,
+        diagnosis=config.diagnosis,
+        warm_restart=config.warm_restart,
     )
     result = agent.run()
     raise_if_failed(agent, result)
@@ -171,13 +175,15 @@ def raise_if_failed(agent: LocalElasticAgent, result: RunResult) -> None:
     """Raises ``ChildFailedError`` with a report, or ``AgentError`` where no worker is to blame."""
     if not result.is_failed():
         return
-    if not result.failures:
+    if not (result.failures or agent.diagnosis.summary):
         raise AgentError(agent.outcome_text)
     group = agent.get_worker_group()
     others = {worker.global_rank for worker in group.workers} - set(result.failures) - agent.finished
     name = group.spec.get_entrypoint_name()
     failures = list(result.failures.values())
-    text = report(name, failures, sorted(others), agent.restart_count, agent.told_to_all)
+    text = report(name, failures, sorted(others), agent.restart_count, agent.told_to_all, agent.diagnosis)
+    if not failures:
+        raise AgentError(f"{agent.outcome_text}\n{text}")
     error: Any = ChildFailedError(text, result.failures)
     if "torch.distributed.elastic.multiprocessing.errors" in sys.modules:
         from procguard.agent.torch_compat import errors

@@ -15,6 +15,8 @@ from procguard.agent.files.logs import DefaultLogsSpecs, WorkerFiles, reified_fi
 from procguard.agent.function_call import FunctionCall
 from procguard.agent.spec import Worker, WorkerSpec
 from procguard.agent.torch_compat.plugins import bind_numa
+from procguard.agent.watch.liveness import STEPS_VARIABLE
+from procguard.agent.worker_hook import WorkerHook
 from procguard.agent.workers import WorkerStart
 from procguard.client.rendezvous.rounds import Round
 from procguard.process.manager import Output
@@ -29,8 +31,15 @@ class Preparation:
     """
 
     def __init__(
-        self, spec: WorkerSpec, logs: DefaultLogsSpecs, folder: Path | None, run_id: str, stack: ExitStack
+        self,
+        spec: WorkerSpec,
+        logs: DefaultLogsSpecs,
+        folder: Path | None,
+        run_id: str,
+        hook: WorkerHook,
+        stack: ExitStack,
     ) -> None:
+        self._hook = hook
         self._spec, self._logs, self._folder, self._run_id = spec, logs, folder, run_id
         self._reified: dict[int, dict[str, str]] = {}
         """The workers' environments, which a torch ``LogsSpecs`` may have added to."""
@@ -84,6 +93,9 @@ class Preparation:
             **self._reified.get(worker.local_rank, {}),
             ERROR_FILE: str(files.error_file or ""),
         }
+        environment |= self._hook.environment(
+            worker.local_rank, {**os.environ, **environment}, variables.get(STEPS_VARIABLE, "")
+        )
         output = Output(files.stdout or STDOUT_FD, files.stderr or STDERR_FD, foreground=True)
         command = self._command(worker.local_rank)
         if numa_options := getattr(self._spec, "numa_options", None):

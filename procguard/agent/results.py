@@ -98,8 +98,17 @@ class Ends:
         """What came of the run."""
         if state is WorkerState.SUCCEEDED:
             return RunResult(state, {worker.global_rank: None for worker in workers[: len(self._ends)]})
+        return RunResult(state, failures={one.rank: one for one in self.failures(workers, hostname).values()})
+
+    def failures(self, workers: Sequence[Worker], hostname: str) -> dict[int, ProcessFailure]:
+        """The failures so far, by local rank."""
         found = (self._failure(worker, hostname) for worker in workers[: len(self._ends)])
-        return RunResult(state, failures={failure.rank: failure for failure in found if failure})
+        return {failure.local_rank: failure for failure in found if failure}
+
+    @property
+    def hung_ranks(self) -> set[int]:
+        """The local ranks that the agent terminated for a timeout."""
+        return {rank for rank, end in enumerate(self._ends) if end.hung}
 
     def _failure(self, worker: Worker, hostname: str) -> ProcessFailure | None:
         """What a worker has failed of; None when it has not, also when it was only ended with the others.

@@ -126,6 +126,7 @@ class ProcessFailure:
         stderr_file: Path of the worker's redirected stderr, if it is not empty.
         ended_by_agent: Whether the agent terminated the worker after it had failed.
         error_file_data: The parsed contents of ``error_file``.
+        is_secondary: Whether another rank was identified as the root cause.
     """
 
     local_rank: int
@@ -141,6 +142,7 @@ class ProcessFailure:
     hostname: str = ""
     ended_by_agent: bool = False
     error_file_data: dict[str, Any] = field(default_factory=dict)
+    is_secondary: bool = False
 
     def signal_name(self) -> str:
         """Return the name of the signal that terminated the worker, or ``<N/A>``."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
@@ -18,7 +18,7 @@ from procguard.errors import NodeUnfit, UsageError
 from procguard.process.events import WorkerEvent
 from procguard.process.exits import Stop, StopReason
 from procguard.process.manager import Output, ProcessManager
-from procguard.process.spawn import NO_ROOM
+from procguard.process.spawn import NO_ROOM, Forker
 from procguard.system.signals import signal_name
 
 OnAgentDeath = Literal["keep", "kill"]
@@ -60,7 +60,7 @@ class Workers:
         self._manager.subscribe(told)
         self._configs: dict[str, WorkerConfig] = {}
 
-    def start(self, starts: Iterable[WorkerStart]) -> None:
+    def start(self, starts: Iterable[WorkerStart], forker: Forker | None = None) -> None:
         """Start them all; those of an earlier round have ended by now.
 
         Raises:
@@ -71,7 +71,8 @@ class Workers:
         for one in starts:
             name = f"{_NAME}{one.local_rank}"
             self._register(name, one.command)
-            futures.append(self._manager.begin_start(name, 0.0, one.environment, one.output))
+            output = replace(one.output, forker=forker)
+            futures.append(self._manager.begin_start(name, 0.0, one.environment, output))
         try:
             have_started = all(future.result() for future in futures)
         except UsageError as error:

@@ -14,7 +14,7 @@ import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from procguard.errors import UsageError
 from procguard.system import proc
@@ -48,7 +48,17 @@ class MainProcess:
         self.pidfd = pidfd
         self.start_ticks = start_ticks
         self._popen = popen
-        """None of one that is adopted."""
+        self._is_child = popen is not None
+
+    @classmethod
+    def reparented(cls, pid: int) -> MainProcess:
+        """Take over a session leader that became our child because its parent exited. Raises ``OSError``."""
+        stat = proc.find_stat(pid)
+        if stat is None or stat.parent != os.getpid():
+            raise OSError("the forked process did not become a child of this one")
+        process = cls(pid, pidfd_open(pid), stat.start_ticks)
+        process._is_child = True
+        return process
 
     @classmethod
     def adopted(cls, pid: int, start_ticks: int) -> MainProcess | None:
@@ -64,7 +74,7 @@ class MainProcess:
     @property
     def is_adopted(self) -> bool:
         """Whether an earlier guard has started it: then it is no child of ours."""
-        return self._popen is None
+        return not self._is_child
 
     def has_ended(self) -> bool:
         """Whether it has, this moment; ``status`` tells how."""
@@ -72,7 +82,7 @@ class MainProcess:
 
     def status(self) -> int | None:
         """The wait status of one that has ended, without reaping it; None when nobody can tell."""
-        if self._popen is not None:
+        if self._is_child:
             with contextlib.suppress(OSError):  # somebody else has reaped it
                 found = pidfd_wait(self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT)
                 if found is not None:
@@ -108,7 +118,7 @@ class MainProcess:
     def kill_group(self) -> None:
         """SIGKILL to the process and, where that can only be its own, to its process group."""
         proc.send_signal(self.pidfd, signal.SIGKILL)
-        if self._popen is None:
+        if not self._is_child:
             return
         with contextlib.suppress(OSError):
             # Not reaped by anybody, so the group's number is still its own.
@@ -117,9 +127,10 @@ class MainProcess:
 
     def close(self) -> None:
         """Reap it and close its pidfd."""
-        if self._popen is not None:
+        if self._is_child:
             with contextlib.suppress(OSError):
                 pidfd_wait(self.pidfd, os.WEXITED | os.WNOHANG)
+        if self._popen is not None:
             self._popen.returncode = 0  # we have its status; Popen must not look for it any more
         os.close(self.pidfd)
 
@@ -128,6 +139,10 @@ class MainProcess:
         if self._popen is not None:
             self._popen.returncode = 0
         os.close(self.pidfd)
+
+
+Forker = Callable[[Sequence[str], Mapping[str, str], Sequence[int]], MainProcess | None]
+"""Starts a command without exec, given its environment and standard streams. Returns None if it cannot."""
 
 
 def spawn(
@@ -139,6 +154,7 @@ def spawn(
     stdout: int,
     stderr: int,
     inherit_stdin: bool = False,
+    forker: Forker | None = None,
 ) -> MainProcess:
     """Start a process in a session of its own.
 
@@ -149,6 +165,9 @@ def spawn(
         raise UsageError(
             f"{worker_id}: working_dir: {working_dir!r} is not a directory; create it or correct the path"
         )
+    if forker and inherit_stdin and (forked := forker(command, environment, (0, stdout, stderr))):
+        restore_limit(forked.pid)
+        return forked
     try:
         with fork_lock:
             popen = subprocess.Popen(

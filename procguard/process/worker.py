@@ -37,7 +37,7 @@ from procguard.process.orphans import OrphanFinder, OrphanSearch, ProcessId
 from procguard.process.pid_file import PidFile
 from procguard.process.reaper import Reaper
 from procguard.process.records import Record, RecordBook, config_hash
-from procguard.process.spawn import MainProcess, environment_of, spawn
+from procguard.process.spawn import Forker, MainProcess, environment_of, spawn
 from procguard.process.termination_message import termination_message
 from procguard.system import proc
 from procguard.system.event_loop import EventLoop
@@ -69,6 +69,8 @@ class Output:
     stderr: Path | int
     foreground: bool = False
     """Inherit stdin, and send the stop signal to the process group if the main process is a wrapper."""
+    forker: Forker | None = None
+    """Tried first to start a foreground worker."""
 
 
 @dataclass
@@ -364,6 +366,7 @@ class Worker:
                 stdout=stdout,
                 stderr=stderr,
                 inherit_stdin=bool(self.output and self.output.foreground),
+                forker=self.output.forker if self.output else None,
             )
             record = replace(intent, pid=process.pid, start_ticks=process.start_ticks)
             book.write(record)

@@ -107,6 +107,11 @@ class NodeReport(NamedTuple):
     """That round in full, for a lighthouse that may have forgotten it."""
 
 
+NOTES_PREFIX = "procguard/notes/"
+"""A SET of one key with this prefix replaces the node's own note. The answer has every node's note and an
+``amount`` of 1. An older lighthouse treats it as an ordinary SET and answers with 0."""
+
+
 class StoreOperation(IntEnum):
     SET = 0
     ADD = 1

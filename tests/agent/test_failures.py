@@ -30,14 +30,14 @@ def test_the_report_begins_with_the_first_failure() -> None:
 def test_the_report_names_the_file_that_holds_the_traceback() -> None:
     text = report("train.py", [failure(0, 1.0, stderr_file="/logs/0/stderr.log")], [], restarts=0)
     assert "stderr:     /logs/0/stderr.log" in text
-    assert "@record" not in text
-    assert "--run-path" in report("train.py", [failure(0, 1.0)], [], restarts=0)
+    assert "see the output above" not in text
+    assert "see the output above" in report("train.py", [failure(0, 1.0)], [], restarts=0)
 
 
 def test_after_sigkill_the_report_names_the_usual_cause_and_misses_no_traceback() -> None:
     text = report("train.py", [failure(0, 1.0, -9)], [], restarts=0)
     assert "`dmesg`" in text
-    assert "--run-path" not in text
+    assert "see the output above" not in text
     assert "`dmesg`" not in report("train.py", [failure(0, 1.0, -9, ended_by_agent=True)], [], restarts=0)
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from procguard.agent.watch.step_watch import Lateness, StepWatch
-from procguard.agent.watch.steps import StepReport, Steps, parse
+from procguard.agent.watch.step_watch import StepWatch
+from procguard.agent.watch.steps import CollectivesReport, StepReport, Steps, parse
 from procguard.client.step_reports import INTERVAL_S, VARIABLE, StepReports
 from tests.agent.conftest import Run
 
@@ -54,6 +54,10 @@ class Watched:
         self.now = 0.0
         self.watch = StepWatch(timeout, 3, lambda: self.now)
 
+    def after(self, seconds):
+        self.now += seconds
+        return self.watch.look()
+
     def steps(self, count: int, each_s: float) -> None:
         for _ in range(count):
             self.now += each_s
@@ -64,13 +68,11 @@ def test_where_workers_are_is_looked_at_before_any_is_ended() -> None:
     worker = Watched(40.0)
     worker.steps(2, 1.0)
     assert worker.watch.look() is None
-    worker.now += 30.0
-    assert worker.watch.look() == Lateness(100, "", is_early=True)
+    assert worker.after(30.0).is_early
     assert worker.watch.look() is None
-    worker.now += 10.0
-    assert worker.watch.look() == Lateness(
-        100, "hung: no step for 40 s after step 2 (typical step time: 1.00 s)", is_sure=True
-    )
+    late = worker.after(10.0)
+    assert late.why == "no step for 40 s after step 2 (typical step time: 1.00 s)"
+    assert not late.not_restarting
     assert worker.watch.look() is None
 
 
@@ -78,12 +80,47 @@ def test_a_learned_timeout_is_sure_only_when_it_has_seen_enough() -> None:
     for count, is_sure in (50, False), (1000, True):
         worker = Watched("auto")
         worker.steps(count, 1.0)
-        worker.now += 50.0
-        assert worker.watch.look() == Lateness(100, "", is_early=True)
-        worker.now += 10.0
-        found = worker.watch.look()
-        assert found
-        assert found.is_sure is is_sure
+        assert worker.after(50.0).is_early
+        assert bool(worker.after(10.0).not_restarting) is not is_sure
+
+
+@pytest.mark.parametrize(
+    ("timeout", "has_steps", "restarts"), [(60.0, False, True), (None, False, False), (60.0, True, False)]
+)
+def test_collectives_are_progress_unless_the_script_reports_steps(timeout, has_steps, restarts):
+    worker = Watched(timeout)
+    for _ in range(3):
+        assert worker.after(40.0) is None
+        worker.watch.hear(CollectivesReport(100, has_steps))
+    assert worker.after(50.0).is_early
+    assert bool(worker.after(10.0).not_restarting) is not restarts
+
+
+def test_collectives_do_not_hide_missing_steps():
+    worker = Watched(10.0)
+    worker.steps(1, 1.0)
+    assert worker.after(8.0).is_early
+    worker.watch.hear(CollectivesReport(100, True))
+    assert not worker.after(2.0).not_restarting
+
+
+def test_first_startup_only_warns():
+    worker = Watched(10.0)
+    assert worker.after(100.0).is_early
+    late = worker.after(1.0)
+    assert late.not_restarting
+    assert not late.is_expected
+
+
+@pytest.mark.parametrize(("next_ranks", "restarts"), [([0], True), ([5], False)])
+def test_restart_gets_twice_the_earlier_startup_time_for_its_first_step(next_ranks, restarts):
+    worker = Watched(10.0)
+    worker.steps(1, 100.0)
+    worker.watch.begin_round(1, RANKS, next_ranks)
+    assert worker.after(8.0).is_early
+    if restarts:
+        assert worker.after(201.0) is None
+    assert bool(worker.after(2.0).not_restarting) is not restarts
 
 
 def test_a_long_step_is_on_time_where_others_were_as_long() -> None:
@@ -136,7 +173,8 @@ def test_a_hang_without_a_restart_is_no_preemption(run: Run) -> None:
     running = run(program, "--progress-timeout=0.5")
     _, errors = running.communicate()
     assert running.returncode == 1, "and not 143, as when somebody had ended the agent"
-    assert "reason:     hung: no step for" in errors
+    assert "hung: no step for" in errors
+    assert "made no progress; it is in <module> (train.py:1)" in errors
 
 
 def test_a_hang_is_a_failure_and_failures_at_one_step_end_the_job(run: Run, tmp_path: Path) -> None:
@@ -158,8 +196,9 @@ sys.exit(4)
     running = run(program, *options)
     _, errors = running.communicate()
     assert running.returncode == 4
-    assert "local rank 0 hung: no step for" in errors
-    assert "after step 7 (stacks: " in errors
+    assert "the workers hung: no step for" in errors
+    assert "after step 7; rank 0 on" in errors
+    assert "(stacks: " in errors
     (stacks,) = tmp_path.glob("logs/*/attempt_0/0/stacks.txt")
     assert "train.py" in stacks.read_text()
     assert "2 consecutive restarts made no progress; the highest completed step is 7" in errors

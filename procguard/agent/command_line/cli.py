@@ -10,7 +10,7 @@ from math import inf
 
 from procguard.agent.command_line import devices, slurm
 from procguard.agent.command_line.options import CommandLine, parse
-from procguard.agent.failures import status_of
+from procguard.agent.failures import root_cause, status_of
 from procguard.agent.files.error_files import hand_up
 from procguard.agent.files.logs import DefaultLogsSpecs
 from procguard.agent.launch import LaunchConfig, elastic_launch
@@ -40,12 +40,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
                     slurm.end_with_step()
                     slurm.watch_first_node(os.environ)
                     os.environ.update(slurm.variables(line.options, os.environ, time.time()))
-                elastic_launch(config_of(line, os.environ), program)(*words)
+                if line.options["replicas"]:
+                    from procguard.agent.replicas.supervisor import run_replicas
+
+                    status = run_replicas(line, os.environ)
+                else:
+                    elastic_launch(config_of(line, os.environ), program)(*words)
     except SignalException as error:
         status = SIGNAL_BASE + error.sigval
     except ChildFailedError as error:
         print(error, file=sys.stderr)
-        _, first = error.get_first_failure()
+        first = root_cause(list(error.failures.values()))
         hand_up(first.error_file_data, first.exitcode)
         status = status_of(first)
     except ProcGuardError as error:
@@ -114,6 +119,8 @@ def config_of(line: CommandLine, environment: Mapping[str, str]) -> LaunchConfig
         master_addr=None if ignores_master else options["master_addr"],
         master_port=None if ignores_master else options["master_port"],
         numa_options=options["numa_binding"] and plugins.numa_options(options["numa_binding"]),
+        diagnosis=options["diagnosis"] == "on",
+        warm_restart=options["warm_restart"],
     )
 
 

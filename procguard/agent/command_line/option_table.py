@@ -48,6 +48,16 @@ OPTIONS = (
         "N",
     ),
     Option(
+        "replicas",
+        WORKERS,
+        "Run N fault-tolerant replica groups of --nproc-per-node workers per node, and restart only a group "
+        "that fails. Starts a lighthouse on --master-port (29510) unless --rdzv-endpoint or "
+        "PROCGUARD_LIGHTHOUSE names one.",
+        values.whole(1),
+        None,
+        "N",
+    ),
+    Option(
         "role",
         WORKERS,
         "Worker role name, used in the --tee prefix.  [default: default]",
@@ -122,7 +132,7 @@ OPTIONS = (
     Option(
         "max-restarts",
         FAILURES,
-        "Maximum number of restarts after worker failures.  [default: 0]",
+        "Maximum number of restarts after worker failures.  [default: 0, or 3 per group with --replicas]",
         values.whole(0),
         "0",
         "N",
@@ -139,11 +149,26 @@ OPTIONS = (
     Option(
         "progress-timeout",
         FAILURES,
-        "Restart all workers if none reports a step for S seconds. Use auto to derive the timeout from "
-        "observed step times.  [default: 0, disabled]",
+        "Restart all workers after S seconds without a collective or, if the script reports steps, without "
+        "a step. Use auto to derive the timeout from observed step times.  [default: 0, only warn]",
         values.seconds_or_auto,
         "0",
         "S|auto",
+    ),
+    Option(
+        "diagnosis",
+        FAILURES,
+        "Load a hook into Python workers that reports collectives, stacks and tracebacks, to name the rank "
+        "that caused a hang or failure.  [default: on]",
+        values.one_of("on", "off"),
+        "on",
+        "on|off",
+    ),
+    Option(
+        "warm-restart",
+        FAILURES,
+        "Keep the installed packages that the script imports loaded in a standby process, and restart the "
+        "workers from it. Your own code is always reloaded.",
     ),
     Option(
         "node-check",

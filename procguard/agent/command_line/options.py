@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NoReturn
 
@@ -20,6 +20,8 @@ from procguard.agent.command_line.values import Written, flag
 from procguard.errors import UsageError
 
 VARIABLE = "PET_{}"
+ABBREVIATIONS = {"--re": "--redirects", "--w": "--workers-stop-timeout"}
+"""Prefixes that would be ambiguous because of options that torchrun does not have."""
 DESCRIPTION = """\
 Launch distributed workers, restart them together after a failure, and report the first failure.
 Accepts torchrun's options and does not require PyTorch."""
@@ -27,6 +29,7 @@ EPILOG = """\
 examples:
   procguard-run --nproc-per-node 4 train.py --epochs 10
   procguard-run --nproc-per-node gpu --max-restarts 3 --log-dir logs --tee 3 train.py
+  procguard-run --replicas 2 --nproc-per-node 2 train.py
   procguard-run -m my_package.train
 
 Every option can be set with an environment variable, such as PET_NPROC_PER_NODE=4, and accepts underscores
@@ -59,6 +62,8 @@ class CommandLine:
     arguments: tuple[str, ...]
     options: Mapping[str, Any]
     given: frozenset[str]
+    written: Mapping[str, Written] = field(default_factory=dict)
+    """The unparsed value and the source of each given option."""
 
 
 def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLine:
@@ -80,7 +85,7 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLi
         options = {option.dest: _value(option, given.get(option.dest)) for option in OPTIONS}
     if arguments[at + 1 : at + 2] == ["--"] and "--" not in arguments[:at]:
         at += 1
-    return CommandLine(parsed["script"], tuple(arguments[at + 1 :]), options, frozenset(given))
+    return CommandLine(parsed["script"], tuple(arguments[at + 1 :]), options, frozenset(given), given)
 
 
 def _given(parsed: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, Written]:
@@ -139,6 +144,7 @@ def parser() -> argparse.ArgumentParser:
 def _with_dashes(word: str) -> str:
     """``--nproc_per_node=4`` as ``--nproc-per-node=4``."""
     name, equals, value = word.partition("=")
+    name = ABBREVIATIONS.get(name, name)
     return f"{name.replace('_', '-')}{equals}{value}" if name.startswith("--") else word
 
 

@@ -86,7 +86,11 @@ def variables(
     found = {}
     _, most = options["nnodes"]
     is_alone = most == 1 or options["standalone"]
-    if is_alone and not (environment.get("REPLICA_GROUP_ID") or environment.get("REPLICA_ID")):
+    if (
+        is_alone
+        and not options["replicas"]
+        and not (environment.get("REPLICA_GROUP_ID") or environment.get("REPLICA_ID"))
+    ):
         # Each task is a replica group. Its number is a name within this job, so the job needs one as well.
         found["REPLICA_GROUP_ID"] = environment["SLURM_PROCID"]
         found["PROCGUARD_JOB_ID"] = f"slurm-{environment['SLURM_JOB_ID']}"

@@ -67,7 +67,7 @@ class _Followed:
 
     def copy(self, *, to_the_end: bool) -> bool:
         """Show what has come; whether there may be more."""
-        chunk = self.file.read(CHUNK_BYTES)
+        chunk = self.file.read(CHUNK_BYTES) or b""  # an empty pipe returns None
         text = self.unfinished + chunk
         if chunk:
             self.grown_at = time.monotonic()
@@ -99,6 +99,10 @@ class Tee:
         file = path.open("rb", buffering=0)
         if from_end:
             file.seek(0, os.SEEK_END)
+        self.follow_open(file, prefix, sinks)
+
+    def follow_open(self, file: BinaryIO, prefix: str, sinks: Sequence[Sink]) -> None:
+        """Show an unbuffered file or a nonblocking pipe, and close it at the end."""
         self._told.put(_Followed(file, prefix.encode(), sinks))
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="procguard-tee", daemon=True)

@@ -6,9 +6,8 @@ import json
 import logging
 import os
 import signal
-import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -73,7 +72,6 @@ class Liveness:
     ) -> None:
         self._steps, self._hangs = steps, hangs
         self._beat_at = time.monotonic()
-        self._stacks_thread: threading.Thread | None = None
         self._stuck = StuckWorkers(_timeout(environment) if stuck_timeout_s is None else stuck_timeout_s)
         self._are_timers_wanted = environment.get(timer_pipe.ENABLED_VARIABLE) == "1"
         self._timers = self._opened(environment.get(timer_pipe.FILE_VARIABLE), folder, stack)
@@ -93,11 +91,11 @@ class Liveness:
         """How often to call ``look``."""
         return min(LOOK_INTERVAL_S, self._stuck.timeout_s / 4 or LOOK_INTERVAL_S, self._steps.interval_s)
 
-    def begin_round(self, restart_count: int, ranks: Mapping[int, int]) -> str:
+    def begin_round(self, restart_count: int, ranks: Mapping[int, int], next_ranks: Collection[int]) -> str:
         """New workers are about to start; see ``StepWatch.begin_round``."""
         if self._timers:
             self._timers.begin_round()
-        return self._steps.begin_round(restart_count, ranks)
+        return self._steps.begin_round(restart_count, ranks, next_ranks)
 
     def look(self, pids: Mapping[int, int]) -> None:
         """The agent is awake, and these are its workers that run."""
@@ -109,18 +107,6 @@ class Liveness:
             if rank is not None:
                 why = f"blocked in a system call for {self._stuck.timeout_s:g} s (state D)"
                 self._hangs(Hang(pids[rank], why, is_stuck=True))
-        if self._stacks_thread and self._stacks_thread.is_alive():
-            return  # nobody is ended before it is known where he is
-        if (late := self._steps.look()) is None:
-            return
-        if late.is_early:
-            self._stacks_thread = threading.Thread(
-                target=self._take_stacks, args=(list(pids.values()),), name="procguard-stacks", daemon=True
-            )
-            self._stacks_thread.start()
-        else:
-            doubt = "" if late.is_sure else "; not restarting, because too few steps have been observed"
-            self._hangs(Hang(late.pid, f"{late.why}{doubt}", is_only_told=not late.is_sure))
 
     def silent_s(self) -> float:
         """How long ago there was a sign of progress: of a worker that gives any, else of the agent."""
@@ -151,16 +137,13 @@ class Liveness:
         return pipe
 
     def _expired(self, timer: Timer) -> None:
-        stacks, late_s = _stacks_of(timer.pid), time.time() - timer.expires_at
+        stacks, late_s = stacks_of(timer.pid), time.time() - timer.expires_at
         why = f"hung: its timer {timer.scope!r} expired {late_s:.1f} s ago"
         self._hangs(Hang(timer.pid, why, timer, stacks, is_only_told=timer.signal <= 0))
 
-    def _take_stacks(self, pids: Sequence[int]) -> None:
-        for pid in pids:
-            self._hangs(Hang(pid, "", stacks=_stacks_of(pid), is_only_told=True))
 
-
-def _stacks_of(pid: int) -> str:
+def stacks_of(pid: int) -> str:
+    """Return all thread stacks from py-spy or faulthandler, or else the kernel's view of the threads."""
     found = take_stacks(pid, [(pid, STACK_SIGNAL)])
     return found.text or f"({found.by})\n{json.dumps(threads(pid), indent=1)}"
 

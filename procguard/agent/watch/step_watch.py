@@ -1,40 +1,43 @@
-"""``StepWatch``: what becomes of the workers' steps: a hang is noticed, and restarts that lead nowhere.
+"""Notices when the workers stop making progress, and when restarts lead nowhere.
 
-Thread-safe: workers are heard on one thread, and looked after on another.
+Progress is a reported step. For a script that reports none, it is any collective. Thread-safe.
 """
 
 from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
-from procguard.agent.watch.steps import StepReport, Steps
+from procguard.agent.watch.steps import CollectivesReport, Report, Steps
 from procguard.system.learned_timeout import LearnedTimeout
 
 FLOOR_S = 60.0
+STARTUP_TIMES = 2.0
+"""After a restart, the first step may take this many times the longest earlier startup, plus the timeout."""
 EARLY = 0.75
 """At this part of the timeout the stacks are taken: the agents of all nodes do so before the first of them
 ends anything."""
 
 
 class Lateness(NamedTuple):
-    """No worker has made a step for long. ``pid`` is the one that is furthest behind."""
+    """No worker has made progress for a long time."""
 
-    pid: int
     why: str
     is_early: bool = False
-    """There is time left; this is the moment to see where the workers are."""
-    is_sure: bool = False
-    """Too little is known of this job's steps to end it for that, where this is False."""
+    """The timeout has not expired yet, but the workers' states should be captured now."""
+    not_restarting: str = ""
+    """Why this is only a warning. Empty if the workers should be restarted."""
+    is_expected: bool = True
+    """False if no progress has ever been seen, so the script may simply have no steps or collectives."""
 
 
 class StepWatch:
     """Of one node's workers.
 
     Args:
-        timeout: for a step; None: any time. ``auto``: learned, and never below ``FLOOR_S``.
+        timeout: for a step. ``auto`` learns it, with a minimum of ``FLOOR_S``. None does too, but only warns.
         vain_restarts_max: so many restarts in a row may bring no new step; 0: any number.
     """
 
@@ -53,11 +56,33 @@ class StepWatch:
         self._restart_count = 0
         self._lock = threading.Lock()
         self._told: Lateness | None = None
+        self._began_at = self._progress_at = clock()
+        self._has_started = False
+        """This round has made progress of the kind that the timeout applies to."""
+        self._has_collectives = self._is_timed_by_collectives = self._should_start = False
+        self._startup_s = 0.0
+        """The longest time from the start of a round to its first progress."""
+
+    @property
+    def is_enforced(self) -> bool:
+        """Whether a timeout was requested."""
+        return self._is_wanted
+
+    @property
+    def is_late(self) -> bool:
+        """Whether ``look`` has reported a stall that has not ended."""
+        return self._told is not None
 
     @property
     def interval_s(self) -> float:
         """How often to call ``look``, at least."""
         return (self._timeout.timeout_s or FLOOR_S) / 20
+
+    @property
+    def last_step(self) -> int | None:
+        """The highest step reported in this round."""
+        with self._lock:
+            return max(self._steps.last.values(), default=None)
 
     @property
     def is_on_time(self) -> bool:
@@ -66,55 +91,75 @@ class StepWatch:
             timeout_s, silent_s = self._timeout.timeout_s, self._timeout.silent_s(self._clock())
             return bool(self._steps.last or self._steps.paused) and silent_s <= (timeout_s or FLOOR_S)
 
-    def hear(self, report: StepReport | int) -> None:
-        """What a worker says of its steps, or the pid of one that has set a timer."""
+    def hear(self, report: Report | int) -> None:
+        """Process a worker's report, or the PID of a worker that has set a timer."""
         now = self._clock()
         with self._lock:
             if isinstance(report, int):
-                is_step = self._steps.timer_set(report)
+                is_progress, is_timed = self._steps.timer_set(report), False
+                if is_progress:
+                    self._timeout.happened(now)
+            elif isinstance(report, CollectivesReport):
+                is_progress = not self._steps.last
+                is_timed = is_progress and not report.has_steps
+                self._has_collectives = True
+                self._is_timed_by_collectives |= is_timed
             else:
-                is_step = self._steps.report(report)
+                is_timed = self._steps.report(report)
+                is_progress = is_timed or report.step is None
                 self._timeout.pause(bool(self._steps.paused), now)
-            if is_step:
+            if is_timed:
                 self._timeout.happened(now)
-                self._told = None
+                if not self._has_started:
+                    self._has_started, self._startup_s = True, max(self._startup_s, now - self._began_at)
+            if is_progress:
+                self._progress_at, self._told = now, None
 
     def look(self) -> Lateness | None:
-        """Returns what is new."""
+        """Report each stall twice: shortly before the timeout, and when it expires."""
         now = self._clock()
         with self._lock:
-            timeout_s, silent_s = self._timeout.timeout_s, self._timeout.silent_s(now)
-            if (
-                not self._is_wanted
-                or timeout_s is None
-                or silent_s < EARLY * timeout_s
-                or not self._steps.last
-            ):
+            timeout_s, silent_s = self._timeout.timeout_s or FLOOR_S, now - self._progress_at
+            if self._steps.paused or silent_s < EARLY * timeout_s:
                 return None
-            last = self._steps.last
-            pid = min(last, key=last.__getitem__)
-            if self._told is None or silent_s < timeout_s:
-                found = Lateness(pid, "", is_early=True)
-            else:
-                found = Lateness(pid, self._described(silent_s, last[pid]), is_sure=self._timeout.is_sure)
-            if self._told is not None and self._told.is_early is found.is_early:
+            is_expected = self._has_started or self._should_start or self._has_collectives
+            if self._told is None:
+                self._told = Lateness("", is_early=True, is_expected=is_expected)
+                return self._told
+            if self._should_start and not self._has_started:
+                timeout_s += STARTUP_TIMES * self._startup_s
+            if not self._told.is_early or silent_s < timeout_s:
                 return None
-            self._told = found
-            if found.is_sure:
+            self._told = Lateness(self._described(silent_s), False, self._not_restarting(), is_expected)
+            if not (self._told.not_restarting and self._is_wanted):
                 self._timeout.ran_out(now)
-            return found
+            if self._should_start and not self._has_started:  # allow more next time, in case it was only slow
+                self._startup_s = max(self._startup_s, now - self._began_at)
+            return self._told
 
-    def _described(self, silent_s: float, step: int) -> str:
-        usual_s = self._timeout.usual_s
-        usual = "" if usual_s is None else f" (typical step time: {usual_s:.2f} s)"
-        return f"hung: no step for {silent_s:.0f} s after step {step}{usual}"
+    def _not_restarting(self) -> str:
+        if not self._is_wanted:
+            return "--progress-timeout is not set"
+        if not (self._has_started or self._should_start):
+            return f"the timeout starts at the first step{'' if self._has_collectives else ' or collective'}"
+        return "" if self._timeout.is_sure else "too few steps have been observed"
 
-    def begin_round(self, restart_count: int, ranks: Mapping[int, int]) -> str:
+    def _described(self, silent_s: float) -> str:
+        if self._steps.last:
+            usual_s = self._timeout.usual_s
+            usual = "" if usual_s is None else f" (typical step time: {usual_s:.2f} s)"
+            return f"no step for {silent_s:.0f} s after step {max(self._steps.last.values())}{usual}"
+        if self._has_collectives:
+            return f"no collective progress for {silent_s:.0f} s"
+        return f"no step or collective for {silent_s:.0f} s after the workers started"
+
+    def begin_round(self, restart_count: int, ranks: Mapping[int, int], next_ranks: Collection[int]) -> str:
         """A round is about to begin.
 
         Args:
             restart_count: the job's.
             ranks: of the workers of the round before, by pid.
+            next_ranks: the global ranks of the new workers.
 
         Returns:
             Why it should not, or nothing.
@@ -125,6 +170,9 @@ class StepWatch:
             self._restart_count = restart_count
             self._timeout.begin()
             self._told = None
+            self._began_at = self._progress_at = self._clock()
+            self._has_started = self._has_collectives = False
+            self._should_start = self._is_timed_by_collectives or self._steps.are_expected_from(next_ranks)
             if not 0 < self._vain_restarts_max <= count:
                 return ""
             best = self._steps.best

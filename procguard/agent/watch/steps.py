@@ -10,7 +10,7 @@ Pure.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 
@@ -22,10 +22,22 @@ class StepReport(NamedTuple):
     is_paused: bool
 
 
-def parse(line: bytes) -> StepReport | None:
+class CollectivesReport(NamedTuple):
+    """A worker's collectives advanced. ``has_steps`` means that its script can report steps itself."""
+
+    pid: int
+    has_steps: bool
+
+
+Report = StepReport | CollectivesReport
+
+
+def parse(line: bytes) -> Report | None:
     """None: the line is about something else."""
     try:
         fields = json.loads(line)
+        if "collectives" in fields:
+            return CollectivesReport(int(fields["pid"]), bool(fields["has_steps"]))
         step = int(fields["step"]) if "step" in fields else None
         return StepReport(int(fields["pid"]), step, bool(fields["paused"] if step is None else False))
     except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
@@ -44,6 +56,7 @@ class Steps:
         self._is_further = False
         self._timed: set[int] = set()
         self._speakers: set[int] = set()
+        self._reporters: set[int] = set()
         self._vain_count = 0
 
     def report(self, report: StepReport) -> bool:
@@ -76,12 +89,17 @@ class Steps:
             So many restarts in a row have brought no new step.
         """
         self._speakers |= {ranks[pid] for pid in {*self.last, *self._timed} if pid in ranks}
+        self._reporters |= {ranks[pid] for pid in self.last if pid in ranks}
         if self._is_further:
             self._vain_count = 0
         elif was_restart and has_failed and not self._speakers.isdisjoint(ranks.values()):
             self._vain_count += 1
         self.last, self.paused, self._timed, self._is_further = {}, set(), set(), False
         return self._vain_count
+
+    def are_expected_from(self, ranks: Iterable[int]) -> bool:
+        """Whether any of these global ranks reported steps in an earlier round."""
+        return not self._reporters.isdisjoint(ranks)
 
     @property
     def best(self) -> int | None:

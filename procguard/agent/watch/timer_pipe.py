@@ -13,7 +13,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from procguard.agent.watch import steps
-from procguard.agent.watch.steps import StepReport
+from procguard.agent.watch.steps import Report
 from procguard.agent.watch.timers import Timer, Timers
 from procguard.errors import ProtocolError, UsageError
 from procguard.system.wakeup import Wakeup
@@ -40,7 +40,7 @@ class TimerPipe:
     """
 
     def __init__(
-        self, path: Path, expired: Callable[[Timer], None], reported: Callable[[StepReport | int], None]
+        self, path: Path, expired: Callable[[Timer], None], reported: Callable[[Report | int], None]
     ) -> None:
         self.path, self._pipe = _made(path)
         self.heard_at: float | None = None

@@ -7,6 +7,7 @@ lives, and how it died, the lighthouse hears from its ``Membership``.
 from __future__ import annotations
 
 import logging
+import threading
 import time
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
@@ -27,7 +28,14 @@ from procguard.system.servers import HeldPort
 from procguard.transport.base import MemberTransport
 from procguard.wire import rendezvous_messages
 from procguard.wire.messages import Cause, Incarnation
-from procguard.wire.rendezvous_messages import Finish, NodeOffer, RunEnd, RunLimits, StoreOperation
+from procguard.wire.rendezvous_messages import (
+    NOTES_PREFIX,
+    Finish,
+    NodeOffer,
+    RunEnd,
+    RunLimits,
+    StoreOperation,
+)
 
 _log = logging.getLogger(__name__)
 
@@ -38,6 +46,7 @@ LOOK_INTERVAL_S = 0.5
 """Whoever waits looks so often whether that has become vain."""
 CLOSE_TIMEOUT_S = 3.0
 """For the lighthouse to hear that a run is over."""
+NOTES_TIMEOUT_S = 3.0
 
 
 class RoundOver(Exception):
@@ -94,6 +103,9 @@ class LighthouseRendezvous:
         self._port: HeldPort | None = None
         self._has_left = False
         self._is_ready = False
+        self._keeps_notes: bool | None = None
+        """Whether the lighthouse supports notes. None until it has answered."""
+        self._notes_lock = threading.Lock()
         self._observer = OwnEnd(self._is_over)
         self._membership = become_member(self._observer)
         membership = self._membership
@@ -213,6 +225,33 @@ class LighthouseRendezvous:
         if answer.problem:
             raise LighthouseRejected(f"the rendezvous store rejected the request: {answer.problem}")
         return answer.values, answer.amount
+
+    def share(self, topic: str, note: bytes) -> tuple[bytes, ...] | None:
+        """Replace this node's note on a topic, and return the nonempty notes of all nodes.
+
+        Works during and after a round. Returns None if the lighthouse does not answer or is too old.
+        """
+        session = self._session
+        with self._notes_lock, self._news:
+            has_restarted = session.round and session.status and session.status.epoch > session.round.id.epoch
+            # After its restart, an older lighthouse cancels the round when it receives any store request.
+            if self._has_left or self._keeps_notes is False or (has_restarted and not self._keeps_notes):
+                return None
+            session.ask_store(StoreOperation.SET, (NOTES_PREFIX + topic,), (note,), 0, time.monotonic())
+            self._talk.wake()
+            self._news.wait_for(
+                lambda: session.store_answer or self._has_left or session.gone, NOTES_TIMEOUT_S
+            )
+            if (answer := session.store_answer) is None:
+                return None
+            self._keeps_notes = bool(answer.amount)
+            return answer.values if self._keeps_notes else None
+
+    def attend(self) -> None:
+        """Become known to the run without asking for a place in a round, in order to ``share``."""
+        with self._news:
+            self._session.ask_place(None, time.monotonic())
+            self._await_answer(self._options.connect_timeout_s)
 
     # --- the end
 

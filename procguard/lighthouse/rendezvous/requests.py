@@ -99,6 +99,9 @@ class RendezvousRequests:
         slot = self._members.find(peer, request.token)
         run = self.runs.get(slot.member.job_id) if slot else None
         if slot is not None and run is not None and slot.member.replica_id in run.nodes:
+            if run.notes.handles(request):
+                self._outbox.send(peer, run.notes.exchange(slot.member.replica_id, request))
+                return
             if run.store.is_over and not run.called_off and run.end is RunEnd.OPEN:
                 run.call_off("the lighthouse restarted during the rendezvous")
                 self._members.changed(run.job_id)

@@ -14,6 +14,7 @@ from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from procguard.lighthouse.rendezvous.formation import Candidate, decide, is_wanted
+from procguard.lighthouse.rendezvous.notes import Notes
 from procguard.lighthouse.rendezvous.offers import refuse
 from procguard.lighthouse.rendezvous.store import Store
 from procguard.wire.messages import Cause, Incarnation, Rejected
@@ -88,6 +89,7 @@ class Run:
         self.told: RunStatus | None = None
         """What all nodes were last told."""
         self.store = Store(0)
+        self.notes = Notes()
         self._last_number = 0
         """Of the rounds that its nodes know of: it grows also when all were given up, and come again."""
         self._ranks: dict[tuple[str, Incarnation], int] = {}

@@ -1,0 +1,138 @@
+"""Collects the states of this node's workers and exchanges them with the other nodes."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import msgspec
+
+from procguard.agent.diagnosis import evidence, probe
+from procguard.agent.diagnosis.evidence import NodeNote, RankState, printable
+from procguard.agent.diagnosis.root_cause import Diagnosis, diagnose
+from procguard.agent.spec import ProcessFailure, Worker
+from procguard.agent.worker_hook import WorkerHook
+from procguard.client.rendezvous.rounds import Round
+
+OTHER_NODES_S = 8.0
+"""How long to wait for the other nodes' notes. Restarts do not wait for them."""
+FIRST_PAUSE_S, LAST_PAUSE_S = 0.05, 1.0
+PROBES_MAX = 32
+TRACEBACK_CHARS_MAX = 8_000
+
+Share = Callable[[str, bytes], Sequence[bytes] | None]
+"""See ``LighthouseRendezvous.share``."""
+
+
+class Collector:
+    """The evidence of one round. Thread-safe.
+
+    Args:
+        share: None if the rendezvous cannot exchange notes. The diagnosis then covers only this node.
+    """
+
+    def __init__(
+        self, hook: WorkerHook, share: Share | None, round_: Round, workers: Sequence[Worker], host: str
+    ) -> None:
+        self.round = round_
+        self._hook, self._share = hook, share if len(round_.nodes) > 1 else None
+        self._blank = {worker.local_rank: RankState(worker.global_rank, host) for worker in workers}
+        self._world_size = sum(node.local_world_size for node in round_.nodes)
+        self._states: dict[int, RankState] = {}
+        self._is_stopping = self._is_final = False
+        self._is_stalled = False
+        self._lock = threading.Lock()
+
+    def announce(self) -> None:
+        """Tell the other nodes what is known so far."""
+        self._exchange()
+
+    def capture(self, pids: Mapping[int, int], *, may_signal: bool) -> dict[int, RankState]:
+        """Query the running workers during a stall, and return all states by local rank."""
+        states = self._query(pids, may_signal)
+        for local_rank in self._blank.keys() - pids.keys():
+            states[local_rank] = msgspec.structs.replace(self._blank[local_rank], has_succeeded=True)
+        with self._lock:
+            if not self._is_stopping:
+                self._states = states
+        return states
+
+    def withdraw(self) -> bool:
+        """Discard the states of a stall that has ended. Returns whether there were any."""
+        with self._lock:
+            if self._is_stopping or not self._states:
+                return False
+            self._states = {}
+            return True
+
+    def stop_begins(self, pids: Mapping[int, int], *, is_stalled: bool) -> None:
+        """Query the workers for the last time. Workers that are disconnecting keep their earlier state."""
+        if self._is_stopping:
+            return
+        self._is_stopping, self._is_stalled = True, is_stalled
+        fresh = self._query({rank: pid for rank, pid in pids.items() if not self._was_waiting(rank)}, True)
+        with self._lock:
+            self._states = {
+                **self._states,
+                **{rank: state for rank, state in fresh.items() if state.stack or state.condition},
+            }
+
+    def stop_ends(self, failures: Mapping[int, ProcessFailure], succeeded: frozenset[int]) -> None:
+        """Add how the workers exited. Both arguments use local ranks."""
+        states = {}
+        for local_rank, blank in self._blank.items():
+            failure = failures.get(local_rank)
+            state = self._states.get(local_rank, blank)
+            state = probe.final_state(self._hook, local_rank, state, has_failed=failure is not None)
+            if failure:
+                state = msgspec.structs.replace(
+                    state,
+                    error=state.error or printable(failure.message[: probe.ERROR_CHARS_MAX]),
+                    traceback=printable(failure.traceback[-TRACEBACK_CHARS_MAX:]),
+                    exit=printable(failure.text),
+                    failed_at=failure.timestamp,
+                )
+            states[local_rank] = msgspec.structs.replace(state, has_succeeded=local_rank in succeeded)
+        with self._lock:
+            self._states, self._is_stopping, self._is_final = states, True, True
+
+    def diagnose(self, *, wait: bool = True, is_over: Callable[[], bool] = lambda: False) -> Diagnosis:
+        """Combine the notes of all nodes, waiting for those that are missing unless ``is_over()``."""
+        is_final, pause_s = self._is_final, FIRST_PAUSE_S
+        deadline = time.monotonic() + (OTHER_NODES_S if wait else 0.0)
+        notes: list[NodeNote] = []
+        while (latest := self._exchange()) is not None:
+            notes = latest
+            complete = sum(note.is_final or not is_final for note in notes)
+            if complete >= len(self.round.nodes) or time.monotonic() >= deadline or is_over():
+                break
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, LAST_PAUSE_S)
+        states = [*(state for note in notes for state in note.ranks), *self._states.values()]
+        return diagnose(states, self._world_size, is_stalled=self._is_stalled or not is_final)
+
+    def _was_waiting(self, local_rank: int) -> bool:
+        state = self._states.get(local_rank)
+        return (
+            self._is_stalled and state is not None and any((state.groups or {}).values()) and state.is_waiting
+        )
+
+    def _query(self, pids: Mapping[int, int], may_signal: bool) -> dict[int, RankState]:
+        if not (pids and self._hook.diagnoses):
+            return {rank: self._blank[rank] for rank in pids}
+        with ThreadPoolExecutor(PROBES_MAX, "procguard-probe") as pool:
+            states = pool.map(
+                lambda rank: probe.live_state(self._hook, rank, self._blank[rank], may_signal=may_signal),
+                pids,
+            )
+            return dict(zip(pids, states, strict=True))
+
+    def _exchange(self) -> list[NodeNote] | None:
+        if self._share is None:
+            return None
+        with self._lock:
+            note = NodeNote(tuple(self._states.values()), self._is_final)
+        values = self._share(f"round/{self.round.number}", evidence.encode(note) if note.ranks else b"")
+        return None if values is None else evidence.decode(values)

@@ -1,0 +1,134 @@
+"""Decides when the agent collects evidence, and does the slow parts on a thread of its own."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from typing import NamedTuple
+
+from procguard.agent.diagnosis.collector import Collector, Share
+from procguard.agent.diagnosis.root_cause import Diagnosis, grouped_stacks
+from procguard.agent.spec import ProcessFailure, Worker
+from procguard.agent.watch.liveness import Hang, stacks_of
+from procguard.agent.watch.step_watch import Lateness, StepWatch
+from procguard.agent.worker_hook import WorkerHook
+from procguard.client.rendezvous.rounds import Round
+from procguard.system.threads import JobThread
+
+_log = logging.getLogger(__name__)
+
+HUNG = "hung: "
+"""Marks the failure text of a hang, which is all that the other nodes learn when the round is canceled."""
+FAILED_ELSEWHERE = "workers failed on"
+CLOSE_TIMEOUT_S = 1.0
+
+
+class Stall(NamedTuple):
+    """The workers of a round exceeded the progress timeout and must be restarted."""
+
+    round: Round
+    why: str
+    diagnosis: Diagnosis
+
+
+class Investigator:
+    """All methods are called from the agent's main thread.
+
+    Args:
+        post: Passes an event to the main thread.
+        record: Writes an event to the log, given its name and fields.
+    """
+
+    def __init__(
+        self,
+        hook: WorkerHook,
+        steps: StepWatch,
+        share: Share | None,
+        host: str,
+        post: Callable[[Hang | Stall], None],
+        record: Callable[..., None],
+    ) -> None:
+        self._hook, self._steps, self._share, self._host = hook, steps, share, host
+        self._post, self._record = post, record
+        self._collector: Collector | None = None
+        self._has_failed = False
+        self._examining: Future[None] | None = None
+        self._thread = JobThread("procguard-diagnosis")
+        self._is_closed = False
+
+    def begin_round(self, round_: Round, workers: Sequence[Worker]) -> None:
+        """Start collecting for new workers, and log why the previous ones failed."""
+        if self._collector and self._has_failed:
+            previous = self._collector
+            self._thread.call(lambda: self._log_cause(previous))
+        self._collector = Collector(self._hook, self._share, round_, workers, self._host)
+        self._has_failed = False
+        self._thread.call(self._collector.announce)
+
+    def look(self, pids: Mapping[int, int]) -> None:
+        """Check for a stall. Call it regularly while the round is active."""
+        collector = self._collector
+        if collector is None or (self._examining and not self._examining.done()):
+            return
+        if not self._steps.is_late and collector.withdraw():
+            self._thread.call(collector.announce)
+        if (self._hook.diagnoses or self._steps.is_enforced) and (late := self._steps.look()):
+            self._examining = self._thread.submit(lambda: self._examine(collector, late, pids))
+            self._examining.add_done_callback(Future.result)  # logs an internal error
+
+    def stop_begins(self, pids: Mapping[int, int], because: str, *, has_failed: bool) -> None:
+        """Query the workers before they are signaled, unless that would delay a restart for nothing."""
+        if self._collector and (has_failed or FAILED_ELSEWHERE in because):
+            self._has_failed = True
+            self._collector.stop_begins({} if "SIGKILL" in because else pids, is_stalled=HUNG in because)
+            self._thread.call(self._collector.announce)
+
+    def stop_ends(self, failures: Mapping[int, ProcessFailure], succeeded: frozenset[int]) -> None:
+        """Record how the workers exited."""
+        if self._collector:
+            self._collector.stop_ends(failures, succeeded)
+            self._thread.call(self._collector.announce)
+
+    def conclude(self, *, wait: bool) -> Diagnosis:
+        """Diagnose the last round. With ``wait``, give the other nodes time to stop their workers."""
+        if self._collector is None:
+            return Diagnosis()
+        return self._recorded(self._collector.diagnose(wait=wait and self._has_failed))
+
+    def close(self) -> None:
+        """Stop the thread."""
+        self._is_closed = True
+        self._thread.close(CLOSE_TIMEOUT_S)
+
+    def _examine(self, collector: Collector, late: Lateness, pids: Mapping[int, int]) -> None:
+        states = collector.capture(pids, may_signal=not (late.is_early or late.not_restarting))
+        collector.announce()
+        if late.is_early and late.is_expected and self._steps.is_enforced:
+            for local_rank, pid in pids.items():
+                stacks = f"{grouped_stacks([states[local_rank]])}\n\n{stacks_of(pid)}".lstrip()
+                self._post(Hang(pid, "", stacks=stacks, is_only_told=True))
+        if late.is_early or not pids:
+            return
+        diagnosis = collector.diagnose(is_over=lambda: self._is_closed or collector is not self._collector)
+        if not late.not_restarting:
+            self._post(Stall(collector.round, HUNG + late.why, diagnosis))
+            return
+        is_waiting = any(state.is_waiting for state in states.values())
+        if late.is_expected or self._steps.is_enforced or is_waiting:
+            cause = f": {diagnosis.summary}" if diagnosis.summary else ""
+            text = f"Possible hang ({late.why}){cause}. Not restarting, because {late.not_restarting}."
+            _log.warning("%s", f"{text}\n{diagnosis.details}".rstrip())
+            self._recorded(diagnosis)
+
+    def _log_cause(self, collector: Collector) -> None:
+        diagnosis = self._recorded(collector.diagnose(is_over=lambda: self._is_closed))
+        if diagnosis.summary:
+            _log.warning("Cause of the restart: %s", diagnosis.summary)
+
+    def _recorded(self, diagnosis: Diagnosis) -> Diagnosis:
+        if diagnosis.summary:
+            self._record(
+                "diagnosis", summary=diagnosis.summary, ranks=diagnosis.culprits, details=diagnosis.details
+            )
+        return diagnosis

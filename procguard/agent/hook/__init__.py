@@ -1,0 +1,43 @@
+"""Code that ``procguard-run`` loads into Python workers before their script starts.
+
+``startup/sitecustomize.py`` imports this package under a private name, because the worker's interpreter may
+not have ProcGuard installed. These modules therefore use only the standard library and relative imports.
+``monitor`` reports collectives and stacks. ``import_log``, ``preload`` and ``standby`` implement warm
+restarts.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from typing import Any
+
+VARIABLE = "PROCGUARD_HOOK"
+"""The hook's settings as JSON. See ``procguard.agent.worker_hook``."""
+
+
+def install() -> None:
+    """Start the hook. In a standby, this returns only in the forked workers."""
+    if VARIABLE not in os.environ:
+        return
+    if "standby" in json.loads(os.environ[VARIABLE]):
+        from . import standby
+
+        standby.serve()
+    settings = take_settings()
+    try:
+        from . import monitor
+
+        monitor.Monitor(settings).start()
+    except Exception as error:  # noqa: BLE001 - the script must run even if it cannot be monitored
+        print(f"procguard-run: hang diagnosis is unavailable in this worker: {error!r}", file=sys.stderr)
+
+
+def take_settings() -> dict[str, Any]:
+    """Return the settings and remove the hook from the environment, so that subprocesses do not load it."""
+    settings: dict[str, Any] = json.loads(os.environ.pop(VARIABLE))
+    paths = [path for path in os.environ.pop("PYTHONPATH", "").split(os.pathsep) if path != settings["path"]]
+    if paths:
+        os.environ["PYTHONPATH"] = os.pathsep.join(paths)
+    return settings

@@ -1,0 +1,110 @@
+"""Reads this rank's collectives from torch's flight recorder. All private torch API is confined here."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from typing import Any
+
+RECORDERS = ("_dump_fr_trace", "_dump_nccl_trace")
+"""Gloo and NCCL record into separate buffers."""
+BEFORE_MAX, AFTER_MAX = 4, 16
+"""How many collectives of a group are reported around its first unfinished one."""
+FRAMES_MAX = 40
+
+
+class FlightRecorder:
+    """Never imports torch, and reports nothing until the script has created a process group."""
+
+    def __init__(self) -> None:
+        self._members: dict[str, list[int]] = {}
+        """Global ranks by group name. Retained after ``destroy_process_group``."""
+        self._is_active = self._has_failed = False
+
+    def counters(self) -> list[str]:
+        """Return values that change whenever a collective is enqueued or completes. Takes microseconds."""
+        try:
+            self._find_groups()
+            statuses = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dumps("_json")]
+            return [str(group) for status in statuses for group in status.values()]
+        except Exception as error:  # noqa: BLE001 - private API can change in any way
+            self._give_up(error)
+            return []
+
+    def groups(self) -> dict[str, Any] | None:
+        """Return the members and latest collectives of each group, or None if they are unknown."""
+        if not self.counters():
+            return {} if self._is_active and not self._has_failed else None
+        import pickle  # noqa: TID251 - only this format has call stacks, and this process wrote it
+
+        try:
+            # Resolving call stacks imports this module, which takes seconds.
+            with_stacks = "torch._inductor.codecache" in sys.modules
+            traces = [pickle.loads(dump(True, with_stacks, False)) for dump in self._dumps("")]
+            entries: dict[str, list[Any]] = {}
+            for entry in (entry for trace in traces for entry in trace.get("entries", ())):
+                if not entry["is_p2p"]:
+                    entries.setdefault(entry["process_group"][0], []).append(entry)
+            return {
+                name: {"members": members, **_summarize(entries[name])}
+                for name, members in self._members.items()
+                if name in entries
+            }
+        except Exception as error:  # noqa: BLE001 - private API can change in any way
+            self._give_up(error)
+            return None
+
+    def _find_groups(self) -> None:
+        c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
+        if self._has_failed or not hasattr(c10d, "get_rank") or not c10d.is_initialized():
+            return
+        self._is_active = True
+        if "0" in (os.environ.get("TORCH_FR_BUFFER_SIZE"), os.environ.get("TORCH_NCCL_TRACE_BUFFER_SIZE")):
+            raise LookupError("its buffer size is set to 0")
+        if not self._dumps("_json"):
+            raise LookupError("this version of PyTorch does not provide it")
+        names, ranks = dict(c10d._world.pg_names), dict(c10d._world.pg_group_ranks)
+        self._members.update({name: sorted(ranks[group]) for group, name in names.items() if group in ranks})
+
+    def _dumps(self, suffix: str) -> list[Any]:
+        if self._has_failed or not self._is_active:
+            return []
+        native = sys.modules["torch._C._distributed_c10d"]
+        return [getattr(native, name + suffix) for name in RECORDERS if hasattr(native, name + suffix)]
+
+    def _give_up(self, error: Exception) -> None:
+        self._has_failed = True
+        if os.environ.get("LOCAL_RANK", "0") == "0":
+            print(
+                f"procguard-run: cannot read PyTorch's flight recorder ({error}). Hang detection now "
+                "requires report_step(), and diagnosis uses only stacks.",
+                file=sys.stderr,
+            )
+
+
+def _summarize(entries: list[Any]) -> dict[str, Any]:
+    # A group that was destroyed and created again keeps its name but gets a new ID.
+    entries = [entry for entry in entries if entry["pg_id"] == entries[-1]["pg_id"]]
+    seen: set[str] = set()
+    calls: dict[int, dict[str, Any]] = {}
+    for entry in entries:
+        backend, _, name = entry["profiling_name"].rpartition(":")
+        inputs = zip(entry["input_dtypes"], entry["input_sizes"])  # noqa: B905 - workers may run Python 3.9
+        tensors = ", ".join(f"{dtype}{list(sizes)}" for dtype, sizes in inputs)
+        calls[entry["collective_seq_id"]] = {
+            "number": entry["collective_seq_id"],
+            "backend": backend,
+            "name": name,
+            "tensors": tensors,
+            "is_pending": not entry["retired"] and entry["state"] != "completed",
+            "is_unusual": bool(seen) and name + tensors not in seen,
+            "stack": entry.get("frames", []),
+        }
+        seen.add(name + tensors)
+    ordered = list(calls.values())
+    at = next((index for index, call in enumerate(ordered) if call["is_pending"]), len(ordered) - 1)
+    window = ordered[max(0, at - BEFORE_MAX) : at + AFTER_MAX]
+    for call in window:
+        call["stack"] = [[f["filename"], f["line"], f["name"]] for f in reversed(call["stack"][:FRAMES_MAX])]
+    return {"last": ordered[-1]["number"], "calls": window}

@@ -1,0 +1,225 @@
+"""Imports modules in the standby, and finds those that are unsafe to share between workers.
+
+A module is unsafe if its import reads a variable that differs between workers, initializes CUDA, leaves a
+thread or an open file behind, or imports the user's code. So is every module that imports an unsafe one.
+An import cannot be undone, so the agent replaces a standby that found any with one that skips them.
+"""
+
+from __future__ import annotations
+
+import builtins
+import importlib
+import importlib.util
+import os
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+from .import_log import differences, file_of, is_user_code
+
+FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
+CUDA_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
+"""Makes ``torch.cuda.is_available()`` answer without initializing the driver."""
+
+
+class Preloader:
+    """Holds what the standby has imported so far."""
+
+    def __init__(self) -> None:
+        self.environment = dict(os.environ)
+        self.changes: dict[str, str | None] = {}
+        """Variables that the imports themselves set, which workers must inherit."""
+        self.readers: dict[str, list[str]] = {}
+        """The modules that read each variable during their import."""
+        self.versions: dict[str, tuple[int, int] | None] = {}
+        self.generators: list[Any] = []
+        """``random.Random`` objects that imports seeded from the operating system."""
+        self._stack: list[str] = []
+        self._importers: dict[str, set[str]] = {}
+        self._unsafe: dict[str, str] = {}
+        self._own: set[str] = set()
+        self._creators = dict.fromkeys(_resources(), "")
+        self._is_active = False
+
+    def load(self, plan: dict[str, Any]) -> dict[str, str]:
+        """Import the planned modules. Returns the unsafe ones, each with a reason."""
+        self._own = set(plan["own"])
+        with self._observing():
+            for name, _, index in plan["modules"]:
+                if name not in sys.modules:
+                    self._import(name, plan["changes"][index])
+        for name, file, _ in plan["modules"]:
+            if file_of(name) != file:
+                self._unsafe.setdefault(name, f"{name} resolves to a different file in the standby")
+        for key in plan["volatile"]:
+            for name in self.readers.get(key, ()):
+                self._unsafe.setdefault(name, f"{name} reads {key} at import")
+        self._check_resources()
+        for file in set(map(file_of, list(sys.modules))) - {""} - self.versions.keys():
+            self.versions[file] = version_of(file)
+        return self._with_importers()
+
+    def _import(self, name: str, changes: dict[str, str | None]) -> None:
+        """Import a module with the variables that the script had set when it imported it."""
+        set_environment({**self.environment, **self.changes, **changes, CUDA_CHECK: "1"})
+        before = dict(os.environ)
+        try:
+            importlib.import_module(name)
+        except BaseException as error:  # noqa: BLE001 - an import can raise anything, including SystemExit
+            self._unsafe.setdefault(name, f"{name} cannot be imported in the standby ({error!r})")
+        self.changes.update(differences(before, dict(os.environ)))
+
+    def _with_importers(self) -> dict[str, str]:
+        unsafe, pending = dict(self._unsafe), list(self._unsafe)
+        for name in pending:
+            for importer in self._importers.get(name, set()) - unsafe.keys():
+                unsafe[importer] = unsafe[name]
+                pending.append(importer)
+        return unsafe
+
+    def _reject_current(self, problem: str) -> None:
+        if self._stack:
+            self._unsafe.setdefault(self._stack[-1], f"{self._stack[-1]} {problem}")
+
+    def _note_import(self, name: str) -> None:
+        if self._stack:
+            self._importers.setdefault(name, set()).add(self._stack[-1])
+
+    def _note_resources(self) -> None:
+        current = self._stack[-1] if self._stack else ""
+        self._creators = {each: self._creators.get(each, current) for each in _resources()}
+
+    def _check_resources(self) -> None:
+        if (pid := os.fork()) == 0:  # thread pools that support fork shut down here
+            os._exit(0)
+        os.waitpid(pid, 0)
+        for path, name in self._creators.items():
+            with suppress(OSError):
+                if name and "/task/" in path:
+                    with open(f"{path}/comm", encoding="utf-8") as file:
+                        if file.read().strip() not in FORK_SAFE_THREADS:
+                            self._unsafe.setdefault(name, f"{name} starts a thread at import")
+                elif name and not _is_shareable(target := os.readlink(path)):
+                    self._unsafe.setdefault(name, f"{name} opens {target} at import")
+
+    @contextmanager
+    def _observing(self) -> Iterator[None]:
+        import random
+
+        with ExitStack() as self._patches:
+            self._patch(sys.modules["importlib._bootstrap"], "_find_and_load", self._find_and_load)
+            self._patch(builtins, "__import__", self._import_statement)
+            self._patch(type(os.environ), "__getitem__", self._read_variable)
+            self._patch(random.Random, "seed", self._seed)
+            self._block_cuda()
+            self._is_active = True
+            try:
+                yield
+            finally:
+                self._is_active = False
+
+    def _patch(self, owner: Any, name: str, observer: Callable[..., Any]) -> None:
+        original = getattr(owner, name)
+
+        def patched(*args: Any, **kwargs: Any) -> Any:  # a module may keep a reference to it
+            return observer(original, *args, **kwargs) if self._is_active else original(*args, **kwargs)
+
+        def restore() -> None:
+            if getattr(owner, name) is patched:
+                setattr(owner, name, original)
+
+        setattr(owner, name, patched)
+        self._patches.callback(restore)
+
+    def _find_and_load(self, original: Any, name: str, *args: Any) -> Any:
+        self._note_import(name)
+        if name in sys.modules:
+            return original(name, *args)
+        self._importers.setdefault(name.rpartition(".")[0], set()).add(name)
+        self._note_resources()
+        self._stack.append(name)
+        try:
+            return original(name, *args)
+        finally:
+            if name in self._own or is_user_code(name):
+                self._reject_current("is your own code, but an installed package imports it")
+            if name == "torch.cuda":
+                self._block_cuda()
+            self._note_resources()
+            self._stack.pop()
+
+    def _import_statement(
+        self,
+        original: Any,
+        name: str,
+        globals: Any = None,
+        locals: Any = None,
+        fromlist: Any = (),
+        level: int = 0,
+    ) -> Any:
+        """Record dependencies on modules that are already loaded, which bypass ``_find_and_load``."""
+        module = original(name, globals, locals, fromlist, level)
+        with suppress(ImportError, AttributeError):
+            full = (
+                importlib.util.resolve_name("." * level + name, globals.get("__package__")) if level else name
+            )
+            for each in (full, *(f"{full}.{attribute}" for attribute in fromlist or ())):
+                if each in sys.modules:
+                    self._note_import(each)
+        return module
+
+    def _read_variable(self, original: Any, environ: Any, key: Any) -> Any:
+        caller = sys._getframe(2)
+        is_copy = caller.f_code.co_name in ("__iter__", "copy") or "_procguard_hook" in str(
+            caller.f_globals.get("__name__")
+        )
+        if self._stack and not is_copy and isinstance(key, (str, bytes)):
+            self.readers.setdefault(os.fsdecode(key), []).append(self._stack[-1])
+        return original(environ, key)
+
+    def _seed(self, original: Any, generator: Any, a: Any = None, *args: Any, **kwargs: Any) -> Any:
+        self.generators = [each for each in self.generators if each is not generator]
+        if a is None:
+            self.generators.append(generator)
+        return original(generator, a, *args, **kwargs)
+
+    def _block_cuda(self) -> None:
+        def refuse(*args: Any, **kwargs: Any) -> None:
+            self._reject_current("initializes CUDA at import")
+            raise RuntimeError("CUDA cannot be initialized in procguard-run's standby")
+
+        for module, name in (("torch.cuda", "_lazy_init"), ("torch._C", "_cuda_init")):
+            if hasattr(sys.modules.get(module), name):
+                self._patch(sys.modules[module], name, refuse)
+
+
+def set_environment(wanted: dict[str, str | None]) -> None:
+    """Make ``os.environ`` equal to ``wanted``, in which None marks an unset variable."""
+    present = {key: value for key, value in wanted.items() if value is not None}
+    for key, value in differences(dict(os.environ), present).items():
+        if value is None:
+            del os.environ[key]
+        else:
+            os.environ[key] = value
+
+
+def version_of(file: str) -> tuple[int, int] | None:
+    """Return a value that changes when a file is edited or replaced."""
+    try:
+        status = os.stat(file)
+    except OSError:
+        return None
+    return status.st_mtime_ns, status.st_size
+
+
+def _is_shareable(target: str) -> bool:
+    return target.startswith("/dev/") and not target.startswith(("/dev/shm/", "/dev/nvidia-uvm", "/dev/kfd"))
+
+
+def _resources() -> list[str]:
+    """Return the paths of this process's threads and open descriptors."""
+    paths = [
+        f"/proc/self/{kind}/{each}" for kind in ("task", "fd") for each in os.listdir(f"/proc/self/{kind}")
+    ]
+    return [path for path in paths if os.path.lexists(path)]  # the listing itself used a descriptor

@@ -1,0 +1,140 @@
+"""The standby: a process that has imported a script's packages and forks its workers.
+
+It runs the workers' own command line but stops in ``sitecustomize``. Each forked worker returns from there,
+so the interpreter starts the script exactly as it does in a cold start. A worker is forked twice, which makes
+it a child of the agent, a subreaper. The agent then monitors it like any other worker.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import gc
+import io
+import os
+import signal
+import socket
+import sys
+import traceback
+from typing import Any
+
+from . import channel, take_settings
+from .preload import Preloader, set_environment, version_of
+
+PR_SET_PDEATHSIG, PR_SET_NAME, PR_GET_NAME = 1, 15, 16
+NAME = b"procguard-warm"
+CUDA_NOT_INITIALIZED = 3
+
+
+def serve() -> None:
+    """Answer the agent's requests. Returns only in a new worker."""
+    try:
+        Standby().run()
+    except BaseException:  # noqa: BLE001 - the standby must never continue into the script
+        traceback.print_exc()
+        os._exit(1)
+
+
+class Standby:
+    """One per node."""
+
+    def __init__(self) -> None:
+        self._libc = ctypes.CDLL(None)
+        self._libc.getenv.restype = ctypes.c_void_p
+        self._addresses = {key: (self._libc.getenv(key), len(value)) for key, value in os.environb.items()}
+        """Where the kernel reads the values for ``/proc/PID/environ``."""
+        self._name = ctypes.create_string_buffer(16)
+        self._libc.prctl(PR_GET_NAME, self._name, 0, 0, 0)
+        self._libc.prctl(PR_SET_NAME, NAME, 0, 0, 0)
+        self._libc.prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0)
+        self._initial = dict(os.environ)
+        self._control = socket.socket(fileno=take_settings()["standby"])
+        self._control.set_inheritable(False)
+        self._preloader = Preloader()
+
+    def run(self) -> None:
+        """Preload and fork on request."""
+        while True:
+            request, fds = channel.receive_with_fds(self._control)
+            if "modules" in request:
+                unsafe = self._preloader.load(request)
+                gc.freeze()  # otherwise each worker's first collection would copy the shared pages
+                channel.send(self._control, {"unsafe": unsafe, "modules": len(sys.modules)})
+                continue
+            problem = self._find_problem(request["environment"])
+            if not problem and self._fork():
+                self._become_worker(request, fds)
+                return
+            for fd in fds:
+                os.close(fd)
+            channel.send(self._control, problem)
+
+    def _find_problem(self, environment: dict[str, str]) -> str:
+        for key, readers in self._preloader.readers.items():
+            if key != "PYTHONPATH" and environment.get(key) != self._initial.get(key):
+                return f"{key} changed, and {readers[0]} read it at import"
+        for file, version in self._preloader.versions.items():
+            if version_of(file) != version:
+                return f"{file} changed on disk"
+        return "an imported package initialized CUDA" if _is_cuda_initialized() else ""
+
+    def _fork(self) -> bool:
+        """Return True in the new worker."""
+        if (pid := os.fork()) == 0:
+            if os.fork() == 0:
+                return True
+            os._exit(0)
+        os.waitpid(pid, 0)
+        return False
+
+    def _become_worker(self, request: dict[str, Any], fds: list[int]) -> None:
+        self._control.close()
+        os.setsid()
+        self._libc.prctl(PR_SET_NAME, self._name, 0, 0, 0)
+        set_environment({**request["environment"], **self._preloader.changes})
+        for key, value in request["environment"].items():  # the agent finds workers by their start token
+            address, size = self._addresses.get(os.fsencode(key), (None, -1))
+            if address and len(encoded := os.fsencode(value)) == size and key not in self._preloader.changes:
+                ctypes.memmove(address, encoded, size)
+        *streams, handshake = fds
+        with socket.socket(fileno=handshake) as agent:
+            channel.send(agent, os.getpid())
+            channel.receive(agent)  # fails unless the agent is watching this process
+        for target, fd in enumerate(streams):
+            os.dup2(fd, target)
+            os.close(fd)
+        _reopen_streams()
+        sys.argv[1:] = request["command"][len(request["command"]) - len(sys.argv) + 1 :]
+        self._reseed()
+
+    def _reseed(self) -> None:
+        """Seed the global generators like a new process would. The ``random`` module reseeds itself."""
+        for generator in self._preloader.generators:
+            generator.seed()
+        if numpy_random := sys.modules.get("numpy.random"):
+            numpy_random.seed()
+        if generator := getattr(sys.modules.get("torch"), "default_generator", None):
+            generator.seed()
+
+
+def _reopen_streams() -> None:
+    """Replace the stream objects, which cached properties of the standby's own descriptors."""
+    for fd, name in enumerate(("stdin", "stdout", "stderr")):
+        old = getattr(sys, f"__{name}__")
+        is_unbuffered = bool(fd and old.write_through)
+        binary: Any = open(fd, "wb" if fd else "rb", 0 if is_unbuffered else -1, closefd=False)  # noqa: SIM115
+        getattr(binary, "raw", binary).name = f"<{name}>"
+        by_line = not is_unbuffered and (fd == 2 or os.isatty(fd))
+        new: Any = io.TextIOWrapper(binary, old.encoding, old.errors, "\n", by_line, is_unbuffered)
+        new.mode = old.mode
+        if getattr(sys, name) is old:
+            setattr(sys, name, new)
+        setattr(sys, f"__{name}__", new)
+
+
+def _is_cuda_initialized() -> bool:
+    """Query the driver, which packages other than torch can initialize directly."""
+    try:
+        driver = ctypes.CDLL("libcuda.so.1", os.RTLD_NOLOAD)
+    except OSError:
+        return False
+    return bool(driver.cuCtxGetCurrent(ctypes.byref(ctypes.c_void_p())) != CUDA_NOT_INITIALIZED)

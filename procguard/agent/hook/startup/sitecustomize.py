@@ -1,0 +1,29 @@
+"""Loads ``procguard-run``'s worker hook, and then the ``sitecustomize`` module that this one shadows."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import sys
+
+PACKAGE = "_procguard_hook"
+
+
+def _load() -> None:
+    here = os.path.dirname(os.path.abspath(__file__))
+    sys.path[:] = [path for path in sys.path if path != here]
+    this = sys.modules.pop(__name__)
+    try:
+        spec = importlib.util.spec_from_file_location(PACKAGE, f"{os.path.dirname(here)}/__init__.py")
+        assert spec is not None and spec.loader is not None
+        package = sys.modules[PACKAGE] = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(package)
+        package.install()
+        if importlib.util.find_spec(__name__):
+            importlib.import_module(__name__)
+    finally:
+        sys.modules.setdefault(__name__, this)
+
+
+if __name__ == "sitecustomize":
+    _load()

@@ -1,0 +1,129 @@
+"""Turns a ``--replicas`` command line into the commands and environments of the groups' agents."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+from uuid import uuid4
+
+from procguard.agent.command_line import devices
+from procguard.agent.command_line.option_table import OPTIONS
+from procguard.agent.command_line.options import VARIABLE, CommandLine
+from procguard.agent.environment import VISIBLE_DEVICES
+from procguard.agent.replicas.layout import Share, shares
+from procguard.agent.watch import health_port
+from procguard.env import Address, TrainerSettings, parse_address
+from procguard.errors import UsageError
+
+MAX_RESTARTS = 3
+OWN_OPTIONS = {
+    *("replicas", "nproc_per_node", "max_restarts", "nnodes", "node_rank", "master_addr", "master_port"),
+    *("from_slurm", "standalone", "rdzv_backend", "rdzv_endpoint", "rdzv_id"),
+}
+"""Options that describe the whole job. Each group gets its own values."""
+
+
+@dataclass(frozen=True)
+class Job:
+    """The job as this node sees it. Without an ``external`` lighthouse, node 0 starts one at ``host``."""
+
+    job_id: str
+    replicas: int
+    nodes: int
+    node_rank: int
+    shares: list[Share]
+    workers: int
+    max_restarts: int
+    external: Address | None
+    host: str
+    port: int | None
+
+
+def describe_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
+    """Validate the options. Raises ``UsageError``."""
+    options, settings = line.options, TrainerSettings.read(environment)
+    least, nodes = (1, 1) if options["standalone"] else options["nnodes"]
+    if least != nodes:
+        raise UsageError(f"--replicas requires a fixed --nnodes, got {least}:{nodes}. Use one number.")
+    if options["on_agent_death"] == "keep":
+        raise UsageError("--replicas does not support --on-agent-death keep. Remove one of them.")
+    external = settings.lighthouse
+    if options["rdzv_endpoint"] and not options["standalone"]:
+        try:
+            external = parse_address(options["rdzv_endpoint"])
+        except UsageError as error:
+            raise UsageError(f"--rdzv-endpoint: {error}") from None
+    source, job_id = line.written.get("rdzv_id", ("", ""))
+    if not job_id or source.startswith("SLURM_"):
+        job_id = settings.job_id or job_id
+    node_rank = options["node_rank"] if nodes > 1 else 0
+    if nodes > 1:
+        if options["from_slurm"] and "node_rank" not in line.given:
+            node_rank = int(environment["SLURM_PROCID"])
+        elif "node_rank" not in line.given:
+            raise UsageError(f"--replicas on {nodes} nodes requires --node-rank or --from-slurm")
+        if not (job_id if external else options["master_addr"]):
+            missing = "--rdzv-id" if external else "--master-addr or --rdzv-endpoint"
+            raise UsageError(f"--replicas on {nodes} nodes requires {missing}, identical on all nodes")
+    elif options["from_slurm"] and environment["SLURM_STEP_NUM_TASKS"] != "1":
+        raise UsageError(
+            "--replicas divides all Slurm tasks among the groups. Remove --nnodes and --standalone."
+        )
+    wanted = options["nproc_per_node"]
+    own = shares(
+        options["replicas"],
+        nodes,
+        node_rank,
+        devices.visible_gpus(environment),
+        wanted if isinstance(wanted, int) else None,
+    )
+    return Job(
+        job_id=job_id or (f"run-{uuid4().hex[:12]}" if external else "default"),
+        replicas=options["replicas"],
+        nodes=nodes,
+        node_rank=node_rank,
+        shares=own,
+        workers=wanted if isinstance(wanted, int) else max(1, devices.count(wanted, environment) // len(own)),
+        max_restarts=options["max_restarts"] if "max_restarts" in line.given else MAX_RESTARTS,
+        external=external,
+        host=options["master_addr"] if nodes > 1 else "127.0.0.1",
+        port=options["master_port"],
+    )
+
+
+def group_command(job: Job, share: Share, line: CommandLine, lighthouse: Address) -> list[str]:
+    """Return the arguments of one group's agent."""
+    words = [f"--nproc-per-node={job.workers}", f"--max-restarts={job.max_restarts}"]
+    words.append(f"--rdzv-id={job.job_id}-replica{share.replica}")
+    if share.nodes > 1:
+        words += [f"--nnodes={share.nodes}", f"--node-rank={share.node_rank}"]
+        words += ["--rdzv-backend=procguard", f"--rdzv-endpoint={lighthouse}"]
+    for option in OPTIONS:
+        if option.dest in line.given - OWN_OPTIONS:
+            if option.read:
+                words.append(f"--{option.name}={line.written[option.dest].value}")
+            elif line.options[option.dest]:
+                words.append(f"--{option.name}")
+    return [*words, "--", line.script, *line.arguments]
+
+
+def group_environment(
+    job: Job, share: Share, lighthouse: Address, inherited: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the variables to add for one group. An empty value counts as unset."""
+    cleared = [VARIABLE.format(name.upper()) for name in OWN_OPTIONS] + ["REPLICA_ID", health_port.VARIABLE]
+    if job.external is None:  # a lighthouse started here has no keys
+        cleared.append("PROCGUARD_KEYS")
+    variables = {name: "" for name in cleared if name in os.environ} | {
+        "PROCGUARD_LIGHTHOUSE": str(lighthouse),
+        "PROCGUARD_JOB_ID": job.job_id,
+        "REPLICA_GROUP_ID": str(share.replica),
+        "NUM_REPLICA_GROUPS": str(job.replicas),
+    }
+    if len(job.shares) > 1:
+        variables["OMP_NUM_THREADS"] = inherited.get("OMP_NUM_THREADS", "1")
+        if share.gpus:
+            names = [VISIBLE_DEVICES, *inherited.keys() & {"HIP_VISIBLE_DEVICES"}]
+            variables |= dict.fromkeys(names, ",".join(share.gpus))
+    return variables

@@ -1,0 +1,72 @@
+"""Combines the imports that the workers reported into a plan for the standby. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from typing import Any
+
+from procguard.agent.environment import ERROR_FILE
+from procguard.wire.guard_messages import START_VARIABLE
+
+PER_ATTEMPT = ("MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", ERROR_FILE, START_VARIABLE)
+"""Variables that change with every restart."""
+
+Changes = dict[str, str | None]
+
+
+class Plan:
+    """The installed modules to preload, in import order.
+
+    Args:
+        command: The workers' command. The package that it runs with ``-m`` counts as the user's code.
+    """
+
+    def __init__(self, command: Sequence[str]) -> None:
+        self.unsafe: dict[str, str] = {}
+        """Modules that each worker must import itself, with the reason."""
+        self._modules: dict[str, tuple[str, Changes]] = {}
+        self._own: set[str] = set()
+        self._volatile = set(PER_ATTEMPT)
+        for option, value in pairwise(command[1:]):
+            if option == "-m" and not value.startswith("procguard."):
+                self._own.add(value.partition(".")[0])
+            if option == "-m" or not option.startswith("-"):
+                break
+
+    def add(self, reports: Sequence[Mapping[str, Any]], environments: Sequence[Mapping[str, str]]) -> bool:
+        """Add the import logs and environments of this node's workers. Returns whether the plan changed."""
+        before = len(self._modules), len(self._own), len(self._volatile)
+        for report in reports:
+            self._own.update(report["own"])
+            for name, file, index in report["modules"]:
+                self._modules.setdefault(name, (file, report["changes"][index]))
+        self._volatile |= _differing([set(environment.items()) for environment in environments])
+        self._volatile |= _differing(
+            [{item for changes in report["changes"] for item in changes.items()} for report in reports]
+        )
+        return before != (len(self._modules), len(self._own), len(self._volatile))
+
+    def request(self) -> dict[str, Any]:
+        """Return the message for ``Preloader.load``."""
+        modules: list[Any] = []
+        changes: list[Changes] = [{}]
+        skipped = self._own | self.unsafe.keys()
+        for name, (file, change) in self._modules.items():
+            parts = name.split(".")
+            if skipped.isdisjoint(".".join(parts[: count + 1]) for count in range(len(parts))):
+                if change != changes[-1]:
+                    changes.append(change)
+                modules.append([name, file, len(changes) - 1])
+        return {
+            "modules": modules,
+            "changes": changes,
+            "own": sorted(self._own),
+            "volatile": sorted(self._volatile),
+        }
+
+
+def _differing(variables: Sequence[set[tuple[str, Any]]]) -> set[str]:
+    if not variables:
+        return set()
+    return {key for key, _ in set.union(*variables) - set.intersection(*variables)}

@@ -1,0 +1,237 @@
+"""Runs the standby of ``--warm-restart``, and starts workers from it when it is usable."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import signal
+import socket
+import subprocess
+import tempfile
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any
+
+import psutil
+
+from procguard.agent import hook
+from procguard.agent.hook import channel
+from procguard.agent.warm.plan import Plan
+from procguard.agent.worker_hook import WorkerHook, ask
+from procguard.agent.workers import WorkerStart
+from procguard.process.records import KEY_LENGTH
+from procguard.process.spawn import Forker, MainProcess, environment_of
+from procguard.system.fork_lock import fork_lock
+
+_log = logging.getLogger(__name__)
+
+POLL_S = 1.0
+ANSWER_TIMEOUT_S = 2.0
+IMPORT_TIMEOUT_S = 1800.0
+FORK_TIMEOUT_S = 10.0
+BUSY_TIMEOUT_S = 2.0
+"""How long a restart waits for a standby that is importing."""
+PASSES_MAX = 5
+"""Each pass that finds unsafe modules needs a new process."""
+REASONS_SHOWN_MAX = 3
+NO_TOKEN = "0" * 2 * KEY_LENGTH
+"""Reserves space for the start token in the environment that workers inherit."""
+
+
+class StandbyProcess:
+    """One standby. Its methods raise ``OSError`` if it exits or stops answering."""
+
+    def __init__(self, start: WorkerStart) -> None:
+        self._control, theirs = socket.socketpair()
+        with ExitStack() as undo, theirs:
+            undo.enter_context(self._control)
+            self._output = undo.enter_context(tempfile.TemporaryFile())
+            environment = environment_of(os.environ, {}, start.environment, NO_TOKEN)
+            settings = {**json.loads(environment[hook.VARIABLE]), "standby": theirs.fileno()}
+            with fork_lock:
+                self._process = subprocess.Popen(
+                    list(start.command),
+                    stdin=subprocess.DEVNULL,
+                    stdout=self._output,
+                    stderr=self._output,
+                    env={**environment, hook.VARIABLE: json.dumps(settings)},
+                    pass_fds=[theirs.fileno()],
+                    start_new_session=True,
+                )
+            undo.pop_all()
+        self.pid = self._process.pid
+
+    def call(self, request: Mapping[str, Any], timeout_s: float, fds: Sequence[int] = ()) -> Any:
+        """Send a request and return the answer."""
+        self._control.settimeout(timeout_s)
+        try:
+            channel.send(self._control, request, fds)
+            return channel.receive(self._control)
+        except ConnectionError:
+            self._output.seek(0)
+            last = self._output.read().decode(errors="replace").strip().rpartition("\n")[2]
+            raise ConnectionError(f"it exited{f' after printing {last!r}' if last else ''}") from None
+
+    def fork(self, command: Sequence[str], environment: Mapping[str, str], fds: Sequence[int]) -> MainProcess:
+        """Start a worker. It runs the script only after this process can monitor it."""
+        ours, theirs = socket.socketpair()
+        with ours:
+            with theirs:
+                request = {"command": list(command), "environment": dict(environment)}
+                if problem := self.call(request, FORK_TIMEOUT_S, [*fds, theirs.fileno()]):
+                    raise OSError(problem)
+            ours.settimeout(FORK_TIMEOUT_S)
+            process = MainProcess.reparented(channel.receive(ours))
+            with suppress(OSError):  # an early exit is reported like any other
+                channel.send(ours, "start")
+            return process
+
+    def kill(self) -> None:
+        """Terminate it, which also interrupts a pending call."""
+        if self._process.poll() is None:
+            with suppress(OSError):
+                os.killpg(self.pid, signal.SIGKILL)
+
+    def close(self) -> None:
+        """Terminate it and release its resources."""
+        self.kill()
+        self._process.wait()
+        self._control.close()
+        self._output.close()
+
+
+class Standby:
+    """Learns the workers' imports in the background and keeps a standby that has them loaded.
+
+    Args:
+        record: Writes an event, given its name and fields.
+    """
+
+    def __init__(self, worker_hook: WorkerHook, record: Callable[..., None]) -> None:
+        self._hook, self._record = worker_hook, record
+        self._starts: Sequence[WorkerStart] = ()
+        self._plan: Plan | None = None
+        self._process: StandbyProcess | None = None
+        self._problem = "the workers exited before their imports were known"
+        self._is_stale = False
+        """The standby failed or lacks part of the plan."""
+        self._is_forking = False
+        self._lock = threading.Lock()
+        """Held while the standby imports, and while a round's workers start."""
+        self._closed = threading.Event()
+        # The kernel kills the standby when the thread that started it exits, so only this thread does.
+        self._thread = threading.Thread(target=self._run, name="procguard-standby", daemon=True)
+        self._thread.start()
+
+    @contextmanager
+    def starting(self, starts: Sequence[WorkerStart]) -> Iterator[Forker | None]:
+        """Reserve the standby while a round's workers start. Yields None for a cold start."""
+        is_first, self._starts = not self._starts, starts
+        is_reserved = not is_first and self._lock.acquire(timeout=BUSY_TIMEOUT_S)
+        self._is_forking = is_reserved and self._process is not None
+        try:
+            if not (is_first or self._is_forking):
+                self._start_cold(self._problem if is_reserved else "the standby is still importing")
+            yield self._fork if self._is_forking else None
+            if self._is_forking:
+                _log.info("Started the workers from the standby")
+                self._record("warm start")
+        finally:
+            if is_reserved:
+                self._lock.release()
+
+    def close(self) -> None:
+        """Terminate the standby."""
+        self._closed.set()
+        while self._thread.is_alive():
+            if process := self._process:
+                process.kill()
+            self._thread.join(0.1)
+        self._discard("")
+
+    def _fork(
+        self, command: Sequence[str], environment: Mapping[str, str], fds: Sequence[int]
+    ) -> MainProcess | None:
+        if not (self._is_forking and self._process):
+            return None
+        try:
+            return self._process.fork(command, environment, fds)
+        except OSError as error:
+            self._discard(f"the standby is unusable: {error}")
+            self._start_cold(self._problem)
+            self._is_forking, self._is_stale = False, True
+            return None
+
+    def _start_cold(self, reason: str) -> None:
+        _log.warning("--warm-restart: starting cold, because %s", reason)
+        self._record("cold start", reason=reason)
+
+    def _discard(self, problem: str) -> None:
+        process, self._process, self._problem = self._process, None, problem
+        if process:
+            process.close()
+
+    def _run(self) -> None:
+        previous = learned = None
+        while not self._closed.wait(POLL_S):
+            starts = self._starts
+            counts = self._ask_all(starts, "import count")
+            if counts and counts == previous and counts != learned:  # the imports have paused
+                learned = counts
+                self._learn(starts)
+            previous = counts
+            if self._is_stale and self._plan:
+                with self._lock:
+                    self._is_stale = False
+                    self._preload(self._plan, starts[0])
+
+    def _ask_all(self, starts: Sequence[WorkerStart], request: str) -> dict[int, Any]:
+        """Return the answers by PID. A worker that is busy or has exited is skipped."""
+        answers = {}
+        for start in starts:
+            for pid, path in self._hook.processes(start.local_rank).items():
+                with suppress(OSError):
+                    answers[pid] = ask(path, request, ANSWER_TIMEOUT_S)
+        if starts and not (answers or self._plan):
+            self._problem = "the workers did not report their imports, which requires a Python script"
+        return answers
+
+    def _learn(self, starts: Sequence[WorkerStart]) -> None:
+        reports = list(self._ask_all(starts, "imports").values())
+        if not reports:
+            return
+        # The standby runs the same command, which is safe only if that command loads the hook first.
+        commands = [list(start.command) for start in starts]
+        is_python = os.path.basename(commands[0][0]).startswith("python")
+        if not (
+            is_python and any(report["command"][1:] == each[1:] for report in reports for each in commands)
+        ):
+            self._problem = f"the workers run {commands[0][0]} rather than Python itself"
+            return
+        self._plan = self._plan or Plan(commands[0])
+        self._is_stale |= self._plan.add(reports, [start.environment for start in starts])
+
+    def _preload(self, plan: Plan, start: WorkerStart) -> None:
+        try:
+            for _ in range(PASSES_MAX):
+                if self._closed.is_set():
+                    return
+                self._process = process = self._process or StandbyProcess(start)
+                answer = process.call(plan.request(), IMPORT_TIMEOUT_S)
+                if not answer["unsafe"]:
+                    memory_mib = round(psutil.Process(process.pid).memory_info().rss / 2**20)
+                    _log.info("The standby has loaded %d modules (%d MiB)", answer["modules"], memory_mib)
+                    self._record(
+                        "standby ready", pid=process.pid, modules=answer["modules"], memory_mib=memory_mib
+                    )
+                    return
+                reasons = list(dict.fromkeys(answer["unsafe"].values()))
+                if set(reasons) - set(plan.unsafe.values()):
+                    shown = "; ".join(reasons[:REASONS_SHOWN_MAX])
+                    _log.warning("--warm-restart: some modules will be imported at every restart: %s", shown)
+                plan.unsafe.update(answer["unsafe"])
+                self._discard(f"the imports cannot be shared: {reasons[0]}")
+        except (OSError, psutil.Error) as error:
+            self._discard(f"the standby failed while importing: {error}")

@@ -1,0 +1,77 @@
+"""The agent's side of the worker hook: enables it through the environment, and queries it."""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import socket
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from procguard.agent import hook
+from procguard.agent.hook import channel
+
+_log = logging.getLogger(__name__)
+
+STARTUP = str(Path(hook.__file__).with_name("startup"))
+
+
+class WorkerHook:
+    """Owns the directory of the workers' sockets, which only this user can enter.
+
+    Args:
+        diagnose: Whether workers report collectives, stacks and exceptions.
+        log_imports: Whether workers record their imports for a standby.
+        interval_s: How often workers check their collectives for progress.
+    """
+
+    def __init__(self, stack: ExitStack, *, diagnose: bool, log_imports: bool, interval_s: float) -> None:
+        self.diagnoses = diagnose
+        self._settings = {"diagnose": diagnose, "log_imports": log_imports, "interval_s": interval_s}
+        self._directory: Path | None = None
+        if diagnose or log_imports:
+            try:
+                directory = TemporaryDirectory(prefix="procguard_hook_", ignore_cleanup_errors=True)
+                self._directory = Path(stack.enter_context(directory))
+            except OSError as error:
+                _log.warning("Hang diagnosis and warm restarts are unavailable: %s", error)
+
+    def begin_round(self) -> None:
+        """Delete the files of the previous workers."""
+        for path in self._directory.glob("*") if self._directory else ():
+            path.unlink(missing_ok=True)
+
+    def environment(self, local_rank: int, inherited: Mapping[str, str], pipe: str) -> dict[str, str]:
+        """Return the variables that load the hook. ``pipe`` receives its progress reports."""
+        if self._directory is None:
+            return {}
+        settings = {
+            **self._settings,
+            "path": STARTUP,
+            "prefix": f"{self._directory}/{local_rank}",
+            "pipe": pipe,
+        }
+        paths = [STARTUP, *([inherited["PYTHONPATH"]] if inherited.get("PYTHONPATH") else [])]
+        return {hook.VARIABLE: json.dumps(settings), "PYTHONPATH": os.pathsep.join(paths)}
+
+    def processes(self, local_rank: int) -> dict[int, Path]:
+        """Return the socket of each Python process of a worker by PID, newest first."""
+        with suppress(OSError):
+            paths = self._directory.glob(f"{local_rank}-*.sock") if self._directory else ()
+            newest_first = sorted(paths, key=lambda path: -path.stat().st_mtime_ns)
+            return {int(path.stem.partition("-")[2]): path for path in newest_first}
+        return {}
+
+
+def ask(path: Path, request: str, timeout_s: float) -> Any:
+    """Send a request to a worker's hook. Raises ``TimeoutError``, or ``OSError`` if it has exited."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(timeout_s)
+        with channel.short_path(str(path)) as address:
+            connection.connect(address)
+        channel.send(connection, request)
+        return channel.receive(connection)

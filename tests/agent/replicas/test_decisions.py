@@ -1,0 +1,93 @@
+"""How groups are placed, and when the job counts as finished."""
+
+from __future__ import annotations
+
+import pytest
+
+from procguard.agent.command_line import devices
+from procguard.agent.command_line.options import parse
+from procguard.agent.replicas.core import SETTLE_S, Completion, GroupStatus
+from procguard.agent.replicas.job import describe_job, group_command, group_environment
+from procguard.agent.replicas.layout import Share, shares
+from procguard.env import Address
+from procguard.errors import UsageError
+
+LATER = SETTLE_S + 1
+LIGHTHOUSE = Address("head", 29510)
+SLURM = {"SLURM_JOB_ID": "9", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "3"}
+
+
+def test_groups_share_a_node_or_span_several():
+    assert shares(4, 2, 1, "4567", 2) == [Share(2, 1, 0, ("4", "5")), Share(3, 1, 0, ("6", "7"))]
+    assert [shares(2, 4, rank, "", 1)[0][:3] for rank in range(4)] == [
+        (0, 2, 0),
+        (0, 2, 1),
+        (1, 2, 0),
+        (1, 2, 1),
+    ]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "--replicas 3 --nnodes 2 --node-rank 0 --master-addr a",
+        "--replicas 2 --nnodes 2 --node-rank 2 --master-addr a",
+        "--replicas 2 --nnodes 2 --master-addr a",
+        "--replicas 2 --nnodes 2 --node-rank 0",
+        "--replicas 2 --nnodes 2 --node-rank 0 --rdzv-endpoint a",
+        "--replicas 2 --nnodes 1:2",
+        "--replicas 2 --nproc-per-node 3",
+        "--replicas 2 --on-agent-death keep",
+        "--replicas 0",
+    ],
+)
+def test_impossible_jobs_are_rejected(options, monkeypatch):
+    monkeypatch.setattr(devices, "visible_gpus", lambda _: list("0123"))
+    with pytest.raises(UsageError):
+        describe_job(parse([*options.split(), "train.py"], {}), {})
+
+
+def test_each_group_gets_its_gpus_and_the_other_options(monkeypatch):
+    monkeypatch.setattr(devices, "visible_gpus", lambda _: list("4567"))
+    line = parse(["--replicas=2", "--nproc-per-node=gpu", "--re=3", "-m", "app", "--", "--", "--x"], {})
+    job = describe_job(line, {})
+    assert group_environment(job, job.shares[1], LIGHTHOUSE, {})["CUDA_VISIBLE_DEVICES"] == "6,7"
+    group = parse(group_command(job, job.shares[1], line, LIGHTHOUSE), {})
+    assert (group.script, group.arguments) == (line.script, line.arguments)
+    names = ("replicas", "nproc_per_node", "max_restarts", "redirects", "module")
+    assert [group.options[name] for name in names] == [None, 2, 3, 3, True]
+
+
+def test_slurm_tasks_are_divided_among_the_groups():
+    line = parse(["--replicas=2", "--from-slurm", "--rdzv-endpoint=head", "train.py"], SLURM)
+    job = describe_job(line, SLURM)
+    assert (job.job_id, job.external, job.shares[0][:3]) == ("slurm-9.0", LIGHTHOUSE, (1, 2, 1))
+    assert "--forward-signals=USR1" in group_command(job, job.shares[0], line, LIGHTHOUSE)
+
+
+def finished(**others):
+    completion = Completion()
+    completion.step({"done": GroupStatus(step=100, exit_code=0), **others}, 0.0)
+    return completion
+
+
+def test_group_that_has_not_recovered_is_stopped():
+    assert finished(late=GroupStatus(True)).step({}, 0.0) == ["late"]
+    alone = finished(late=GroupStatus(True, 3))
+    assert alone.step({"late": GroupStatus(True, 9)}, LATER) == ["late"]
+    assert alone.has_finished
+
+
+def test_group_that_is_saving_or_in_its_first_attempt_keeps_running():
+    completion = finished(saving=GroupStatus(True, 99), slow=GroupStatus())
+    assert completion.step({"saving": GroupStatus(True, 101)}, 1.0) == []
+    assert completion.step({}, 1000.0) == []
+    assert completion.has_finished
+
+
+def test_drained_group_does_not_finish_the_job():
+    completion = finished(other=GroupStatus(True, 100))
+    assert completion.step({"other": GroupStatus(True, 120)}, LATER) == []
+    assert not completion.has_finished
+    completion.step({"other": GroupStatus(True, 500, 0)}, 2 * LATER)
+    assert completion.has_finished

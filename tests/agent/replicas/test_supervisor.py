@@ -1,0 +1,89 @@
+"""``procguard-run --replicas`` with real agents and lighthouses."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import psutil
+
+from tests.guard.processes import until
+from tests.lighthouse.running import Lighthouse, free_ports
+
+SCRIPT = """\
+import os, time
+from procguard.client import report_step
+group, attempt = os.environ["REPLICA_GROUP_ID"], os.environ["TORCHELASTIC_RESTART_COUNT"]
+names = ("RANK", "WORLD_SIZE", "NUM_REPLICA_GROUPS", "PROCGUARD_LIGHTHOUSE")
+print(*(os.environ[name] for name in names))
+if attempt == "0":
+    report_step(1)
+with open(f"starts-{group}", "a") as file:
+    file.write(f"{os.getpid()}\\n")
+while not os.path.exists(f"exit-{group}"):
+    time.sleep(0.02)
+"""
+
+
+def starts(tmp_path, group, count):
+    path = tmp_path / f"starts-{group}"
+    until(
+        lambda: path.exists() and len(path.read_text().split()) >= count, f"{count} starts in group {group}"
+    )
+    return [int(pid) for pid in path.read_text().split()]
+
+
+def finish(tmp_path, group):
+    (tmp_path / f"exit-{group}").touch()
+
+
+def test_only_the_failed_group_restarts_and_not_after_the_job_has_finished(run, tmp_path):
+    port = free_ports()
+    job = run(SCRIPT, "--replicas=3", "--nproc-per-node=2", f"--master-port={port}")
+    pids = [starts(tmp_path, group, 2) for group in range(3)]
+    (lighthouse,) = [
+        one for one in psutil.Process(job.pid).children() if "procguard.lighthouse.cli" in one.cmdline()
+    ]
+    lighthouse.kill()
+    os.kill(pids[1][0], signal.SIGKILL)
+    restarted = starts(tmp_path, 1, 4)
+    finish(tmp_path, 0)
+    until(lambda: not psutil.pid_exists(restarted[-1]), "the group without a step is stopped")
+    os.kill(pids[2][0], signal.SIGKILL)
+    output, errors = job.communicate()
+    assert job.returncode == 0, errors
+    assert [len(starts(tmp_path, group, 2)) for group in range(3)] == [2, 4, 2]
+    assert f"[replica 2] 1 2 3 127.0.0.1:{port}\n" in output
+    assert "Restarted the lighthouse" in errors
+
+
+def test_killed_agent_is_restarted_and_a_signal_stops_all_groups(run, tmp_path):
+    with Lighthouse("--port=0") as lighthouse:
+        address = lighthouse.listening().address
+        job = run(SCRIPT, PET_REPLICAS="2", PROCGUARD_LIGHTHOUSE=address)
+        psutil.Process(starts(tmp_path, 1, 1)[0]).parent().kill()
+        pids = starts(tmp_path, 1, 2) + starts(tmp_path, 0, 1)
+        job.terminate()
+        output, errors = job.communicate()
+    assert job.returncode == 128 + signal.SIGTERM, errors
+    assert address.rpartition(":")[2] in output
+    assert not any(map(psutil.pid_exists, pids))
+
+
+def test_job_fails_if_no_group_succeeds(run):
+    job = run("raise SystemExit(5)", "--replicas=2", "--max-restarts=0", f"--master-port={free_ports()}")
+    job.communicate()
+    assert job.returncode == 5
+
+
+def test_groups_span_nodes_and_learn_that_another_node_has_finished(run, tmp_path):
+    options = ("--replicas=2", "--nnodes=4", "--master-addr=127.0.0.1", f"--master-port={free_ports()}")
+    nodes = [run(SCRIPT, *options, f"--node-rank={rank}") for rank in range(4)]
+    starts(tmp_path, 0, 2)
+    os.kill(starts(tmp_path, 1, 2)[0], signal.SIGKILL)
+    starts(tmp_path, 1, 4)
+    finish(tmp_path, 0)
+    results = [node.communicate() for node in nodes]
+    assert [node.returncode for node in nodes] == [0] * 4, results
+    assert [output[:15] for output, _ in results] == [f"[replica {at // 2}] {at % 2} 2" for at in range(4)]
+    assert len(starts(tmp_path, 0, 2)) == 2

@@ -1,0 +1,133 @@
+"""Workers forked from the standby behave like cold ones. Packages here are small fakes in site-packages."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+
+import psutil
+import pytest
+
+from procguard.agent.warm.plan import Plan
+from tests.agent.conftest import REPOSITORY
+from tests.guard.processes import until
+
+PACKAGES = {
+    "plain": "import random; os.environ['SET_BY_PLAIN'] = '1'; HOME = os.environ['CACHE']; RNG = random.Random()",
+    "ranked": "RANK = os.environ.get('RANK')",
+    "dependent": "from ranked import RANK",
+    "threaded": "import threading, time; threading.Thread(target=time.sleep, args=[999], daemon=True).start()",
+    "opener": "FILE = open(os.__file__)",
+    "plugin_host": "import mine",
+    "torch/__init__": "",
+    "torch/cuda": "def _lazy_init(): open(f'cuda-{os.getpid()}', 'w').close()",
+    "eager": "import torch.cuda; torch.cuda._lazy_init()",
+}
+SCRIPT = """\
+import json, os, random, subprocess, sys, time
+os.environ["CACHE"] = "set by the script"
+import plain, ranked, dependent, threaded, opener, plugin_host, eager, mine
+sys.stdout.reconfigure(encoding="utf-8")
+rank, attempt = os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]
+state = {
+    "preloaded": [name for name, module in sys.modules.items() if vars(module).get("PID", 0) not in (0, os.getpid())],
+    "same": [plain.HOME, os.environ["SET_BY_PLAIN"], sys.argv, sys.path, __name__, os.getppid()],
+    "rank": dependent.RANK, "version": mine.VERSION, "random": [random.random(), plain.RNG.random()],
+    "pid": os.getpid(), "child": subprocess.Popen(["sleep", "999"], start_new_session=True).pid,
+}
+with open(f"state-{rank}", "w") as file:
+    json.dump(state, file)
+os.rename(f"state-{rank}", f"state-{attempt}-{rank}")
+print("attempt", attempt)
+while not os.path.exists("end"):
+    time.sleep(0.05)
+sys.exit(7)
+"""
+
+
+@pytest.fixture
+def job(run, tmp_path):
+    (tmp_path / "site-packages/torch").mkdir(parents=True)
+    for name, text in PACKAGES.items():
+        (tmp_path / f"site-packages/{name}.py").write_text(f"import os; PID = os.getpid()\n{text}")
+    (tmp_path / "mine.py").write_text("VERSION = 1")
+    options = ("--warm-restart", "--nproc-per-node=2", "--max-restarts=3", "--log-dir=logs")
+    path = f"{tmp_path}/site-packages:{tmp_path}:{REPOSITORY}"
+    return run(SCRIPT, *options, arguments=("${local_rank}",), PYTHONPATH=path)
+
+
+def states(tmp_path, attempt):
+    paths = [tmp_path / f"state-{attempt}-{rank}" for rank in range(2)]
+    until(lambda: all(path.exists() for path in paths), f"attempt {attempt}")
+    return [json.loads(path.read_text()) for path in paths]
+
+
+def standby(tmp_path, other_than=None):
+    def look():
+        lines = [
+            line for path in tmp_path.glob("logs/*/events.jsonl") for line in path.read_text().splitlines()
+        ]
+        pids = [json.loads(line)["metadata"]["pid"] for line in lines if "standby ready" in line]
+        return pids[-1] if pids and pids[-1] != other_than else None
+
+    return until(look, "a standby")
+
+
+def is_gone(pid):
+    try:
+        return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+
+
+def test_warm_workers_equal_cold_ones_and_an_unusable_standby_starts_cold(job, tmp_path):
+    cold, first = states(tmp_path, 0), standby(tmp_path)
+    (tmp_path / "mine.py").write_text("VERSION = 22")
+    os.kill(cold[1]["pid"], signal.SIGKILL)
+    warm = states(tmp_path, 1)
+    for rank, (before, after) in enumerate(zip(cold, warm, strict=True)):
+        assert (before["preloaded"], sorted(after["preloaded"])) == ([], ["plain", "torch", "torch.cuda"])
+        assert (after["same"], after["rank"], after["version"]) == (before["same"], str(rank), 22)
+    assert len({number for state in warm for number in state["random"]}) == 4
+    assert {path.name for path in tmp_path.glob("cuda-*")} == {
+        f"cuda-{state['pid']}" for state in cold + warm
+    }
+
+    with (tmp_path / "site-packages/plain.py").open("a") as file:
+        file.write("\n# upgraded")
+    os.kill(warm[0]["pid"], signal.SIGKILL)
+    upgraded = states(tmp_path, 2)
+    assert upgraded[0]["preloaded"] == []
+    assert all(is_gone(state["child"]) for state in warm)
+
+    second = standby(tmp_path, other_than=first)
+    os.kill(upgraded[0]["pid"], signal.SIGKILL)
+    assert states(tmp_path, 3)[0]["preloaded"]
+    (tmp_path / "end").touch()
+    output, errors = job.communicate()
+    assert job.returncode == 7
+    assert output.count("attempt") == 8
+    assert "plain.py changed on disk" in errors
+    assert is_gone(second)
+
+
+def test_killed_agent_takes_the_standby_and_warm_workers_with_it(job, tmp_path):
+    pid = standby(tmp_path)
+    os.kill(states(tmp_path, 0)[0]["pid"], signal.SIGKILL)
+    warm = states(tmp_path, 1)
+    assert warm[0]["preloaded"]
+    job.kill()
+    pids = [pid, *(state[key] for state in warm for key in ("pid", "child"))]
+    until(lambda: all(map(is_gone, pids)), "all processes exit")
+
+
+def test_plan_skips_the_main_package_and_finds_variables_that_differ():
+    modules = [[name, f"{name}.py", 0] for name in ("app", "app.model", "numpy")]
+    reports = [{"modules": modules, "own": [], "changes": [{"CACHE": rank, "SAME": "1"}]} for rank in "01"]
+    plan = Plan(["python", "-u", "-m", "app.train"])
+    assert plan.add(reports, [{"RANK": "0"}, {"RANK": "1"}])
+    assert not plan.add(reports, [{"RANK": "0"}, {"RANK": "1"}])
+    request = plan.request()
+    assert [name for name, *_ in request["modules"]] == ["numpy"]
+    assert {"RANK", "CACHE", "SAME"} & set(request["volatile"]) == {"RANK", "CACHE"}

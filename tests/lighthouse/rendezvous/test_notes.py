@@ -1,0 +1,29 @@
+"""Notes that nodes exchange through the lighthouse."""
+
+from __future__ import annotations
+
+from procguard.lighthouse.rendezvous.notes import BYTES_MAX, TOPICS_MAX, Notes
+from procguard.wire.rendezvous_messages import NOTES_PREFIX, StoreOperation, StoreRequest
+
+
+def write(notes, node, serial, note, topic="a"):
+    request = StoreRequest(b"", 1, serial, StoreOperation.SET, (NOTES_PREFIX + topic,), (note,), 0)
+    assert notes.handles(request)
+    return notes.exchange(node, request).values
+
+
+def test_each_node_has_one_note_and_delayed_requests_change_nothing():
+    notes = Notes()
+    write(notes, "a", 2, b"new")
+    assert write(notes, "b", 1, b"other") == (b"new", b"other")
+    assert write(notes, "a", 1, b"old") == (b"new", b"other")
+    assert write(notes, "a", 3, b"") == (b"other",)
+
+
+def test_size_and_topics_are_bounded():
+    notes = Notes()
+    write(notes, "a", 1, bytes(BYTES_MAX))
+    assert len(write(notes, "b", 1, b"x")) == 1
+    for topic in range(TOPICS_MAX):
+        write(notes, "a", 2, b"x", str(topic))
+    assert write(notes, "b", 2, b"") == ()
