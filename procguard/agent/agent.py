@@ -26,7 +26,6 @@ from uuid import uuid4
 from procguard.agent import core
 from procguard.agent.core import AgentCore, Ending, Outcome, Phase
 from procguard.agent.diagnosis.investigator import Investigator, Stall
-from procguard.agent.diagnosis.root_cause import Diagnosis
 from procguard.agent.environment import SIGNALS, places
 from procguard.agent.files.console import Console
 from procguard.agent.files.event_lines import EventLines
@@ -37,7 +36,7 @@ from procguard.agent.readiness.readiness import Readiness
 from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.results import Ends
 from procguard.agent.round_calls import RoundCalls
-from procguard.agent.spec import DEFAULT_ROLE, RunResult, WorkerGroup, WorkerSpec, WorkerState
+from procguard.agent.spec import DEFAULT_ROLE, Diagnosis, RunResult, WorkerGroup, WorkerSpec, WorkerState
 from procguard.agent.standalone import StandaloneRendezvous
 from procguard.agent.torch_compat.rendezvous import TorchRendezvous
 from procguard.agent.warm.standby import Standby

@@ -13,8 +13,7 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 from textwrap import indent
 
-from procguard.agent.diagnosis.root_cause import Diagnosis
-from procguard.agent.spec import ProcessFailure
+from procguard.agent.spec import Diagnosis, ProcessFailure
 from procguard.exit_codes import FAILED, SIGNAL_BASE
 from procguard.process.exits import Exit
 from procguard.system.signals import signal_number
@@ -69,7 +68,7 @@ def report(
 def _lines(title: str, failures: Sequence[ProcessFailure], diagnosis: Diagnosis) -> Iterator[str]:
     ordered = sorted(failures, key=lambda failure: (failure.is_secondary, failure.timestamp))
     has_culprit = bool(diagnosis.culprits)
-    if ordered and (not diagnosis.summary or (diagnosis.is_failure and not ordered[0].is_secondary)):
+    if ordered and (not diagnosis.summary or (has_culprit and not ordered[0].is_secondary)):
         first, *ordered = ordered
         yield f"{title} First observed failure on rank {first.rank}:"
         yield ""
@@ -99,7 +98,7 @@ def _full(failure: ProcessFailure, diagnosis: Diagnosis) -> Iterator[str]:
         yield f"  error file: {failure.error_file}"
     if failure.stderr_file:
         yield f"  stderr:     {failure.stderr_file}"
-    if failure.traceback or failure.message:
+    if (failure.traceback or failure.message) and (diagnosis.is_failure or not diagnosis.summary):
         yield ""
         yield from (f"  {line}" for line in (failure.traceback or failure.message).rstrip().splitlines())
     elif failure.exitcode == -signal.SIGKILL and not failure.ended_by_agent:

@@ -152,6 +152,23 @@ class ProcessFailure:
             return "<N/A>"
 
 
+@dataclass(frozen=True)
+class Diagnosis:
+    """The root cause of a hang or failure, across all nodes.
+
+    Attributes:
+        summary: One line. Empty if there is nothing to report.
+        culprits: The blamed global ranks. Empty if the evidence is insufficient.
+        details: The culprit's traceback, or the stacks of all ranks.
+        is_failure: The culprit raised or exited, rather than hung or mismatched.
+    """
+
+    summary: str = ""
+    culprits: tuple[int, ...] = ()
+    details: str = ""
+    is_failure: bool = False
+
+
 @dataclass
 class RunResult:
     """The return values and failures of this node's workers, keyed by global rank."""

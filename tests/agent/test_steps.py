@@ -104,6 +104,15 @@ def test_collectives_do_not_hide_missing_steps():
     assert not worker.after(2.0).not_restarting
 
 
+def test_progress_within_a_step_starts_the_timer_but_is_not_a_new_step():
+    report = parse(b'{"version":1,"pid":100,"progress":1,"paused":0}')
+    worker = Watched(10.0)
+    worker.watch.hear(report)
+    assert worker.after(8.0).is_early
+    assert not worker.after(2.0).not_restarting
+    assert rounds([report], [report], [report]) == [0, 0, 0]
+
+
 def test_first_startup_only_warns():
     worker = Watched(10.0)
     assert worker.after(100.0).is_early
@@ -173,7 +182,7 @@ def test_a_hang_without_a_restart_is_no_preemption(run: Run) -> None:
     running = run(program, "--progress-timeout=0.5")
     _, errors = running.communicate()
     assert running.returncode == 1, "and not 143, as when somebody had ended the agent"
-    assert "hung: no step for" in errors
+    assert "reason:     hung: no step for" in errors
     assert "made no progress; it is in <module> (train.py:1)" in errors
 
 

@@ -88,7 +88,7 @@ def variables(
     is_alone = most == 1 or options["standalone"]
     if (
         is_alone
-        and not options["replicas"]
+        and not options.get("replicas")
         and not (environment.get("REPLICA_GROUP_ID") or environment.get("REPLICA_ID"))
     ):
         # Each task is a replica group. Its number is a name within this job, so the job needs one as well.

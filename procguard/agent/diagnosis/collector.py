@@ -11,8 +11,8 @@ import msgspec
 
 from procguard.agent.diagnosis import evidence, probe
 from procguard.agent.diagnosis.evidence import NodeNote, RankState, printable
-from procguard.agent.diagnosis.root_cause import Diagnosis, diagnose
-from procguard.agent.spec import ProcessFailure, Worker
+from procguard.agent.diagnosis.root_cause import diagnose
+from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
 from procguard.agent.worker_hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
 

@@ -8,8 +8,8 @@ from concurrent.futures import Future
 from typing import NamedTuple
 
 from procguard.agent.diagnosis.collector import Collector, Share
-from procguard.agent.diagnosis.root_cause import Diagnosis, grouped_stacks
-from procguard.agent.spec import ProcessFailure, Worker
+from procguard.agent.diagnosis.root_cause import grouped_stacks
+from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
 from procguard.agent.watch.liveness import Hang, stacks_of
 from procguard.agent.watch.step_watch import Lateness, StepWatch
 from procguard.agent.worker_hook import WorkerHook
@@ -127,7 +127,7 @@ class Investigator:
             _log.warning("Cause of the restart: %s", diagnosis.summary)
 
     def _recorded(self, diagnosis: Diagnosis) -> Diagnosis:
-        if diagnosis.summary:
+        if diagnosis.summary and not diagnosis.is_failure:  # a failure has its own event and error file
             self._record(
                 "diagnosis", summary=diagnosis.summary, ranks=diagnosis.culprits, details=diagnosis.details
             )

@@ -7,10 +7,11 @@ peers, or did not enter one that they are waiting in. Waiting and losing a conne
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import groupby
 
 from procguard.agent.diagnosis.evidence import Call, RankState, Stack, location
+from procguard.agent.spec import Diagnosis
 
 FINDINGS_MAX = 4
 STACKS_MAX = 8
@@ -20,23 +21,6 @@ SAME_INPUTS = ("all_reduce", "broadcast", "reduce")
 """Collectives whose input shapes must be equal on all ranks."""
 
 States = Mapping[int, RankState]
-
-
-@dataclass(frozen=True)
-class Diagnosis:
-    """The conclusion.
-
-    Attributes:
-        summary: One line. Empty if there is nothing to report.
-        culprits: The blamed global ranks. Empty if the evidence is insufficient.
-        details: The culprit's traceback, or the stacks of all ranks.
-        is_failure: The culprit raised or exited, rather than hung or mismatched.
-    """
-
-    summary: str = ""
-    culprits: tuple[int, ...] = ()
-    details: str = ""
-    is_failure: bool = False
 
 
 def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -> Diagnosis:

@@ -78,7 +78,7 @@ class FlightRecorder:
         if os.environ.get("LOCAL_RANK", "0") == "0":
             print(
                 f"procguard-run: cannot read PyTorch's flight recorder ({error}). Hang detection now "
-                "requires report_step(), and diagnosis uses only stacks.",
+                "requires report_progress(), and diagnosis uses only stacks.",
                 file=sys.stderr,
             )
 

@@ -89,7 +89,7 @@ class StepWatch:
         """Workers tell their steps, and none is missing for longer than others were."""
         with self._lock:
             timeout_s, silent_s = self._timeout.timeout_s, self._timeout.silent_s(self._clock())
-            return bool(self._steps.last or self._steps.paused) and silent_s <= (timeout_s or FLOOR_S)
+            return bool(self._steps.active or self._steps.paused) and silent_s <= (timeout_s or FLOOR_S)
 
     def hear(self, report: Report | int) -> None:
         """Process a worker's report, or the PID of a worker that has set a timer."""
@@ -100,7 +100,7 @@ class StepWatch:
                 if is_progress:
                     self._timeout.happened(now)
             elif isinstance(report, CollectivesReport):
-                is_progress = not self._steps.last
+                is_progress = not self._steps.active
                 is_timed = is_progress and not report.has_steps
                 self._has_collectives = True
                 self._is_timed_by_collectives |= is_timed
@@ -149,6 +149,8 @@ class StepWatch:
             usual_s = self._timeout.usual_s
             usual = "" if usual_s is None else f" (typical step time: {usual_s:.2f} s)"
             return f"no step for {silent_s:.0f} s after step {max(self._steps.last.values())}{usual}"
+        if self._steps.active:
+            return f"no progress for {silent_s:.0f} s"
         if self._has_collectives:
             return f"no collective progress for {silent_s:.0f} s"
         return f"no step or collective for {silent_s:.0f} s after the workers started"

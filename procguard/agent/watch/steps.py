@@ -20,6 +20,8 @@ class StepReport(NamedTuple):
     pid: int
     step: int | None
     is_paused: bool
+    is_progress: bool = False
+    """Progress within a step, which resets the timeout but does not count as a new step."""
 
 
 class CollectivesReport(NamedTuple):
@@ -39,7 +41,8 @@ def parse(line: bytes) -> Report | None:
         if "collectives" in fields:
             return CollectivesReport(int(fields["pid"]), bool(fields["has_steps"]))
         step = int(fields["step"]) if "step" in fields else None
-        return StepReport(int(fields["pid"]), step, bool(fields["paused"] if step is None else False))
+        is_paused = bool(fields["paused"] if step is None else False)
+        return StepReport(int(fields["pid"]), step, is_paused, "progress" in fields)
     except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
         return None
 
@@ -52,6 +55,8 @@ class Steps:
         """By pid, in this round."""
         self.paused: set[int] = set()
         """The pids of those that have said so."""
+        self.active: set[int] = set()
+        """The PIDs that reported a step or other progress in this round."""
         self._best = -1
         self._is_further = False
         self._timed: set[int] = set()
@@ -61,9 +66,11 @@ class Steps:
 
     def report(self, report: StepReport) -> bool:
         """Returns whether the node as a whole has made a step in this round."""
+        if report.is_progress or report.step is not None:
+            self.active.add(report.pid)
         if report.step is None:
             (self.paused.add if report.is_paused else self.paused.discard)(report.pid)
-            return False
+            return report.is_progress
         is_new = report.step > max(self.last.values(), default=-1)
         self.last[report.pid] = report.step
         if report.step > self._best:
@@ -89,7 +96,8 @@ class Steps:
             So many restarts in a row have brought no new step.
         """
         self._speakers |= {ranks[pid] for pid in {*self.last, *self._timed} if pid in ranks}
-        self._reporters |= {ranks[pid] for pid in self.last if pid in ranks}
+        self._reporters |= {ranks[pid] for pid in self.active if pid in ranks}
+        self.active = set()
         if self._is_further:
             self._vain_count = 0
         elif was_restart and has_failed and not self._speakers.isdisjoint(ranks.values()):

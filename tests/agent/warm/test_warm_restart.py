@@ -14,10 +14,11 @@ from tests.agent.conftest import REPOSITORY
 from tests.guard.processes import until
 
 PACKAGES = {
-    "plain": "import random; os.environ['SET_BY_PLAIN'] = '1'; HOME = os.environ['CACHE']; RNG = random.Random()",
+    "plain": "import random; os.environ['SET_BY_PLAIN'] = '1'; HOME = os.environ['CACHE']\n"
+    "RNG = random.Random()",
     "ranked": "RANK = os.environ.get('RANK')",
     "dependent": "from ranked import RANK",
-    "threaded": "import threading, time; threading.Thread(target=time.sleep, args=[999], daemon=True).start()",
+    "threaded": "import _thread, time; _thread.start_new_thread(time.sleep, (999,))",
     "opener": "FILE = open(os.__file__)",
     "plugin_host": "import mine",
     "torch/__init__": "",
@@ -31,7 +32,7 @@ import plain, ranked, dependent, threaded, opener, plugin_host, eager, mine
 sys.stdout.reconfigure(encoding="utf-8")
 rank, attempt = os.environ["RANK"], os.environ["TORCHELASTIC_RESTART_COUNT"]
 state = {
-    "preloaded": [name for name, module in sys.modules.items() if vars(module).get("PID", 0) not in (0, os.getpid())],
+    "preloaded": [name for name, m in sys.modules.items() if vars(m).get("PID", 0) not in (0, os.getpid())],
     "same": [plain.HOME, os.environ["SET_BY_PLAIN"], sys.argv, sys.path, __name__, os.getppid()],
     "rank": dependent.RANK, "version": mine.VERSION, "random": [random.random(), plain.RNG.random()],
     "pid": os.getpid(), "child": subprocess.Popen(["sleep", "999"], start_new_session=True).pid,
