@@ -188,3 +188,19 @@ def test_after_shutdown_detection_is_paused_until_the_next_report(agent):
     assert [line["paused"] for line in agent()] == [1]
     report_progress(3)
     assert [(line.get("paused"), line.get("step")) for line in agent()] == [(0, None), (None, 3)]
+
+
+def test_beat_starts_the_progress_timeout_of_procguard_run(tmp_path):
+    (tmp_path / "train.py").write_text(
+        "import time\nfrom procguard.client import beat\nbeat()\ntime.sleep(100)"
+    )
+    ran = subprocess.run(
+        [sys.executable, "-m", "procguard.agent", "--progress-timeout=0.5", "train.py"],
+        cwd=tmp_path,
+        env={**os.environ, "PYTHONPATH": str(REPOSITORY), "TMPDIR": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert ran.returncode == 1
+    assert "hung" in ran.stderr
