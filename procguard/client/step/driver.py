@@ -215,7 +215,8 @@ class StepDriver:
         limit = max(self._options.timeout, positive_or(self._options.timeout, "timeout", timeout))
         for work in tuple(this.pending):
             work.wait(timeout)
-        self.wait_quorum()
+        if not this.is_known:
+            self.wait_quorum()
         self._verify(this)
         self._load(this)
         if not this.standing:  # where nobody heals
@@ -310,8 +311,9 @@ class StepDriver:
         return self._state.progress.step
 
     def _plan(self) -> RecoveryPlan:
-        assert self._round is not None and self._round.plan is not None
-        return self._round.plan
+        this = self._machine.round
+        assert this is not None and this.plan is not None
+        return this.plan
 
     def _request(self, this: Round) -> Future[None]:
         self._abort.begin_round()

@@ -73,7 +73,7 @@ class Terms(NamedTuple):
     settings: tuple[Any, ...] = ()
 
 
-@dataclass
+@dataclass(slots=True)
 class Round:
     """One attempt at a step. Fields are grouped by the thread that writes them."""
 

@@ -62,7 +62,8 @@ class Replica(StepDriver):
         this = self._this_round("allreduce")
         if this.error is not None:
             return CompletedWork(buffers, self._convert_future)
-        self.wait_quorum()
+        if not this.is_known:
+            self.wait_quorum()
         if this.error is not None:
             return CompletedWork(buffers, self._convert_future)
         many: Sequence[Any] = buffers if isinstance(buffers, (list, tuple)) else [buffers]
@@ -219,11 +220,11 @@ class Replica(StepDriver):
 
     def participating_rank(self) -> int | None:
         """Return this replica's rank among the contributors, or None. Waits for the quorum."""
-        if self._round is None:
+        if self._machine.round is None:
             return None
-        self.wait_quorum()
-        this, me = self._last_round("participating_rank"), self._plan().replica_rank
-        contributors = self._contributors()
+        if not (this := self._last_round("participating_rank")).is_known:
+            self.wait_quorum()
+        me, contributors = self._plan().replica_rank, self._machine.contributors(this)
         return None if this.behind or me not in contributors else contributors.index(me)
 
     def members(self) -> tuple[Participant, ...]:
@@ -349,8 +350,8 @@ class Replica(StepDriver):
         return self._progress.pause(why)
 
     def _contributors(self) -> tuple[int, ...]:
-        assert self._round is not None
-        return self._machine.contributors(self._round)
+        assert self._machine.round is not None
+        return self._machine.contributors(self._machine.round)
 
     @cached_property
     def _convert_future(self) -> ConvertFuture:

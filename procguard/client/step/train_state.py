@@ -10,7 +10,6 @@ import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
 from procguard.client.checkpoint.shards import Unpacker, is_packed, pack
@@ -30,8 +29,7 @@ class StateFns(NamedTuple):
     save: Callable[[], Any]
 
 
-@dataclass(frozen=True)
-class Progress:
+class Progress(NamedTuple):
     """How far a replica is."""
 
     step: int = 0
@@ -68,7 +66,7 @@ class TrainState:
 
     def fail(self) -> None:
         """A step was not committed."""
-        self.progress = replace(self.progress, commit_failures=self.progress.commit_failures + 1)
+        self.progress = self.progress._replace(commit_failures=self.progress.commit_failures + 1)
 
     def save_progress(self) -> dict[str, int]:
         """The Manager's own part, as users keep it in their checkpoints."""
