@@ -259,7 +259,6 @@ class TrainerSettings:
     )
     quorum_retries: int | None = _variable("PROCGUARD_QUORUM_RETRIES", integer_parser(0))
     check_state_every: int | None = _variable("PROCGUARD_CHECK_STATE_EVERY", integer_parser(0))
-    on_nonfinite: OnNonfinite | None = _variable("PROCGUARD_ON_NONFINITE", parse_on_nonfinite)
     stop_at: int | None = _variable("PROCGUARD_STOP_AT", integer_parser(0))
     """Seconds since 1970."""
     keys: Path | None = _variable("PROCGUARD_KEYS", parse_path)
@@ -276,6 +275,8 @@ class TrainerSettings:
     master_port: int | None = _variable("MASTER_PORT", parse_port)
     run_id: str | None = _variable("TORCHELASTIC_RUN_ID", str)
     restart_count: int | None = _variable("TORCHELASTIC_RESTART_COUNT", integer_parser(0))
+
+    on_nonfinite: OnNonfinite | None = _variable("PROCGUARD_ON_NONFINITE", parse_on_nonfinite)
 
     @classmethod
     def read(cls, environ: Mapping[str, str] = os.environ) -> TrainerSettings:

@@ -68,6 +68,10 @@ class ReplicaQuarantined(LighthouseError):
     """This replica kept failing in quarantine and will not be readmitted. Its node should be replaced."""
 
 
+class JobFinished(LighthouseError):
+    """The job finished while this replica was down, and the replica would now train alone from step 0."""
+
+
 class RendezvousTimeout(LighthouseError, TimeoutError):
     """The rendezvous did not complete within the join timeout."""
 

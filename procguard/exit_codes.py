@@ -8,6 +8,7 @@ preemption. Linux knows 64 signals, so that numbers above 192 are free for what 
 from __future__ import annotations
 
 from procguard.errors import (
+    JobFinished,
     LighthouseUnreachable,
     NodeUnfit,
     QuorumTimeout,
@@ -38,6 +39,8 @@ def code_for(error: BaseException) -> int:
     """Return the exit code for a program that terminates with ``error``."""
     if isinstance(error, UsageError):
         return USAGE
+    if isinstance(error, JobFinished):
+        return DO_NOT_RETRY
     if isinstance(error, (NodeUnfit, ReplicaQuarantined)):
         return UNFIT_NODE
     return LOST_PEERS if isinstance(error, _PEERS_LOST) else FAILED

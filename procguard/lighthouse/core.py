@@ -38,7 +38,7 @@ from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.quorum.requests import QuorumRequests
 from procguard.lighthouse.rendezvous.requests import RendezvousRequests
 from procguard.lighthouse.timers import Timer, Timers, return_timeout_s
-from procguard.wire.diagnosis_messages import Diagnosis
+from procguard.wire.diagnosis_messages import Diagnosis, Vitals
 from procguard.wire.messages import (
     AnswerWanted,
     Beacon,
@@ -99,6 +99,7 @@ class Core:
             Obituary: self.members.obituary,
             Resync: self._resync,
             Diagnosis: self._health.diagnosed,
+            Vitals: self._health.vitals,
             Lookup: self._lookup,
             NodeReport: self.rendezvous.report,
             StoreRequest: self.rendezvous.store,

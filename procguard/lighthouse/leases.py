@@ -191,7 +191,6 @@ class Leases:
         """Let the progress timeout run anew while the trainer computes, and not at all otherwise."""
         if beat.phase is Phase.HEAL and slot.phase is Phase.HEAL:
             slot.healed_at = now
-        slot.compute_us, slot.nonfinite_steps = beat.compute_us, beat.nonfinite_steps
         slot.progress = beat.progress
         slot.phase = beat.phase
         if beat.phase is Phase.COMPUTE and slot.progress_timeout_s > 0:

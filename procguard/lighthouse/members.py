@@ -357,6 +357,8 @@ class Job:
     def note_end(self, member: Member, notice: Notice, now: float) -> None:
         """Update the job's health for a member that has failed or left."""
         progress, quarantine = self.health.progress, member.health.quarantine
+        has_finished = notice.left_in_good_order and not member.stops
+        self.health.restarts.ended(member.replica_id, notice.step, has_finished=has_finished)
         if quarantine is not None:
             quarantine.incident.ended_at = now
         elif member.answer is not None and member.answer is self.health.quorum:

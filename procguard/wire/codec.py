@@ -17,7 +17,7 @@ from procguard.errors import ProtocolError
 from procguard.wire.capabilities import downgrade
 from procguard.wire.known_claims import UnreadClaim, with_known_claims
 from procguard.wire.later_fields import without_later_fields
-from procguard.wire.messages import CAPABILITY_LEVEL, Heartbeat, Hello, Welcome
+from procguard.wire.messages import CAPABILITY_LEVEL, Hello, Welcome
 from procguard.wire.protocol import KINDS, PROTOCOL_VERSION, Message
 
 M = TypeVar("M", bound=tuple[Any, ...])
@@ -86,8 +86,6 @@ class Codec(Generic[M]):
         fields = downgrade(message, level) if level < CAPABILITY_LEVEL else message
         if kind in self._ends_with_level and not fields[-1]:
             fields = fields[:-1]  # Level 0 is implied, and older peers decode extra fields slowly.
-        elif kind is Heartbeat and not (fields[-1] or fields[-2]):
-            fields = fields[:-2]
         return _pack((self.version, self._numbers[kind], *fields))
 
     def decode(self, frame: bytes) -> M:

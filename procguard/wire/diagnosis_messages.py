@@ -1,7 +1,7 @@
-"""Messages with which the lighthouse examines a job that has stopped committing steps.
+"""Messages with which the lighthouse examines replicas that are alive but slow down or stop their job.
 
-They are only sent to replicas whose quorum requests carry a ``StepReport``, so earlier releases never see
-them. A listener forwards them between the lighthouse and its trainer.
+Earlier releases never see them: the lighthouse sends them only to replicas whose requests carry a
+``StepReport``, and a replica only to a lighthouse whose quorums carry a ``Directive``.
 """
 
 from __future__ import annotations
@@ -13,6 +13,16 @@ from msgspec import Meta
 from procguard.wire.messages import QuorumId, Text, Token, UInt63
 
 PROBED_MAX = 8
+
+
+class Vitals(NamedTuple):
+    """Sent with a heartbeat when a value has changed noticeably, and repeated every few seconds."""
+
+    token: Token
+    compute_us: UInt63
+    """Median compute time of the rank's recent steps in microseconds. 0: unknown."""
+    nonfinite_steps: UInt63
+    """As in ``StepReport``."""
 
 
 class Diagnose(NamedTuple):

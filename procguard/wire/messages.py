@@ -237,7 +237,7 @@ class StopScope(IntEnum):
     """All replicas of the job."""
 
 
-@optional_fields("stops", "compute_us", "nonfinite_steps")
+@optional_fields("stops")
 class Heartbeat(NamedTuple):
     token: Token
     incarnation: Incarnation
@@ -250,10 +250,6 @@ class Heartbeat(NamedTuple):
     step: UInt63
     stops: StopScope = StopScope.NONE
     """What the trainer wants to end, since it has got a signal, say."""
-    compute_us: UInt63 = 0
-    """Median compute time of its recent steps in microseconds. 0: unknown."""
-    nonfinite_steps: UInt63 = 0
-    """As in ``StepReport``."""
 
 
 class Rank(NamedTuple):
@@ -474,6 +470,10 @@ class Directive(NamedTuple):
     batch_shift: UInt63 = 0
     """The contributors rotate their batch numbers by this many places."""
     bad_batches: tuple[BadBatch, ...] = ()
+    lost_step: UInt63 = 0
+    """If not 0, this quorum starts from step 0 although the job had reached this step."""
+    is_late: bool = False
+    """The job finished at ``lost_step`` without these members, so they must not train."""
 
 
 @optional_fields("formation", "lease_s", "directive")

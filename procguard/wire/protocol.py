@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis
+from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis, Vitals
 from procguard.wire.messages import (
     Ack,
     AnswerWanted,
@@ -47,6 +47,7 @@ FromMember = (
     | NodeReport
     | StoreRequest
     | Diagnosis
+    | Vitals
 )
 FromLighthouse = (
     Welcome
@@ -85,6 +86,7 @@ KINDS: dict[int, type[Message]] = {
     12: StoreRequest,
     13: Drain,
     14: Diagnosis,
+    15: Vitals,
     32: Welcome,
     33: Rejected,
     34: Rejoin,

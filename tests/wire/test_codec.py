@@ -468,7 +468,7 @@ def test_every_field_has_its_bounds():
             "run": None,
             "health": None,
         },  # all that may be missing in a frame
-        Heartbeat: {"stops": StopScope.NONE, "compute_us": 0, "nonfinite_steps": 0},
+        Heartbeat: {"stops": StopScope.NONE},
         MemberView: {"stop_reason": "", "compute_s": None, "straggler": None, "quarantine": None},
         NoticeBatch: {"regroup": None, "asked_at": 0.0},
         Participant: {"can_stand": False, "stops": StopScope.NONE, "stop_reason": "", "report": None},

@@ -52,6 +52,7 @@ def test_numbers_on_the_wire_are_never_given_away():
         12: "StoreRequest",
         13: "Drain",
         14: "Diagnosis",
+        15: "Vitals",
         32: "Welcome",
         33: "Rejected",
         34: "Rejoin",

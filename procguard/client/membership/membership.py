@@ -253,7 +253,7 @@ class Membership:
             self.status.write(phase=phase, progress=progress, step=step, stops=stops)
 
     def update_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
-        """Set the ``Heartbeat`` fields of the same names."""
+        """Set the ``Vitals`` fields of the same names."""
         self.status.write_vitals(compute_us, nonfinite_steps)
 
     def bound_progress(self, timeout_s: float) -> None:

@@ -142,7 +142,7 @@ class SharedStatus:
         return Status(words[_PHASE], words[_PROGRESS], words[_STEP], words[_STOPS])
 
     def write_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
-        """Store the ``Heartbeat`` fields of the same names."""
+        """Store the ``Vitals`` fields of the same names."""
         self._words[_COMPUTE_US], self._words[_NONFINITE_STEPS] = compute_us, nonfinite_steps
 
     def read_vitals(self) -> tuple[int, int]:

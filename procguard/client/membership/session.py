@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis
+from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis, Vitals
 from procguard.wire.listener_messages import (
     ExcludedFromQuorum,
     FromTrainer,
@@ -80,6 +80,9 @@ RENEWALS_PER_LEASE = 8
 """So often the standing lease is renewed while it lasts."""
 NOTICES_TIMEOUT_S = 10.0
 """... but when nothing that is published comes for so long, both are made anew all the same."""
+VITALS_INTERVAL_S = 3.0
+VITALS_CHANGE, VITALS_CHANGE_US = 0.05, 500
+"""A compute time is reported early if it has changed by more than both."""
 EVER_SINCE = Incarnation(0, 0)
 ASKED_TO_END = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
 """How operators, schedulers, Ctrl-C and the end of a terminal ask a program to end. Where SIGKILL follows,
@@ -171,6 +174,8 @@ class Session:
         self._refusal = ""
         self._final: Obituary | Leave | None = None
         self._trainer = TrainerStatus()
+        self._vitals: Vitals | None = None
+        self._vitals_due_at = 0.0
         self._effects: list[Effect] = []
         self._reactions: dict[type, Callable[[Any, float], None]] = {
             Joining: self._joining,
@@ -272,13 +277,22 @@ class Session:
             seen.progress,
             seen.step,
             seen.stops,
-            seen.compute_us,
-            seen.nonfinite_steps,
         )
         self._effects.append(ToLighthouse(beat, self._beats_one_way))
         # Each way in turn, so that a lost packet in one of them does not silence us; an answer can only
         # come by the first.
         self._beats_one_way = not self._beats_one_way
+        if seen.compute_us or seen.nonfinite_steps or self._vitals is not None:
+            self._send_vitals(Vitals(hello.token, seen.compute_us, seen.nonfinite_steps), now)
+
+    def _send_vitals(self, vitals: Vitals, now: float) -> None:
+        last = self._vitals
+        if last is not None and now < self._vitals_due_at and vitals.nonfinite_steps == last.nonfinite_steps:
+            change_us = abs(vitals.compute_us - last.compute_us)
+            if change_us <= max(VITALS_CHANGE_US, VITALS_CHANGE * last.compute_us):
+                return
+        self._vitals, self._vitals_due_at = vitals, now + VITALS_INTERVAL_S
+        self._effects.append(ToLighthouse(vitals))
 
     def _retry(self, now: float) -> None:
         if self._final is not None:

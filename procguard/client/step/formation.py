@@ -14,6 +14,7 @@ from procguard.client.step.heal_plan import RecoveryPlan
 from procguard.client.step.machine import Round, StepMachine
 from procguard.client.step.process_group import ProcessGroup
 from procguard.client.step.recorder import StepRecorder, failure_of
+from procguard.client.step.restart import check_restart
 from procguard.client.step.train_state import Phases, TrainState
 from procguard.errors import (
     CheckpointError,
@@ -104,6 +105,7 @@ class Formation:
             if self._is_quarantined(quorum):
                 self._machine.adopt_trial(this, quorum)
                 return
+            check_restart(quorum)
             if not self._abort.install(quorum):
                 _log.info("A member of quorum %s failed or left; requesting a new quorum", quorum.quorum_id)
             elif self._configure(this, quorum, plan := self._plan(this, quorum)):

@@ -80,10 +80,14 @@ def _without_members(job: Job) -> Assessment:
     last = [member for member in ended if member.health.quarantine is None] or ended
     if not last and job.health.state is HealthState.STALLED:
         return Assessment(HealthState.STALLED, "no replica is running; the last one failed")
-    if not last or last[-1].state is MemberState.LEFT:
+    if not last or last[-1].state is MemberState.LEFT or _is_latecomer(job, last[-1]):
         return Assessment(HealthState.FINISHED, f"all replicas have left, at step {step}")
     reason = f"no replica is running; the last one, {last[-1].replica_id}, failed: {last[-1].cause}"
     return Assessment(HealthState.STALLED, reason)
+
+
+def _is_latecomer(job: Job, member: Member) -> bool:
+    return not member.step and job.health.restarts.has_finished
 
 
 def _failing(job: Job) -> str:

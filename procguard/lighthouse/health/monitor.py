@@ -29,7 +29,7 @@ from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
 from procguard.lighthouse.quorum.rules import Waiting
 from procguard.lighthouse.timers import Timer, Timers
-from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis
+from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis, Vitals
 from procguard.wire.messages import (
     Directive,
     Excluded,
@@ -136,6 +136,9 @@ class HealthMonitor:
         reports = [
             job.members[participant.replica_id].health.report is not None for participant in participants
         ]
+        names, step = [each.replica_id for each in participants], max([each.step for each in participants])
+        if (restart := job.health.restarts.assess(names, step)).lost_step:
+            return Directive(lost_step=restart.lost_step, is_late=restart.is_late)
         if not all(reports):
             return Directive() if any(reports) else None
         batches = job.health.batches
@@ -145,6 +148,14 @@ class HealthMonitor:
         """Record a quorum. Call it before the members' answers are replaced."""
         health, last = job.health, job.health.quorum
         step = max([participant.step for participant in quorum.participants])
+        if quorum.directive is not None and quorum.directive.lost_step:
+            lost_step, is_late = quorum.directive.lost_step, quorum.directive.is_late
+            what = "finished at" if is_late else "had reached"
+            text = f"Job {job.job_id} {what} step {lost_step}, but its new quorum starts from step 0"
+            self._outbox.log(text, job.job_id, level=logging.WARNING)
+            if is_late:
+                return  # they exit; replicas of earlier releases train, and are tracked from step 1
+        health.restarts.formed(step)
         has_failed = last is not None and any(
             each.gave_up_step and each.step == step and job.members[each.replica_id].answer is last
             for each in quorum.participants
@@ -317,6 +328,11 @@ class HealthMonitor:
         if member is not None and member.health.report is not None:
             for slot in busy_ranks(member)[:1]:
                 self._outbox.send(slot.listener_peer, Diagnose(STACK_REQUEST, ()))
+
+    def vitals(self, peer: bytes, vitals: Vitals, now: float) -> None:
+        """Handle ``Vitals``."""
+        if (slot := self._members.by_token.get(vitals.token)) is not None:
+            slot.compute_us, slot.nonfinite_steps = vitals.compute_us, vitals.nonfinite_steps
 
     def diagnosed(self, peer: bytes, diagnosis: Diagnosis, now: float) -> None:
         """Handle ``Diagnosis``."""

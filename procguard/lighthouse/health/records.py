@@ -10,6 +10,7 @@ from typing import NamedTuple
 from procguard.lighthouse.health.attribution import Blame, Link
 from procguard.lighthouse.health.batches import Batches
 from procguard.lighthouse.health.progress import History, Progress
+from procguard.lighthouse.health.restarts import Restarts
 from procguard.wire.messages import Participant, Quorum, StepReport, clipped
 from procguard.wire.snapshot_messages import (
     HealthIncidentKind,
@@ -110,6 +111,7 @@ class JobHealth:
     progress: Progress = field(default_factory=Progress)
     history: History = field(default_factory=History)
     batches: Batches = field(default_factory=Batches)
+    restarts: Restarts = field(default_factory=Restarts)
     state: HealthState = HealthState.STARTING
     state_since: float | None = None
     checked_at: float | None = None
