@@ -19,12 +19,14 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from random import Random
 from typing import Any, NamedTuple
 
 import click
 
 from sim.crowd import graveyard
 from sim.fleet import run
+from sim.gray import Ailment
 from sim.invariants import Violation
 from sim.rounds import violations as violations_of_rounds
 from sim.schedule import (
@@ -39,6 +41,7 @@ from sim.schedule import (
     out_of_reach,
     schedule_of,
     undisturbed,
+    with_gray,
 )
 
 SCHEDULES_MAX = 200
@@ -69,6 +72,10 @@ def _mass_death() -> list[Violation]:
 
 def _one_hangs() -> list[Violation]:
     return run(one_hangs()).violations
+
+
+def _gray(ailment: Ailment) -> list[Violation]:
+    return run(with_gray(undisturbed(4), ailment, Random(1))).violations
 
 
 def _extra_collective() -> list[Violation]:
@@ -636,6 +643,41 @@ MUTANTS = (
         "False",
         _gentle,
     ),
+    Mutant(
+        "a replica that fails every step is never quarantined",
+        "lighthouse.health.review:Review._failed_step",
+        "record.score += 1",
+        "pass",
+        partial(_gray, Ailment.ERROR),
+    ),
+    Mutant(
+        "a late replica is not recognized",
+        "lighthouse.health.attribution:attribute",
+        "or late(reports)",
+        "",
+        partial(_gray, Ailment.LATE),
+    ),
+    Mutant(
+        "failed probes are ignored",
+        "lighthouse.health.attribution:attribute",
+        "_unreachable(failed_probes,",
+        "_unreachable((),",
+        partial(_gray, Ailment.CUT),
+    ),
+    Mutant(
+        "a replica is blamed for a collective that its peer broke",
+        "client.step.recorder:failure_of",
+        "is_reported and not isinstance(error, CollectiveError)",
+        "not is_reported",
+        partial(_gray, Ailment.ERROR),
+    ),
+    Mutant(
+        "a bad batch is blamed on its replica",
+        "lighthouse.health.batches:Batches.review",
+        "elif batch is None or not can_rotate:",
+        "elif True:",
+        partial(_gray, Ailment.BAD_BATCH),
+    ),
 )
 
 
@@ -689,6 +731,7 @@ def hunt(name: str) -> Caught:
             _newcomers,
             _groups,
             _groups_stop,
+            *[partial(_gray, ailment) for ailment in Ailment],
             graveyard,
             _rounds,
         ]

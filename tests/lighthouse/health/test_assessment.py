@@ -1,0 +1,126 @@
+"""A job's health state, goodput and history follow its committed steps."""
+
+from __future__ import annotations
+
+import pytest
+
+from procguard.lighthouse.health.progress import HISTORY_MAX, History
+from procguard.wire.codec import decode, encode
+from procguard.wire.messages import Phase
+from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
+from tests.lighthouse.health.training_job import TrainingJob
+
+
+def test_a_job_starts_trains_and_finishes():
+    job = TrainingJob()
+    job.advance(30.0)
+    assert (job.health.state, job.health.goodput) == (HealthState.STARTING, None)
+    job.commit(6)
+    assert (job.health.state, job.health.step, job.health.goodput) == (HealthState.TRAINING, 6, 1.0)
+    assert job.health.step_s == pytest.approx(1.0)
+    for name in "abcd":
+        job.leave(name, step=7)
+    job.advance(30.0)
+    assert (job.health.state, job.health.step, job.health.goodput) == (HealthState.FINISHED, 7, 1.0)
+    assert job.events() == []
+
+
+def test_a_stall_names_the_replica_that_is_waited_for_and_lowers_goodput():
+    job = TrainingJob()
+    job.commit(10, seconds=0.5)
+    job.set_phase("abd", Phase.COLLECTIVE)
+    job.advance(45.0)
+    job.answer_probes(stack="File train.py, line 7")
+    health = job.health
+    assert (health.state, health.waited_for, health.stack) == (
+        HealthState.STALLED,
+        ("c",),
+        "File train.py, line 7",
+    )
+    assert health.goodput == pytest.approx(0.1)
+    assert job.job().cost.training_ratio == pytest.approx(0.1)
+    snapshot = job.core.snapshot("", job.now)
+    assert decode(encode(snapshot)) == snapshot
+
+    job.commit(2, seconds=0.5)
+    (stall,) = job.health.incidents
+    assert (stall.kind, stall.replica_id, stall.step) == (HealthIncidentKind.STALL, "c", 10)
+    assert stall.duration_s == pytest.approx(45.5, abs=0.6)
+    assert job.health.stall_after_s == 10.0
+    assert [event["state"] for event in job.events()] == ["stalled", "training"]
+    assert sum(sample.steps for sample in job.health.history) >= 10
+
+
+def test_the_threshold_follows_the_step_time_and_recurring_checkpoints():
+    job = TrainingJob("ab")
+    job.commit(6, seconds=3.0)
+    assert job.health.stall_after_s == pytest.approx(30.0)
+    job.commit(2, seconds=25.0)
+    assert job.health.stall_after_s == pytest.approx(50.0)
+
+
+def test_a_declared_pause_is_not_a_stall():
+    job = TrainingJob("ab")
+    job.commit(6)
+    job.set_phase("a", Phase.PAUSED)
+    job.advance(60.0)
+    assert job.health.state is HealthState.PAUSED
+    job.set_phase("a", Phase.COMPUTE)
+    job.commit()
+    assert (job.health.state, job.health.goodput, job.health.incidents) == (HealthState.TRAINING, 1.0, ())
+
+
+def test_a_missing_replica_degrades_the_job_until_it_is_replaced():
+    job = TrainingJob()
+    job.commit(10)
+    job.kill("d")
+    job.request(*"abc")
+    job.await_quorum()
+    job.commit(10)
+    assert job.health.state is HealthState.DEGRADED
+    assert job.health.goodput == pytest.approx(70 / 80)
+    job.join("e")
+    job.request("e")
+    job.commit(2)
+    assert job.health.state is HealthState.TRAINING
+    assert [event["event"] for event in job.events()] == [
+        "replica_failed",
+        "health_changed",
+        "health_changed",
+    ]
+
+
+def test_a_job_whose_replicas_have_all_failed_is_stalled_not_finished():
+    job = TrainingJob("ab")
+    job.commit(2)
+    job.kill("a", "b")
+    assert job.health.state is HealthState.STALLED
+
+
+def test_a_restarted_lighthouse_does_not_count_old_steps_as_commits():
+    job = TrainingJob("ab", stall_timeout_s=5.0)
+    job.commit(3)
+    job.restart()
+    job.advance(6.0)
+    assert (job.health.state, job.health.step, job.health.commit_age_s) == (HealthState.STALLED, 3, None)
+
+
+def test_slow_healing_is_neither_a_stall_nor_cut_off_by_the_join_timeout():
+    job = TrainingJob()
+    job.commit(6)
+    job.set_phase("d", Phase.HEAL)
+    job.request(*"abc", failed=True)
+    for _ in range(70):
+        job.trainer("d").progress += 1
+        job.advance(1.0)
+    assert (job.health.state, job.answer("a")) == (HealthState.DEGRADED, None)
+
+
+def test_the_history_is_bounded_and_loses_no_steps():
+    history = History()
+    for second in range(5000):
+        history.sample(3 * second, 4, 0.3, float(second))
+    samples = history.view(5000.0)
+    assert len(samples) < HISTORY_MAX
+    assert {sample.steps / sample.duration_s for sample in samples} == {3.0}
+    assert sum(sample.duration_s for sample in samples) > 4900

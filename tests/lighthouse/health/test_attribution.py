@@ -1,0 +1,98 @@
+"""The smallest set of replicas that explains a failed step, and stragglers."""
+
+from __future__ import annotations
+
+from itertools import combinations
+from random import Random
+
+import pytest
+
+from procguard.lighthouse.health.attribution import Fault, attribute, smallest_cover
+from procguard.lighthouse.health.probes import reliable
+from procguard.lighthouse.health.stragglers import find_stragglers, worth_evicting
+from procguard.wire.messages import Failure, StepReport
+
+PEER, LOCAL, HEAL = (StepReport(failure=kind) for kind in (Failure.PEER, Failure.LOCAL, Failure.HEAL))
+WAITED = StepReport(failure=Failure.TIMEOUT, compute_s=1.0, timeout_s=60.0)
+
+
+def faults(links=(), up_to_date="abcd", others=PEER, **reports):
+    blamed = attribute({name: reports.get(name, others) for name in "abcd"}, "abcd", links, up_to_date)
+    return {name: blame.fault for name, blame in blamed.items()}
+
+
+def test_a_local_error_explains_everything_else():
+    assert faults([("a", "c")], b=LOCAL, c=HEAL, d=WAITED) == {"b": Fault.ERROR}
+
+
+@pytest.mark.parametrize("report", [PEER, LOCAL, WAITED, HEAL])
+def test_no_replica_is_blamed_if_all_fail_alike(report):
+    assert faults(others=report) == {}
+
+
+@pytest.mark.parametrize("victim", "abcd")
+@pytest.mark.parametrize("direction", ["out", "in", "both"])
+def test_a_cut_is_blamed_on_the_replica_that_is_cut_off(victim, direction):
+    out = [(victim, peer) for peer in "abcd" if peer != victim]
+    links = out * (direction != "in") + [link[::-1] for link in out] * (direction != "out")
+    assert faults(links) == {victim: Fault.UNREACHABLE}
+
+
+def test_one_bad_link_costs_one_replica_and_not_the_one_with_the_state():
+    assert faults([("a", "c")]) == {"c": Fault.UNREACHABLE}
+    assert faults([("a", "c")], up_to_date="c") == {"a": Fault.UNREACHABLE}
+
+
+def test_an_outage_of_the_whole_network_is_blamed_on_no_replica():
+    assert faults(list(combinations("abcd", 2))) == {}
+
+
+def test_a_replica_is_late_only_by_most_of_the_timeout():
+    assert faults(others=WAITED, b=PEER._replace(compute_s=70.0)) == {"b": Fault.LATE}
+    assert faults(others=WAITED, b=WAITED._replace(compute_s=20.0)) == {}
+
+
+def test_a_peer_that_does_not_respond_is_blamed_rather_than_the_reporter():
+    assert faults(d=WAITED._replace(silent_peers=("a", "unknown"))) == {"a": Fault.UNREACHABLE}
+
+
+def test_a_replica_that_cannot_heal_is_blamed():
+    assert faults(others=StepReport(), c=HEAL) == {"c": Fault.CANNOT_HEAL}
+
+
+def test_the_cover_is_as_small_as_any_other():
+    random, names = Random(1), "abcdefg"
+    for _ in range(100):
+        links = random.sample(list(combinations(names, 2)), random.randint(1, 8))
+        subsets = [{name for bit, name in enumerate(names) if mask >> bit & 1} for mask in range(128)]
+        covers = [subset for subset in subsets if all(subset & set(link) for link in links)]
+        cover = set(smallest_cover(links, names))
+        assert cover in covers
+        assert len(cover) == min(map(len, covers))
+
+
+def test_in_a_large_job_the_cover_names_the_replicas_that_are_cut_off():
+    names = [f"r{number}" for number in range(100)]
+    links = [
+        (names[victim], names[victim + offset]) for victim in (10, 50) for offset in range(-4, 5) if offset
+    ]
+    assert set(smallest_cover(links, names)) == {"r10", "r50"}
+
+
+def test_a_lone_one_way_failure_must_repeat():
+    lone = frozenset({("a", "b")})
+    assert reliable(lone, frozenset()) == frozenset()
+    assert reliable(lone, lone) == lone
+
+
+def test_a_straggler_has_a_factor_and_a_cost():
+    assert find_stragglers({"a": 1.0, "b": 1.1, "c": 1.5, "d": 1.0}, step_s=2.0) == {"c": (1.5, 0.25)}
+    assert find_stragglers({"a": 0.0001, "b": 0.0009}, step_s=0.001) == {}
+
+
+@pytest.mark.parametrize(
+    ("slow_s", "step_s", "evictable", "evicted"),
+    [(10.0, 10.0, 2, ["d"]), (1.4, 1.4, 2, []), (3.0, 30.0, 2, []), (10.0, 10.0, 0, [])],
+)
+def test_a_straggler_is_only_worth_evicting_if_the_job_gets_faster(slow_s, step_s, evictable, evicted):
+    assert worth_evicting({"a": 1.0, "b": 1.0, "c": 1.0, "d": slow_s}, "d", step_s, evictable) == evicted

@@ -1,0 +1,202 @@
+"""Which replicas are quarantined, when they come back, and what quarantine never does."""
+
+from __future__ import annotations
+
+import pytest
+
+from procguard.wire.diagnosis_messages import Abort
+from procguard.wire.messages import Failure, Phase
+from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
+from tests.lighthouse.health.training_job import ERROR, PEER, TrainingJob
+
+
+@pytest.fixture
+def job():
+    job = TrainingJob()
+    job.commit(2)
+    return job
+
+
+def test_a_replica_is_quarantined_after_three_failed_steps(job):
+    job.fail(2, b=ERROR)
+    assert job.members == "abcd"
+    job.fail(b=ERROR)
+    job.commit()
+    assert (job.members, job.quarantined(), job.health.failed_steps) == ("acd", "b", 3)
+    assert job.health.state is HealthState.DEGRADED
+    assert "ECC" in job.member("b").quarantine.reason
+
+
+def test_occasional_errors_are_forgiven_and_frequent_ones_are_not(job):
+    for _ in range(5):
+        job.fail(b=ERROR)
+        job.commit(4, seconds=0.1)
+    assert job.quarantined() == ""
+    for _ in range(4):
+        job.fail(b=ERROR)
+        job.commit(seconds=0.1)
+    assert job.quarantined() == "b"
+
+
+def test_quarantine_can_be_disabled():
+    job = TrainingJob(quarantine_after=0)
+    job.fail(5, b=ERROR)
+    assert job.members == "abcd"
+
+
+def test_a_replica_is_readmitted_after_clean_trial_steps_and_a_probe(job):
+    job.fail(3, b=ERROR)
+    job.commit()
+    for _ in range(3):
+        assert job.trial("b").is_trial
+    job.answer_probes(lambda source, target: target == "b")
+    assert job.member("b").quarantine.strikes == 2
+    for _ in range(5):
+        job.trial("b")
+    job.answer_probes()
+    job.request("b")
+    job.commit()
+    assert job.members == "abcd"
+    job.fail(2, b=ERROR)
+    assert job.member("b").quarantine.strikes == 3
+    events = [event["event"] for event in job.events() if event["replica_id"] == "b"]
+    assert events == ["replica_quarantined", "replica_readmitted", "replica_quarantined"]
+
+
+@pytest.mark.parametrize("others_commit", [True, False])
+def test_a_replica_that_keeps_failing_must_exit_once_the_job_is_past_its_state(others_commit):
+    job = TrainingJob(quarantine_probes=2)
+    job.commit()
+    job.fail(3, b=ERROR)
+    job.commit(others_commit)
+    exits = [job.trial("b", **ERROR).directive.must_exit for _ in range(10)]
+    assert not any(exits[:4])
+    assert exits[-1] is others_commit
+
+
+def test_the_job_never_shrinks_below_min_replicas():
+    job = TrainingJob(min_replicas=3)
+    job.fail(6, a=ERROR, b=ERROR)
+    assert len(job.members) == 3
+    job.kill("d")
+    assert job.quarantined() == ""
+
+
+def test_the_only_up_to_date_replica_is_not_quarantined():
+    job = TrainingJob("a", min_replicas=1)
+    job.commit(5)
+    job.join("b", "c")
+    job.request("b", "c")
+    job.commit()
+    for name in "bc":
+        job.trainer(name).step = 0
+    job.fail(6, a=ERROR)
+    assert job.members == "abc"
+
+
+def test_a_quarantined_replica_returns_if_the_others_lose_their_state():
+    job = TrainingJob("abc")
+    job.commit(5)
+    job.fail(3, c=ERROR)
+    job.kill("a")
+    job.join("a")
+    job.kill("b")
+    job.join("b")
+    job.request("a", "b", "c")
+    job.await_quorum()
+    assert [participant.step for participant in job.quorum.participants] == [0, 0, 5]
+
+
+def test_if_all_fail_alike_none_is_evicted_and_the_job_backs_off(job):
+    job.fail(3, others=ERROR)
+    began_at = job.now
+    job.fail(8, others=ERROR)
+    assert job.members == "abcd"
+    assert job.now - began_at > 3.0
+    assert "ECC" in job.health.reason
+
+
+def test_a_replica_of_an_earlier_release_is_never_quarantined(job):
+    for _ in range(5):
+        job.request(*"abc", failed=True, **PEER)
+        job.ask("d", commit_failures=1)
+        job.await_quorum()
+    assert job.members == "abcd"
+
+
+@pytest.mark.parametrize("victim_commits", [False, True])
+def test_a_cut_aborts_the_blocked_step_and_quarantines_its_victim(job, victim_commits):
+    job.trainer("a").step += victim_commits
+    job.set_phase("abcd", Phase.COLLECTIVE)
+    job.advance(1.0)
+    job.answer_probes(lambda source, target: "a" in (source, target))
+    assert {job.expect(name, Abort).quorum_id for name in "abcd"} == {job.quorum.quorum_id}
+    job.fail()
+    assert job.members == "bcd"
+
+
+def test_a_probe_that_one_rank_does_not_answer_is_inconclusive(job):
+    job.set_phase("abcd", Phase.COLLECTIVE)
+    for _ in range(10):
+        job.advance(1.0)
+        job.trainer("d").inbox.clear()
+        job.answer_probes(lambda source, target: "d" in (source, target))
+    job.expect_nothing("a", Abort)
+
+
+def test_a_replica_that_misses_the_join_timeout_in_every_step_is_quarantined(job):
+    for _ in range(3):
+        missed = job.quorum
+        job.request(*"abc", failed=True, failure=Failure.TIMEOUT, compute_s=1.0, timeout_s=60.0)
+        job.advance(61.0)
+        job.await_quorum()
+        job.commit(8, seconds=0.1)
+        current, job.quorum = job.quorum, missed
+        job.request("d", failed=True, compute_s=130.0, **PEER)
+        job.quorum = current
+        job.commit(seconds=0.1)
+    assert job.quarantined() == "d"
+
+
+def fail_on_batches(job, is_bad):
+    """Run one attempt in which each replica takes the batch that the quorum's rotation gives it."""
+    shift, reports = job.quorum.directive.batch_shift, {}
+    for index, name in enumerate(job.members):
+        batch = (index + shift) % len(job.members)
+        reports[name] = {"batch": batch, **({"samples": "7, 9", **ERROR} if is_bad(name, batch) else PEER)}
+    job.fail(**reports)
+
+
+@pytest.mark.parametrize("bad", [{1}, {0, 1}, {1, 2, 3}])
+def test_a_failure_that_follows_the_batch_names_the_samples_and_quarantines_none(job, bad):
+    for _ in range(8):
+        fail_on_batches(job, lambda name, batch: batch in bad)
+    assert job.members == "abcd"
+    assert {batch.number for batch in job.quorum.directive.bad_batches if batch.is_certain} == bad
+    assert job.health.incidents[0].kind is HealthIncidentKind.BAD_BATCH
+    assert "7, 9" in job.health.reason
+
+
+def test_a_failure_that_follows_the_replica_quarantines_it(job):
+    for _ in range(3):
+        fail_on_batches(job, lambda name, batch: name == "b")
+    assert (job.members, job.quorum.directive.bad_batches) == ("acd", ())
+
+
+@pytest.mark.parametrize(("nonfinite", "quarantined"), [("c", "c"), ("abcd", "")])
+def test_repeated_nonfinite_gradients_quarantine_a_replica_unless_all_have_them(job, nonfinite, quarantined):
+    for name in nonfinite:
+        job.vitals(name, nonfinite_steps=3)
+    job.commit()
+    assert job.quarantined() == quarantined
+
+
+@pytest.mark.parametrize("evicts", [False, True])
+def test_a_straggler_is_shown_and_only_evicted_on_request(evicts):
+    job = TrainingJob(evict_stragglers=evicts)
+    for name in "abcd":
+        job.vitals(name, compute_s=0.2 if name == "c" else 0.02)
+    job.commit(5, seconds=0.2)
+    assert job.member("c").straggler == pytest.approx((10.0, 0.9))
+    job.commit(35, seconds=0.2)
+    assert job.quarantined() == "c" * evicts

@@ -1,0 +1,32 @@
+"""Each gray failure ends with its culprit in quarantine, and the invariants catch code that gets it wrong."""
+
+from __future__ import annotations
+
+import multiprocessing
+from dataclasses import replace
+from random import Random
+
+import pytest
+
+from sim.fleet import run
+from sim.gray import HARMLESS, Ailment
+from sim.mutants import hunt
+from sim.schedule import undisturbed, with_gray
+
+
+@pytest.mark.parametrize("ailment", Ailment, ids=lambda ailment: ailment.name.lower())
+def test_only_the_culprit_is_quarantined_and_all_train_again_afterward(ailment):
+    ranks = 2 if ailment in (Ailment.ERROR, Ailment.CUT) else 1
+    schedule = with_gray(replace(undisturbed(3), ranks=ranks, length_s=0.0), ailment, Random(ailment.name))
+    trace = []
+    assert run(schedule, trace.append).violations == []
+    quarantined = {line.split()[2] for line in trace if " is quarantined: " in line}
+    assert len(quarantined) == (ailment not in HARMLESS)
+    assert quarantined <= set(schedule.gray.culprits)
+
+
+def test_each_invariant_catches_a_mutant():
+    mutants = ["failed probes are ignored", "a bad batch is blamed on its replica"]
+    with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
+        caught = [each.invariant for each in pool.imap(hunt, mutants)]
+    assert caught == ["majority-commits", "fair-quarantine"]
