@@ -25,6 +25,13 @@ PURE = {
     "adapters.torch.batch_order",
     "adapters.torchelastic.parameters",
     "agent.core",
+    "lighthouse.rendezvous.notes",
+    "agent.hook.locations",
+    "agent.diagnosis.evidence",
+    "agent.diagnosis.root_cause",
+    "agent.replicas.core",
+    "agent.replicas.layout",
+    "agent.warm.plan",
     "agent.endpoints",
     "agent.environment",
     "agent.failures",
@@ -76,6 +83,7 @@ PURE = {
     "lighthouse.admission",
     "lighthouse.core",
     "lighthouse.events",
+    "lighthouse.health",
     "lighthouse.ids",
     "lighthouse.incidents.incident",
     "lighthouse.incidents.log",
@@ -175,9 +183,13 @@ class WithoutTypeChecking(ast.NodeTransformer):
         return node.orelse if ast.unparse(node.test).endswith("TYPE_CHECKING") else self.generic_visit(node)
 
 
-@pytest.mark.parametrize("module", sorted(PURE))
+@pytest.mark.parametrize("module", [name for name in MODULES if lies_in(name, PURE)])
 def test_pure_modules_do_no_io(module):
     assert violations(MODULES[module].read_text(encoding="utf-8"), module) == []
+
+
+def test_pure_modules_exist():
+    assert [name for name in PURE if not any(lies_in(module, [name]) for module in MODULES)] == []
 
 
 @pytest.mark.parametrize(

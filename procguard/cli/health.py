@@ -49,7 +49,9 @@ def member_problems(job: JobView) -> Iterator[str]:
             continue
         if quarantine := member.quarantine:
             retry_in_s = quarantine.retry_in_s
-            outlook = "it will exit" if retry_in_s is None else f"next probe in {span(retry_in_s)}"
+            outlook = f"next probe in {span(retry_in_s)}" if retry_in_s else "being probed"
+            if retry_in_s is None:
+                outlook = "it will exit"
             yield f"{member.replica_id} is quarantined ({outlook}): {quarantine.reason}"
         elif straggler := member.straggler:
             yield (

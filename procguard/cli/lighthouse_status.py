@@ -121,7 +121,9 @@ def _job_lines(job: JobView) -> Iterator[str]:
         yield f"Job {job.job_id}: {alive} nodes alive"
         yield from _run_lines(job.run)
     else:
-        yield f"Job {job.job_id}: {alive} replicas alive, a quorum needs {job.min_replicas}"
+        count = sum(health.member_state(member) == "quarantined" for member in job.members)
+        quarantined = f" ({count} quarantined)" if count else ""
+        yield f"Job {job.job_id}: {alive} replicas alive{quarantined}, a quorum needs {job.min_replicas}"
         if job.health:
             yield f"{_HEALTH}{health.headline(job.health)}"
             yield f"  Progress: {health.progress(job.health)}"

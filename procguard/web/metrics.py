@@ -134,7 +134,7 @@ def _cost_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
 
 def _health_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
     states = _gauge("job_health", "1 for the current health state of the job.", "job_id", "state")
-    metrics = {
+    metrics: dict[str, GaugeMetricFamily | CounterMetricFamily] = {
         "step": _gauge("job_step", "Number of committed steps.", "job_id"),
         "commit_age_s": _gauge("job_last_commit_age_seconds", "Time since the last commit.", "job_id"),
         "step_s": _gauge("job_step_seconds", "Typical time per step.", "job_id"),

@@ -2,16 +2,40 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+
 import pytest
 
 from procguard.admin.query import as_json
 from procguard.wire.snapshot_messages import Snapshot
 from tests.cli.incident_views import stalled_job
+from tests.lighthouse.running import Lighthouse, free_ports
 from tests.lighthouse.scenario import SETTINGS
 from tests.web import browser as browsers
 from tests.web.fake_site import FakePageGuard, fake_site
 
 MARKUP = "<img src=x> CUDA error"
+TRAINER = """
+import os, time
+import numpy as np
+from procguard.adapters.collective import RingProcessGroup
+from procguard.client import Manager
+
+def load_batch():
+    time.sleep(0.05)
+    while os.path.exists("hang-" + os.environ["REPLICA_ID"]):
+        time.sleep(0.05)
+    return np.ones(4)
+
+manager = Manager(RingProcessGroup(), lambda state: None, dict, 2)
+while True:
+    manager.start_quorum()
+    manager.allreduce(load_batch()).wait()
+    manager.should_commit()
+"""
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1440, "light"), (360, "dark")])
@@ -38,4 +62,29 @@ def test_plots_conditions_and_stack_of_a_stalled_job(browser, width, scheme):
         assert page.evaluate("document.documentElement.scrollWidth") <= width
         found = Axe().run(page).response["violations"]
         assert [one["id"] for one in found if one["impact"] in ("serious", "critical")] == []
+        assert page.complaints == []
+
+
+def test_a_real_job_with_a_hung_replica_is_shown_as_stalled(browser, tmp_path):
+    (tmp_path / "train.py").write_text(TRAINER)
+    port = free_ports()
+    flags = ("--port=0", f"--http-port={port}", "--stall-timeout-ms=2000", "--heartbeat-timeout-ms=5000")
+    with Lighthouse(*flags).listening() as lighthouse, browsers.page(browser) as page, ExitStack() as stack:
+        lighthouse.error_line("Web: ")
+        for name in "ab":
+            environment = {"PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{lighthouse.port}", "REPLICA_ID": name}
+            trainer = subprocess.Popen(
+                [sys.executable, "train.py"], cwd=tmp_path, env=os.environ | environment
+            )
+            stack.enter_context(trainer)
+            stack.callback(trainer.kill)
+        page.goto(f"http://127.0.0.1:{port}/")
+        page.locator(".jobs").filter(has_text="training for").wait_for()
+        (tmp_path / "hang-b").touch()
+        page.get_by_role("heading", level=1).filter(has_text="is stalled").wait_for()
+        page.locator(".stack").filter(has_text="Stack of b").filter(has_text="load_batch").wait_for()
+        assert page.locator("h1 .dot.bad").count() == 1
+        assert "goodput 100.0" not in page.locator(".jobs").inner_text()
+        (tmp_path / "hang-b").unlink()
+        page.locator(".jobs").filter(has_text="training for").wait_for()
         assert page.complaints == []
