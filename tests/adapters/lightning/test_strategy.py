@@ -564,3 +564,30 @@ def test_only_a_validation_gathers(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="all_gather"):
         trainer(tmp_path, max_steps=1).fit(Contrastive(), batches(), batches())
     assert validated == [True, True]
+
+
+@pytest.mark.parametrize("streams", [False, True])
+def test_epochs_of_a_fixed_global_batch_end_with_the_data(tmp_path, streams):
+    datasets = pytest.importorskip("datasets")
+    committed, attempt = [], []
+
+    class Fixed(Validated):
+        def training_step(self, batch, batch_idx):
+            manager = self.trainer.strategy.manager
+            attempt.append(batch["x"].tolist())
+            if manager.steps_begun() % 3 == 0:
+                manager.report_error(RuntimeError("injected"))
+            return self.layer(batch["x"][:, None] / SAMPLES).square().mean()
+
+        def on_train_batch_end(self, *args):
+            committed.extend(attempt[-2] + attempt[-1])
+
+    data = datasets.Dataset.from_dict({"x": range(SAMPLES)})
+    loader = DataLoader(data.to_iterable_dataset(3) if streams else data, 3)
+    options = {"logger": False, "enable_checkpointing": False, "num_sanity_val_steps": 0}
+    module, strategy = Fixed(), ProcGuardStrategy(global_batch_size=6)
+    lightning.Trainer(strategy=strategy, accelerator="cpu", max_epochs=2, **options).fit(
+        module, loader, batches()
+    )
+    assert Counter(committed[: 2 * SAMPLES]) == dict.fromkeys(range(SAMPLES), 2)
+    assert module.validated_after == [5, 10]

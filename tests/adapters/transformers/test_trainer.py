@@ -486,3 +486,28 @@ def test_epochs_of_unknown_length_are_refused(tmp_path: Path) -> None:
     trainer._replicas = None
     with pytest.raises(UsageError, match=r"replicas=N.*max_steps"):
         trainer.train()
+
+
+@pytest.mark.parametrize("kind", ["stream", "group_by_length"])
+def test_a_fixed_global_batch_resumes_within_the_epoch(tmp_path, kind):
+    datasets = pytest.importorskip("datasets")
+    data = datasets.Dataset.from_dict({"number": range(SAMPLES), "length": range(SAMPLES)})
+    options = {"use_cpu": True, "report_to": [], "disable_tqdm": True, "remove_unused_columns": False}
+    if kind == "stream":
+        data = data.to_iterable_dataset(3)
+    else:
+        options["train_sampling_strategy"] = kind
+    seen = []
+
+    class Fixed(ProcGuardTrainer):
+        def training_step(self, model, inputs, count):
+            seen.extend(inputs["number"].tolist())
+            return super().training_step(model, {"number": inputs["number"]}, count)
+
+    for steps in (2, 5):
+        arguments = TrainingArguments(
+            str(tmp_path), max_steps=steps, per_device_train_batch_size=3, **options
+        )
+        loader = {"shuffle_buffer": 4} if kind == "stream" else None
+        Fixed(Line(), arguments, train_dataset=data, global_batch_size=6, loader=loader).train(steps == 5)
+    assert seen != sorted(seen) == [*range(SAMPLES)]
