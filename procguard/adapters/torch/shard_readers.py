@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Collection
 from concurrent.futures import BrokenExecutor, Future, ProcessPoolExecutor
 from contextlib import suppress
+from copy import copy
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
@@ -35,7 +36,7 @@ class ShardReaders:
     def __init__(self, shards: Shards, loader: DataLoader[Any]) -> None:
         self._shards, self._loader = shards, loader
         self._open: dict[Key, _OpenShard] = {}
-        self._workers: dict[int, ProcessPoolExecutor] = {}
+        self._workers: dict[int, _WorkerProcess] = {}
 
     def seek(self, epoch: int, cursor: Cursor) -> None:
         """Start reading at a cursor, and release the blocks before it."""
@@ -72,7 +73,7 @@ class ShardReaders:
         """After an error, close all shards and stop the workers. The next ``seek`` restarts them."""
         self._open.clear()
         for worker in self._workers.values():
-            worker.shutdown(wait=False, cancel_futures=True)
+            worker.kill()
         self._workers.clear()
 
     def _opened(self, epoch: int, cursor: Cursor) -> _OpenShard:
@@ -85,8 +86,8 @@ class ShardReaders:
         if number not in self._workers:
             context = loader.multiprocessing_context or multiprocessing.get_context()
             arguments = self._shards, number, loader.worker_init_fn
-            self._workers[number] = ProcessPoolExecutor(1, context, _start_worker, arguments)
-        worker = self._workers[number]
+            self._workers[number] = _WorkerProcess(context, arguments)
+        worker = self._workers[number].executor
         ahead = -(-(loader.prefetch_factor or 1) * (loader.batch_size or 1) // size)
 
         def request(block: int) -> Future[Block]:
@@ -97,7 +98,29 @@ class ShardReaders:
     def _close(self, key: Key) -> None:
         if (number := self._open.pop(key).worker) is not None:
             with suppress(BrokenExecutor):  # the next read from this worker reports it
-                self._workers[number].submit(_close_in_worker, key)
+                self._workers[number].executor.submit(_close_in_worker, key)
+
+
+class _WorkerProcess:
+    """An executor with one daemon process. A trainer that ``multiprocessing`` started would wait forever for
+    any other kind when it exits."""
+
+    def __init__(self, context: Any, arguments: tuple[Any, ...]) -> None:
+        started: list[Any] = []
+
+        def create(*args: Any, **kwargs: Any) -> Any:
+            started.append(context.Process(*args, **kwargs, daemon=True))
+            return started[-1]
+
+        daemonic = copy(context)
+        daemonic.Process = create
+        self._started = started
+        self.executor = ProcessPoolExecutor(1, daemonic, _start_worker, arguments)
+
+    def kill(self) -> None:
+        self.executor.shutdown(wait=False)
+        for process in self._started:
+            process.kill()
 
 
 class _OpenShard:
@@ -133,6 +156,7 @@ _worker = _Worker()
 
 def _start_worker(shards: Shards, number: int, worker_init_fn: Callable[[int], None] | None) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
     torch.set_num_threads(1)
     ForkingPickler.register(torch.Tensor, _reduce_tensor)
     threading.Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()

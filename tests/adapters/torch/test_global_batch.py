@@ -124,3 +124,15 @@ def test_a_batch_sampler_keeps_its_batches():
     assert [batch[:-1] for step in steps for batch in step] == [[0, 1, 2], [3], [4, 5], [3], [4, 5]]
     with pytest.raises(UsageError, match="Buckets"):
         ElasticLoader(Steps(), DataLoader(range(6), batch_sampler=Buckets()), global_batch_size=6)
+
+
+def test_a_position_saved_by_release_25e89d7_resumes_with_the_same_samples():
+    manager, descriptions = Steps(), []
+    manager.committed = 5
+    manager.require_alike = lambda text: descriptions.append(text) or (lambda: None)
+    loader = ElasticLoader(manager, DataLoader(range(20), 3, shuffle=True), seed=7, batches_per_step=2)
+    assert [batch.tolist() for batch in loader.micro_batches()] == [[4, 19, 5], [0, 12, 2]]
+    assert descriptions == [
+        "data: BatchOrder(dataset_size=20, batch_size=3, batches_per_step=2, group_rank=0, "
+        "group_world_size=1, shuffle=True, seed=7)"
+    ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import multiprocessing
 import os
 from itertools import pairwise
 from random import Random
@@ -16,7 +17,7 @@ from torch.utils.data import ChainDataset, DataLoader, IterableDataset  # noqa: 
 from procguard.adapters.torch import ElasticLoader  # noqa: E402
 from procguard.adapters.torch.stream_plan import Position, Report, StepPlan  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
-from tests.adapters.torch.lockstep import Lockstep  # noqa: E402
+from tests.adapters.torch.lockstep import DEADLINE_S, Lockstep  # noqa: E402
 
 
 class Numbers(IterableDataset):
@@ -172,6 +173,20 @@ def test_reading_resumes_after_an_error_or_a_worker_crash(tmp_path, workers):
             errors += 1
     assert errors == 1
     assert_exactly_once(steps, [100], 1)
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded.*fork")
+def test_a_trainer_started_by_multiprocessing_exits_with_open_workers():
+    def train():
+        jobs.append(job_of(Numbers([100]), workers=1))
+        jobs[0].step([0])
+
+    jobs, trainer = [], multiprocessing.get_context("fork").Process(target=train)
+    trainer.start()
+    trainer.join(DEADLINE_S)
+    code = trainer.exitcode
+    trainer.kill()
+    assert code == 0
 
 
 class Countdown:
