@@ -202,7 +202,8 @@ class BatchSchedule:
 
     def _bad_batches(self) -> dict[int, str]:
         """Return the batch numbers of this step that fail on whichever replica computes them."""
-        bad: dict[int, str] = getattr(self.manager, "bad_batches", dict)()
+        query = getattr(self.manager, "bad_batches", None)
+        bad: dict[int, str] = {} if query is None else query(suspected=self.skips_bad_batches)
         if bad and not self.skips_bad_batches:
             raise UsageError(
                 f"{'; '.join(bad.values())}. Fix or remove these samples, pass skip_bad_batches=True to "

@@ -80,10 +80,6 @@ class Bucket:
             parameter.grad = given = distributed_like(parameter, part.detach())
             self._given[index] = weakref.ref(given)
 
-    def gradient(self, index: int) -> torch.Tensor:
-        """Return the part of the bucket that holds one parameter's gradient."""
-        return self._parts[index]
-
     def operand(self) -> torch.Tensor:
         """Return the memory to reduce, once all gradients are taken."""
         assert self.flat is not None

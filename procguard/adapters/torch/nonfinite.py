@@ -69,7 +69,7 @@ class FiniteCheck:
     def judge(self, contributes: bool) -> bool:
         """Once all gradients were added, return whether to send zeros instead. May fail the step."""
         manager = self._manager
-        is_finite = not contributes or bool(torch.stack(self._sums).isfinite().all())
+        is_finite = not (contributes and self._sums) or bool(torch.stack(self._sums).isfinite().all())
         self._follows_overflow = self._was_finite is False and not is_finite
         self._was_finite = is_finite if contributes else None
         if is_finite:
@@ -85,7 +85,7 @@ class FiniteCheck:
         if not self.excludes:
             _log.warning("%s; on_nonfinite='exclude' would keep them out of the average", self._problem())
             return False
-        getattr(manager, "report_nonfinite", lambda: None)()
+        manager.report_nonfinite()
         if self._is_excluded:
             _log.warning("%s; they are excluded from the average", self._problem())
         else:

@@ -85,7 +85,9 @@ def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
         return Parallelism(0, 1)  # tensor parallelism only: all ranks need the same batch
     members = max((group.mesh_info.mesh.mesh.flatten().tolist() for group in groups), key=len)
     if len(members) > 1:
-        _require_managed("fully_shard", model, [p.sharded_param for each in groups for p in each.fsdp_params])
+        infos = [p._module_info for each in groups for p in each.fsdp_params]
+        # sharded_param is stale until the first forward pass if weights were loaded by assignment.
+        _require_managed("fully_shard", model, [getattr(each.module, each.param_name) for each in infos])
     return Parallelism(members.index(rank), len(members))
 
 

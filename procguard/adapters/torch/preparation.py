@@ -21,12 +21,12 @@ from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, 
 from procguard.adapters.torch.trainer_manager import PATIENCE, join_for_trainer, process_group_for
 from procguard.client.checkpoint.shards import is_dtensor, local
 from procguard.client.manager import Manager
-from procguard.env import parse_on_nonfinite
 from procguard.errors import UsageError
 
 DEFAULTS: dict[str, Any] = {
     "min_replica_size": 1,
     "check_state_every": 1000,
+    "on_nonfinite": "exclude",
     "state_dict": None,
     "load_state_dict": None,
 }
@@ -110,12 +110,7 @@ def prepare(
     arguments: dict[str, Any] = DEFAULTS | manager_arguments | {"rank": rank, "world_size": ranks}
     group = arguments["pg"] = arguments.get("pg") or process_group_for(device)
     group.confirms_steps = True  # no replica commits while another has gradients left to send
-    on_nonfinite = parse_on_nonfinite(
-        os.environ.get("PROCGUARD_ON_NONFINITE") or arguments.get("on_nonfinite") or "exclude"
-    )
-    arguments.pop("on_nonfinite", None)
     manager = join_for_trainer(device=device, each_its_own=["model.buffers"], **arguments)
-    vars(manager)["on_nonfinite"] = on_nonfinite
     try:
         manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
         manager.register_state_dict_fn("optimizer", optimizer.load_state_dict, optimizer.state_dict)

@@ -17,6 +17,7 @@ from procguard.adapters.torch.bucket import Bucket
 from procguard.adapters.torch.loop import share_of
 from procguard.adapters.torch.nonfinite import FiniteCheck
 from procguard.adapters.torch.running_statistics import RunningStatistics
+from procguard.client.checkpoint.shards import local
 from procguard.errors import ProcGuardError, UsageError, without_frames
 
 
@@ -161,9 +162,9 @@ class Reduction:
             if self._stream is not None and self._stream != stream:
                 stream.wait_stream(self._stream)
             self._stream = stream
+        if self._check is not None and (gradient := bucket.parameters[index].grad) is not None:
+            self._check.add(local(gradient).detach())  # cheapest here, as the copy then reads from the cache
         bucket.take(index, self._scale, gives_frozen=self.gives_frozen)
-        if self._check is not None:
-            self._check.add(bucket.gradient(index))  # while it is still in the cache
 
     def _judge(self) -> None:
         if self._check is not None and self._check.judge(bool(self._scale) and not self.gives_frozen):

@@ -59,7 +59,7 @@ class Replica:
             "num_participants": lambda: self.job.participants,
             "is_participating": lambda: self.rank is not None,
             "state_dict": lambda: {"step": self.step},
-            "bad_batches": lambda: self.job.bad,
+            "bad_batches": lambda suspected: self.job.bad,
             "finish_healing": lambda: None,
             "require_alike": lambda description: lambda: None,
         }

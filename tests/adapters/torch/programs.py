@@ -317,6 +317,24 @@ def short_run(waits_for=0, dies=False):
     return manager.current_step()
 
 
+def bad_sample(skips):
+    """Train one epoch, in which sample 9 always fails. Return the samples that counted."""
+    model = Net()
+    loader = DataLoader(range(24), 4)
+    manager, model, optimizer, loader = prepare(model, optimizer_of(model)[0], loader, skip_bad_batches=skips)
+    counted = []
+    while loader.epoch < 1:
+        optimizer.zero_grad()
+        batches = loader.micro_batches()
+        for batch in batches:
+            (loss_of(model, batch) * (torch.nan if 9 in batch else 1)).backward()
+        weight = batches.weight
+        if optimizer.step() and weight:
+            counted += batch.tolist()
+    manager.shutdown()
+    return counted
+
+
 def resumable(steps, with_loader):
     """Resume from a sharded checkpoint if there is one, train, and save."""
     model = distribute(Net(seed=int(Path("checkpoint").exists())), "fsdp")

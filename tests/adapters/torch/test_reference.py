@@ -191,6 +191,15 @@ def test_nonfinite_inputs_on_all_replicas_commit_nothing_and_spare_batch_norm(jo
     assert job.run("nonfinite_batch_norm") == [[[True, False, False, True], True, [1.0, 0.0]]]
 
 
+def test_a_batch_that_always_fails_is_named(job):
+    message = job.run("bad_sample", skips=False)[0]["rejected"]
+    assert all(part in message for part in ("8", "11", "non-finite", "skip_bad_batches"))
+
+
+def test_a_batch_that_always_fails_can_be_skipped(job):
+    assert job.run("bad_sample", skips=True) == [[*range(8), *range(12, 24)]]
+
+
 @pytest.mark.parametrize("with_loader", [True, False])
 def test_resume_from_a_sharded_checkpoint(job, with_loader):
     for steps in (2, 4):
