@@ -125,7 +125,10 @@ class ChildFailedError(AgentError):
 
     def get_first_failure(self) -> tuple[int, Any]:
         """Return the rank that failed first and its failure."""
-        return min(self.failures.items(), key=lambda item: float(item[1].timestamp))
+        return min(
+            self.failures.items(),
+            key=lambda item: (getattr(item[1], "is_secondary", False), float(item[1].timestamp)),
+        )
 
 
 class SignalException(AgentError):

@@ -13,19 +13,14 @@ def floating(buffers: Sequence[Any]) -> list[Any]:
 
 
 def is_finite(buffer: Any) -> bool:
-    """Return whether all elements are finite. One pass suffices unless their sum is not."""
-    if hasattr(buffer, "isfinite"):
+    """Return whether all elements are finite."""
+    if hasattr(buffer, "isfinite"):  # a tensor: one pass suffices unless the sum overflows
         return math.isfinite(buffer.sum()) or bool(buffer.isfinite().all())
-    import numpy as np  # the caller has it, and other trainers need not load it
-
-    with np.errstate(all="ignore"):
-        return math.isfinite(np.vdot(buffer, buffer)) or bool(np.isfinite(buffer).all())
+    return math.isfinite(buffer.max(initial=0)) and math.isfinite(buffer.min(initial=0))
 
 
 def counter_like(buffer: Any, value: int) -> Any:
     """Return a one-element float32 buffer of the same library, on the same device."""
     if hasattr(buffer, "new_full"):
         return buffer.new_full((1,), value).float()
-    import numpy as np
-
-    return np.full(1, value, np.float32)
+    return buffer.flat[:0].astype("float32").sum(keepdims=True, initial=value)
