@@ -206,7 +206,8 @@ def with_transformers(role, mode, data):
     )
     trainer.train(role == "resumed")
     assert trainer.state.global_step == scenario.manager.current_step()
-    return scenario.result(model)
+    history = trainer.state.log_history
+    return scenario.result(model) | {"losses": [each["loss"] for each in history if "loss" in each]}
 
 
 def with_accelerate(role, mode, data):

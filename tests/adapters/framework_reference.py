@@ -18,16 +18,19 @@ def sentences(indices):
     """Each starts with its index, and has between one and five tokens that count in the loss."""
     first, position = torch.as_tensor(indices)[:, None], torch.arange(6)
     tokens = (first + position * position) % SAMPLES
-    return {"input_ids": tokens, "labels": tokens.masked_fill(position > 1 + first % 5, -100)}
+    ignored = (position > 1 + first % 5) | (position == 0)  # Transformers 5.3 would count the first label
+    return {"input_ids": tokens, "labels": tokens.masked_fill(ignored, -100)}
 
 
-def train(steps):
+def train(steps, on_loss=lambda loss: None):
     """Return the weights and gradient norms after one step for each list of sample indices."""
     model, norms = language_model(), []
     optimizer, scheduler = optimizer_of(model)
     for indices in steps:
         optimizer.zero_grad()
-        model(**sentences(indices)).loss.backward()
+        loss = model(**sentences(indices)).loss
+        on_loss(loss.item())
+        loss.backward()
         norms.append(float(torch.nn.utils.clip_grad_norm_(model.parameters(), MAX_NORM)))
         optimizer.step()
         scheduler.step()

@@ -77,6 +77,11 @@ def assert_matches_reference(framework, data, directory, results):
         expected = {step: norms[int(step)] for step in result["norms"]}
         assert result["norms"] == pytest.approx(expected, rel=1e-4), "clipping could hide a wrong scale"
         assert not result["diverged"]
+    if framework == "transformers" and "fixed" in data:
+        losses = []
+        framework_reference.train(steps, losses.append)
+        assert results[0]["losses"] == pytest.approx(losses[: len(results[0]["losses"])], rel=1e-4)
+        assert len(results[0]["losses"]) >= len(results[0]["norms"])
     return len(steps)
 
 
@@ -101,6 +106,8 @@ def test_kill_rejoin_and_resume(jobs, tmp_path, framework, mode, data):
         assert sum(each["mains"][step] for each in results) == 1
     saved = {int(re.search(r"\d+", path.name)[0]) for path in (tmp_path / "saved").glob("[!.]*")}
     assert saved == {*range(1, steps + 1)}
-    if not is_model_only:
+    # Transformers 5.3 fails to load an optimizer on several CPU ranks. 5.27 is known to work.
+    is_old = tuple(map(int, transformers.__version__.split(".")[:2])) < (5, 27)
+    if not (is_model_only or (framework == "transformers" and is_old)):
         resumed = jobs[1].results(jobs[1].start(program, 2, 2, role="resumed", **options))
         assert assert_matches_reference(framework, data, tmp_path, resumed) == steps + 3
