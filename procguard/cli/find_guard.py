@@ -27,8 +27,6 @@ from procguard.guard.control.client import user_name
 from procguard.guard.control.registry import Entry, running
 from procguard.guard.control.socket_file import listener_pid, socket_places
 
-CONFIG_BYTES_MAX = 1 << 20
-STATE_FILE_DEFAULT = "procguard_state.json"
 GUARDS_SHOWN_MAX = 20
 START = "Start one with `procguard --config FILE`"
 

@@ -96,8 +96,6 @@ class GuardApi(Protocol):
 
 READING = ("status", "log_paths", "tasks", "events", "failures", "failure")
 """Verbs that change nothing."""
-CHANGING = ("start", "stop", "restart", "kill")
-"""Verbs that change the workers that are named."""
 VERBS: Mapping[str, tuple[str, ...]] = {
     "status": (),
     "log_paths": ("id",),

@@ -11,9 +11,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from procguard.errors import UsageError
-from procguard.guard.control.api import CHANGING, VERBS, perform
+from procguard.guard.control.api import VERBS, perform
 from procguard.guard.control.protocol import Request, read_answer, read_request, result_line
 from tests.guard.fake_guard import FakeCommands, worker
+
+CHANGING = ("start", "stop", "restart", "kill")
 
 
 def told(verb: str, **args: Any) -> tuple[Any, list[tuple[Any, ...]]]:
