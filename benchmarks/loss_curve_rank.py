@@ -42,7 +42,7 @@ class Run(NamedTuple):
     """Kill number i hits replica i % REPLICAS in this step."""
 
 
-class GPT(nn.Module):
+class GPT(nn.Module):  # type: ignore[misc]
     def __init__(self) -> None:
         super().__init__()
         self.tokens, self.positions = nn.Embedding(BYTES, WIDTH), nn.Embedding(LENGTH, WIDTH)
@@ -140,7 +140,7 @@ def train_replica(run: Run, replica: int, turns: Barrier | None = None) -> None:
     manager, model, optimizer, loader = prepare(
         gpt,
         adamw,
-        DataLoader(range(len(data)), BATCH_SIZE, shuffle=True),  # type: ignore[arg-type]
+        DataLoader(range(len(data)), BATCH_SIZE, shuffle=True),
         scheduler,
         global_batch_size=GLOBAL_BATCH_SIZE,
         seed_micro_batches=True,

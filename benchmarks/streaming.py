@@ -11,12 +11,12 @@ from collections import Counter
 from pathlib import Path
 
 import click
-import datasets
+import datasets  # type: ignore[import-untyped]
 import numpy as np
 import psutil
 import torch
 import torch._dynamo  # the optimizer imports it, which would otherwise happen in each process
-from pyarrow import parquet, table
+from pyarrow import parquet, table  # type: ignore[import-untyped]
 from torch.utils.data import DataLoader
 
 from benchmarks.fleet import lighthouse

@@ -182,4 +182,5 @@ def _equal(one: Any, other: Any) -> bool:
         return bool(same.all() if hasattr(same, "all") else same)
     if hasattr(one, "__dataclass_fields__"):
         return all(_equal(getattr(one, name), getattr(other, name)) for name in one.__dataclass_fields__)
-    return type(one).__eq__ is object.__eq__ or bool(one == other)
+    defines_equality = any("__eq__" in vars(kind) for kind in type(one).__mro__[:-1])
+    return not defines_equality or bool(one == other)

@@ -18,7 +18,7 @@ from procguard.adapters.torch.micro_batches import replica_group
 class Update(NamedTuple):
     """What the reader of a lane publishes."""
 
-    count: int
+    samples: int
     is_short: bool
     """The shard had fewer samples than requested, so another round follows."""
     is_finished: bool
@@ -32,7 +32,7 @@ def exchange(manager: Any, ranks: int, lanes: int, own: dict[int, Update]) -> di
     """Return the updates of all lanes, or None on all ranks of this replica if the step has failed."""
     rows = [[0] * (len(Update._fields) + 1) for _ in range(lanes)]
     for lane, update in own.items():
-        rows[lane] = [1, *map(int, update[:-1]), len(update.state)]  # type: ignore[arg-type]
+        rows[lane] = [1, *map(int, update[:-1]), len(update.state)]
     table = _maximum(manager, ranks, torch.tensor(rows, dtype=torch.int64).flatten())
     if table is None:
         return None

@@ -39,7 +39,7 @@ class Position(NamedTuple):
 class Report(NamedTuple):
     """The result of reading one lane."""
 
-    count: int
+    samples: int
     cursor: Cursor | None
     """None if the shard is finished."""
 

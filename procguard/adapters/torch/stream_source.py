@@ -199,7 +199,7 @@ class StreamSource:
                 plan.advance({lane: _report(cursors[lane], update) for lane, update in merged.items()})
             if not any(update.is_short for update in merged.values()):
                 break
-            empty_rounds = 0 if any(update.count for update in merged.values()) else empty_rounds + 1
+            empty_rounds = 0 if any(update.samples for update in merged.values()) else empty_rounds + 1
             if empty_rounds > 2 * self._shards.count:
                 raise UsageError(f"{self._shards.name} had no samples in a whole epoch; make it restartable")
         if plan is not None:
@@ -247,4 +247,4 @@ class StreamSource:
 
 def _report(before: Cursor, update: Update) -> Report:
     after = Cursor(before.shard, update.block, update.offset, update.state or before.state)
-    return Report(update.count, None if update.is_finished else after)
+    return Report(update.samples, None if update.is_finished else after)
