@@ -33,7 +33,8 @@ def main(steps: int, kills: int, steps_per_attempt: int) -> None:
                 )
 
     torch.manual_seed(0)
-    model = GPT2LMHeadModel(GPT2Config(vocab_size=VOCABULARY, n_positions=32, n_embd=64, n_layer=2, n_head=2))
+    size = {"vocab_size": VOCABULARY, "n_positions": 32, "n_embd": 64, "n_layer": 2, "n_head": 2}
+    model = GPT2LMHeadModel(GPT2Config(**size, bos_token_id=0, eos_token_id=0))
     optimizer = torch.optim.AdamW(model.parameters())
     first = 0
     if CHECKPOINT.exists():

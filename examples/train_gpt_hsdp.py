@@ -2,16 +2,11 @@
 
 Requires the ``transformers`` extra. To run two replicas of two ranks::
 
-    procguard-lighthouse --port 29510 &
-    export PROCGUARD_LIGHTHOUSE=localhost:29510
-    for replica in 0 1; do
-        REPLICA_GROUP_ID=$replica torchrun --standalone --nproc-per-node 2 --max-restarts 3 \\
-            examples/train_gpt_hsdp.py &
-    done
+    procguard-run --replicas 2 --nproc-per-node 2 examples/train_gpt_hsdp.py
 
-On one machine with GPUs, give each replica its own CUDA_VISIBLE_DEVICES. If you kill a rank, the other
-replica keeps training, and the restarted one heals from it. If you kill everything, the same commands resume
-from the latest checkpoint.
+If you kill a rank, the other replica keeps training, and the restarted one heals from it. If you kill
+everything, the same command resumes from the latest checkpoint. The script also runs under torchrun, with one
+launcher per replica and PROCGUARD_LIGHTHOUSE and REPLICA_GROUP_ID set.
 """
 
 from __future__ import annotations

@@ -458,12 +458,15 @@ class LocalElasticAgent:
             case core.StopWorkers():
                 self._stop(effect)
             case core.KillWorkers():
-                self._workers.kill(Stop(StopReason.SHUTDOWN, "the agent received a second stop signal"))
+                # A scheduler signals both this agent and its supervisor, which forwards the signal.
+                if not self._supervisor.is_present:
+                    self._workers.kill(Stop(StopReason.SHUTDOWN, "the agent received a second stop signal"))
             case core.CountFailure():
                 self._calls.count_failure(effect.text)
             case core.Leave():
                 self._calls.leave()
             case core.AwaitOthers():
+                self._collect_exits()
                 self._calls.await_others(self._barrier_timeout_s)
             case core.Say():
                 _log.warning("%s", effect.text)

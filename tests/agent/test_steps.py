@@ -216,3 +216,17 @@ sys.exit(4)
         event for event in map(json.loads, events.read_text().splitlines()) if event["name"].endswith("START")
     ]
     assert len(starts) == 3
+
+
+def test_hang_before_the_first_step_of_a_restart_is_detected(run: Run) -> None:
+    program = """\
+import os, time
+from procguard.client import report_step
+if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+    report_step(7)
+time.sleep(1000)
+"""
+    running = run(program, "--progress-timeout=0.5", "--max-restarts=1")
+    _, errors = running.communicate()
+    assert running.returncode == 1
+    assert "FAILED after 1 restart" in errors

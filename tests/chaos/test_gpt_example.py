@@ -1,4 +1,4 @@
-"""The HSDP example with distilgpt2 under torchrun, two replicas of two ranks. Downloads the model."""
+"""The HSDP example with distilgpt2, as two replicas of two ranks. Downloads the model."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import psutil
 import pytest
 
 from benchmarks.fleet import lighthouse
-from tests.lighthouse.running import REPOSITORY
+from tests.lighthouse.running import REPOSITORY, free_ports
 
 pytestmark = [
     pytest.mark.chaos,
@@ -24,18 +24,18 @@ pytestmark = [
 DEADLINE_S = 600
 
 
-class Replica:
-    def __init__(self, directory, address, index, options):
-        self._log = directory / f"{index}.log"
-        torchrun = ["-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2", "--max-restarts=1"]
-        script = [REPOSITORY / "examples" / "train_gpt_hsdp.py", "--steps=10", "--length=16", *options]
-        environ = os.environ | {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": str(index)}
-        with self._log.open("w") as log:
+EXAMPLE = [REPOSITORY / "examples" / "train_gpt_hsdp.py", "--length=16"]
+
+
+class Launcher:
+    def __init__(self, log, arguments, **variables):
+        self._log = log
+        with log.open("w") as file:
             self.process = psutil.Popen(
-                [sys.executable, *torchrun, *script],
-                cwd=directory,
-                env=environ,
-                stdout=log,
+                [sys.executable, "-m", *arguments],
+                cwd=log.parent,
+                env=os.environ | variables,
+                stdout=file,
                 stderr=subprocess.STDOUT,
             )
 
@@ -62,8 +62,11 @@ class Replica:
 @contextmanager
 def job(directory, count, *options):
     with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
+        torchrun = ["torch.distributed.run", "--standalone", "--nproc-per-node=2", "--max-restarts=1"]
+        command = [*torchrun, *EXAMPLE, "--steps=10", f"--min-replicas={count}", *options]
         replicas = [
-            Replica(directory, address, i, [f"--min-replicas={count}", *options]) for i in range(count)
+            Launcher(directory / f"{i}.log", command, PROCGUARD_LIGHTHOUSE=address, REPLICA_GROUP_ID=str(i))
+            for i in range(count)
         ]
         try:
             yield replicas
@@ -85,3 +88,46 @@ def test_resume_after_a_total_loss_and_heal_after_a_killed_rank(tmp_path):
         assert len(survivor.find("not committed")) <= 1
         assert [each.process.wait(DEADLINE_S) for each in (survivor, victim)] == [0, 0]
     shutil.rmtree(tmp_path / "checkpoints")
+
+
+def save_small_model(directory):
+    from transformers import AutoTokenizer, GPT2Config, GPT2LMHeadModel
+
+    AutoTokenizer.from_pretrained("distilbert/distilgpt2").save_pretrained(directory)
+    GPT2LMHeadModel(GPT2Config(n_embd=16, n_layer=2, n_head=2)).save_pretrained(directory)
+
+
+def worker_of(launcher, replica, rank):
+    for process in launcher.process.children(recursive=True):
+        with suppress(psutil.NoSuchProcess):
+            place = [process.environ().get(key) for key in ("REPLICA_GROUP_ID", "RANK")]
+            is_worker = EXAMPLE[1] in process.cmdline() and process.name() != "procguard-warm"
+            if is_worker and place == [replica, rank]:
+                return process
+    raise AssertionError(f"replica {replica} has no rank {rank}")
+
+
+@pytest.mark.filterwarnings("ignore")  # those of Transformers
+def test_one_command_survives_a_kill_of_each_rank(tmp_path):
+    save_small_model(tmp_path / "model")
+    options = ["--replicas=2", "--nproc-per-node=2", "--warm-restart", f"--master-port={free_ports()}"]
+    launcher = Launcher(
+        tmp_path / "job.log",
+        ["procguard.agent", *options, *EXAMPLE, "--model=model", "--steps=40", "--min-replicas=2"],
+        PROCGUARD_LIGHTHOUSE_HEARTBEAT_TIMEOUT_MS="20000",
+        PROCGUARD_LIGHTHOUSE_THREAD_HEARTBEAT_TIMEOUT_MS="20000",
+    )
+    try:
+        step = 0
+        for replica, rank in "00", "11", "01", "10":
+            launcher.wait_for(rf"\[replica {replica}\] .* step {step + 2}: loss")
+            worker_of(launcher, replica, rank).kill()
+            later = "|".join(map(str, range(step + 1, 41)))
+            step = int(launcher.wait_for(rf"\[replica {replica}\] .* step ({later}): healed"))
+        assert launcher.process.wait(DEADLINE_S) == 0
+        first, second = launcher.find(r"step 40: finished, weights (\w+)")
+        assert first == second
+        assert len(launcher.find("Starting restart")) == 4
+        assert len(launcher.find("not committed")) <= 8, "at most one step per replica and kill"
+    finally:
+        launcher.kill()

@@ -9,6 +9,7 @@ import sys
 from contextlib import ExitStack
 from pathlib import Path
 
+import psutil
 import pytest
 
 from tests.docs.pages import code_blocks
@@ -51,34 +52,36 @@ def lighthouse(monkeypatch):
         yield
 
 
-def steps(output, replicas, after=0):
-    printed = re.findall(rf"step (\d+): {replicas} replicas", output.read_text())
+def steps(output, replica, replicas, after=0):
+    printed = re.findall(rf"\[replica {replica}\] step (\d+): {replicas} replicas", output.read_text())
     return [step for step in map(int, printed) if step > after]
 
 
 def test_quickstart_survives_a_kill_and_heals(terminal, tmp_path):
     (script,) = code_blocks(QUICKSTART, "python")
     (tmp_path / "train.py").write_text(script)
-    serve, first, second, status, failures, _demo = code_blocks(QUICKSTART, "bash")
+    launch, status, failures, _demo = code_blocks(QUICKSTART, "bash")
 
     def output_of(command):
         process, output = terminal(command)
         assert process.wait(DEADLINE_S) == 0
         return output.read_text()
 
-    terminal(serve)
-    _, survivor = terminal(first)
-    victim, _ = terminal(second)
-    together = until(lambda: steps(survivor, 2), "both replicas train")[-1]
+    launcher, output = terminal(f"PET_MASTER_PORT=29510 {launch}")
+    together = until(lambda: steps(output, 1, 2), "both replicas train")[-1]
+    processes = psutil.Process(launcher.pid).children(recursive=True)
+    workers = [one for one in processes if one.cmdline()[1:] == ["-u", "train.py"]]
+    (victim,) = [one for one in workers if one.environ()["REPLICA_GROUP_ID"] == "1"]
     assert str(victim.pid) in output_of(status)
 
     victim.kill()
-    alone = until(lambda: steps(survivor, 1, after=together), "the survivor continues")[-1]
+    alone = until(lambda: steps(output, 0, 1, after=together), "the survivor continues")[-1]
     assert "SIGKILL" in output_of(failures)
 
-    _, restarted = terminal(second)
-    assert until(lambda: steps(restarted, 2), "the restarted replica trains")[0] > alone
-    assert steps(restarted, 1) == []
+    until(lambda: steps(output, 1, 2, after=alone), "the restarted replica trains")
+    assert steps(output, 1, 1, after=together) == []
+    launcher.terminate()
+    launcher.wait(DEADLINE_S)
 
 
 def test_readme_example_learns_the_sum(lighthouse):

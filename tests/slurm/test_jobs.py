@@ -153,3 +153,19 @@ def test_a_lost_node_is_left_out_and_a_lost_first_one_starts_the_job_again(folde
         trains(job, 2)
         own.lose(NODES[0])
         job.until(lambda: job.shown("Restarts") == "1", "it is queued again", within_s=300)
+
+
+@pytest.mark.chaos
+def test_replicas_option_starts_the_lighthouse_and_heals_a_killed_worker(
+    submit: Submit, folder: Path
+) -> None:
+    command = "srun procguard-run --from-slurm --replicas 3 train.py --steps=1000000"
+    (folder / "replicas.sbatch").write_text(f"#!/bin/bash\n#SBATCH --nodes=3 --output=%x-%j.log\n{command}\n")
+    job = submit("replicas.sbatch")
+    trains(job, 3)
+    job.process(1, "-u train.py").kill()
+    job.until(lambda: len(job.said(r"\[replica 1\] replica 1 begins")) == 2, "the worker restarts")
+    trains(job, 3)
+    job.signal("USR1")
+    job.until(lambda: len(job.said(f".*{ENDS}")) >= 3, "all replicas stop")
+    assert len({(step, weights) for _, step, _, weights in job.said(f".*{ENDS}")[:3]}) == 1

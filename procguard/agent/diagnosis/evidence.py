@@ -13,7 +13,6 @@ from procguard.agent.hook.locations import is_installed
 from procguard.wire.messages import DATA_BYTES_MAX
 
 DECODED_BYTES_MAX = 16 << 20
-_OURS = re.compile(r"/procguard/(agent|adapters|client|system|transport)/")
 _WAITS = re.compile(r"/torch/distributed/(distributed_c10d|rendezvous)\.py|/procguard/client/(step|group)/")
 _COMMUNICATION = re.compile(
     r"\A(Dist(Network|Backend|Store)Error|ReplicaGroupLost|CollectiveError|QuorumTimeout):"
@@ -31,7 +30,7 @@ class Frame(NamedTuple):
 
     @property
     def is_library(self) -> bool:
-        return is_installed(self.file) or bool(_OURS.search(self.file)) or self.file == "<string>"
+        return is_installed(self.file) or self.file == "<string>"
 
     def __str__(self) -> str:
         return f"{self.function} ({self.file.rpartition('/')[2]}:{self.line})"

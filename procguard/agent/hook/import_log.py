@@ -8,6 +8,8 @@ from typing import Any
 
 from .locations import is_installed
 
+STARTUP_MODULES = ("sitecustomize", "usercustomize")
+"""These run in each worker, after the fork."""
 GENERATED = "_remote_module_"
 """Prefix of the modules that torch writes to a temporary directory during its own import."""
 
@@ -38,7 +40,7 @@ class ImportLog:
         modules, own = [], set()
         for name, index in self._names.copy().items():
             file = file_of(name)
-            if file and is_installed(file):
+            if file and is_installed(file) and name not in STARTUP_MODULES:
                 modules.append([name, file, index])
             elif is_user_code(name):
                 own.add(name)

@@ -40,6 +40,8 @@ class Preloader:
         self._unsafe: dict[str, str] = {}
         self._own: set[str] = set()
         self._creators = dict.fromkeys(_resources(), "")
+        self._copier: tuple[int, int] | None = None
+        """The frame and instruction that last listed the environment, as ``dict(os.environ)`` does."""
         self._is_active = False
 
     def load(self, plan: dict[str, Any]) -> dict[str, str]:
@@ -111,6 +113,7 @@ class Preloader:
             self._patch(sys.modules["importlib._bootstrap"], "_find_and_load", self._find_and_load)
             self._patch(builtins, "__import__", self._import_statement)
             self._patch(type(os.environ), "__getitem__", self._read_variable)
+            self._patch(type(os.environ), "keys", self._list_variables)
             self._patch(random.Random, "seed", self._seed)
             self._block_cuda()
             self._is_active = True
@@ -169,11 +172,15 @@ class Preloader:
                     self._note_import(each)
         return module
 
-    def _read_variable(self, original: Any, environ: Any, key: Any) -> Any:
+    def _list_variables(self, original: Any, environ: Any) -> Any:
         caller = sys._getframe(2)
-        is_copy = caller.f_code.co_name in ("__iter__", "copy") or "_procguard_hook" in str(
-            caller.f_globals.get("__name__")
-        )
+        self._copier = id(caller), caller.f_lasti
+        return original(environ)
+
+    def _read_variable(self, original: Any, environ: Any, key: Any) -> Any:
+        """Copying the whole environment is common and does not count as reading each variable."""
+        caller = sys._getframe(2)
+        is_copy = caller.f_code.co_name == "__iter__" or self._copier == (id(caller), caller.f_lasti)
         if self._stack and not is_copy and isinstance(key, (str, bytes)):
             self.readers.setdefault(os.fsdecode(key), []).append(self._stack[-1])
         return original(environ, key)

@@ -26,6 +26,10 @@ class SupervisorLink:
         return cls(Path(path) if path else None)
 
     @property
+    def is_present(self) -> bool:
+        return self._path is not None
+
+    @property
     def has_job_finished(self) -> bool:
         """Whether another group has completed the training."""
         return self._path is not None and self._path.with_name(FINISHED).exists()

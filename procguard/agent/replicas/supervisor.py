@@ -33,6 +33,7 @@ from procguard.env import LIGHTHOUSE_PORT, Address
 from procguard.errors import SignalException
 from procguard.exit_codes import DONE, SIGNAL_BASE
 from procguard.process.events import WorkerEnded, WorkerEvent
+from procguard.process.exits import Stop, StopReason
 from procguard.process.manager import Output, ProcessManager
 from procguard.process.stop_signals import stop_signals
 from procguard.system.signals import signal_name, signal_number
@@ -153,10 +154,7 @@ class Supervisor:
 
     def _take(self, event: WorkerEvent | int) -> None:
         if isinstance(event, int):
-            if event not in self._forwarded:
-                self._signal = self._signal or event
-            for name in self._groups:
-                self._manager.kill_worker(name, event)
+            self._signaled(event)
         elif isinstance(event, WorkerEnded):
             group, code = self._groups[event.worker_id], exit_code_of(event.exit)
             may_restart = self._signal is None and not self._completion.has_finished
@@ -169,6 +167,16 @@ class Supervisor:
             if code and not group.is_obsolete and self._signal is None:
                 self._failures.append(group.exit_code)
                 _log.warning("Replica %d failed with exit code %d", group.share.replica, group.exit_code)
+
+    def _signaled(self, number: int) -> None:
+        is_second = self._signal is not None and number not in self._forwarded
+        if number not in self._forwarded:
+            self._signal = self._signal or number
+        for name in self._groups:
+            if is_second:
+                self._manager.begin_stop(name, Stop(StopReason.SHUTDOWN, "a second stop signal"), force=True)
+            else:
+                self._manager.kill_worker(name, number)
 
     def _update(self, statuses: Mapping[str, GroupStatus]) -> None:
         obsolete = self._completion.step(statuses, time.monotonic())

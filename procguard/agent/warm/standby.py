@@ -88,9 +88,13 @@ class StandbyProcess:
                 channel.send(ours, "start")
             return process
 
+    @property
+    def has_exited(self) -> bool:
+        return self._process.poll() is not None
+
     def kill(self) -> None:
         """Terminate it, which also interrupts a pending call."""
-        if self._process.poll() is None:
+        if not self.has_exited:
             with suppress(OSError):
                 os.killpg(self.pid, signal.SIGKILL)
 
@@ -182,6 +186,10 @@ class Standby:
                 learned = counts
                 self._learn(starts)
             previous = counts
+            if (process := self._process) and process.has_exited:
+                with self._lock:
+                    self._discard("the standby was killed")
+                    self._is_stale = True
             if self._is_stale and self._plan:
                 with self._lock:
                     self._is_stale = False

@@ -87,3 +87,20 @@ def test_groups_span_nodes_and_learn_that_another_node_has_finished(run, tmp_pat
     assert [node.returncode for node in nodes] == [0] * 4, results
     assert [output[:15] for output, _ in results] == [f"[replica {at // 2}] {at % 2} 2" for at in range(4)]
     assert len(starts(tmp_path, 0, 2)) == 2
+
+
+def test_signal_to_every_process_is_one_signal_and_a_second_one_kills(run, tmp_path):
+    handler = "import signal; signal.signal(15, lambda *_: open('stopping', 'w').close())\n"
+    job = run(handler + SCRIPT + "open('saved', 'w')", "--replicas=2", f"--master-port={free_ports()}")
+    pids = starts(tmp_path, 0, 1) + starts(tmp_path, 1, 1)
+    agent = psutil.Process(pids[0]).parent()
+    agent.terminate()
+    until((tmp_path / "stopping").exists, "the first signal arrives")
+    job.terminate()
+    next(line for line in job.stderr if line.startswith("[replica 1]") and "Still waiting" in line)
+    finish(tmp_path, 0)
+    until((tmp_path / "saved").exists, "the worker stops gracefully")
+    job.terminate()
+    job.communicate()
+    assert job.returncode == 128 + signal.SIGTERM
+    assert not any(map(psutil.pid_exists, pids))

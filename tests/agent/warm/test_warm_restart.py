@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import signal
+from pathlib import Path
 
 import psutil
 import pytest
@@ -21,7 +22,7 @@ PACKAGES = {
     "threaded": "import _thread, time; _thread.start_new_thread(time.sleep, (999,))",
     "opener": "FILE = open(os.__file__)",
     "plugin_host": "import mine",
-    "torch/__init__": "",
+    "torch/__init__": "COPIES = dict(os.environ), os.environ.copy(), list(os.environ.items())",
     "torch/cuda": "def _lazy_init(): open(f'cuda-{os.getpid()}', 'w').close()",
     "eager": "import torch.cuda; torch.cuda._lazy_init()",
 }
@@ -110,6 +111,7 @@ def test_warm_workers_equal_cold_ones_and_an_unusable_standby_starts_cold(job, t
     assert job.returncode == 7
     assert output.count("attempt") == 8
     assert "plain.py changed on disk" in errors
+    assert "sitecustomize" not in errors
     assert is_gone(second)
 
 
@@ -132,3 +134,27 @@ def test_plan_skips_the_main_package_and_finds_variables_that_differ():
     request = plan.request()
     assert [name for name, *_ in request["modules"]] == ["numpy"]
     assert {"RANK", "CACHE", "SAME"} & set(request["volatile"]) == {"RANK", "CACHE"}
+
+
+@pytest.mark.chaos
+def test_numpy_and_torch_draw_different_numbers_in_each_warm_worker(run, tmp_path):
+    pytest.importorskip("torch")
+    script = """\
+import json, os, sys, time
+was_preloaded = "torch" in sys.modules
+import numpy.random, torch
+state = {"pid": os.getpid(), "warm": was_preloaded, "random": [numpy.random.rand(), torch.rand(1).item()]}
+with open(f"{os.getpid()}.partial", "w") as file:
+    json.dump(state, file)
+os.rename(file.name, "state-{TORCHELASTIC_RESTART_COUNT}-{RANK}".format(**os.environ))
+time.sleep(999)
+"""
+    run(script, "--warm-restart", "--nproc-per-node=2", "--max-restarts=1", "--log-dir=logs")
+    cold = states(tmp_path, 0)
+    pid = standby(tmp_path)
+    until(lambda: "libtorch" in Path(f"/proc/{pid}/maps").read_text(), "the standby loads torch")
+    until(lambda: psutil.Process(pid).cpu_percent(1.0) == 0, "the standby is idle")
+    os.kill(cold[0]["pid"], signal.SIGKILL)
+    warm = states(tmp_path, 1)
+    assert all(state["warm"] for state in warm)
+    assert len({number for state in warm for number in state["random"]}) == 4

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from procguard.lighthouse.rendezvous.notes import BYTES_MAX, TOPICS_MAX, Notes
 from procguard.wire.rendezvous_messages import NOTES_PREFIX, StoreOperation, StoreRequest
+from tests.lighthouse.rendezvous.nodes import Nodes
 
 
 def write(notes, node, serial, note, topic="a"):
@@ -27,3 +28,13 @@ def test_size_and_topics_are_bounded():
     for topic in range(TOPICS_MAX):
         write(notes, "a", 2, b"x", str(topic))
     assert write(notes, "b", 2, b"") == ()
+
+
+def test_notes_outlive_a_canceled_round():
+    nodes = Nodes("2:2")
+    nodes.start("a", "b")
+    nodes.expect_round("a", "b")
+    nodes.store("a", StoreOperation.SET, NOTES_PREFIX, values=(b"last words",))
+    nodes.kill("a")
+    answer = nodes.store("b", StoreOperation.SET, NOTES_PREFIX, values=(b"",))
+    assert (answer.values, answer.amount, answer.round_over) == ((b"last words",), 1, False)
