@@ -134,7 +134,10 @@ class Quarantines:
         members = held(job)
         if not members:
             return
-        missing = max(1, job.min_replicas) - (sum(m.live for m in job.members.values()) - len(members))
+        others = [m for m in job.members.values() if m.live and m.health.quarantine is None]
+        if others and not any(other.request for other in others):
+            return  # they may be about to finish, too
+        missing = max(1, job.min_replicas) - len(others)
         candidates = [m for m in members if not _is_final(m) and not _has_finished_without(job, m)]
         if 0 < missing <= len(candidates):
             for member in sorted(candidates, key=lambda member: member.health.strikes)[:missing]:

@@ -79,7 +79,17 @@ def test_the_job_never_shrinks_below_min_replicas():
     job.fail(6, a=ERROR, b=ERROR)
     assert len(job.members) == 3
     job.kill("d")
+    job.request("c", failed=True, **PEER)
     assert job.quarantined() == ""
+
+
+def test_a_quarantined_replica_is_not_readmitted_because_the_others_finish():
+    job = TrainingJob("abc")
+    job.fail(3, c=ERROR)
+    job.commit(2)
+    job.leave("a", step=3)
+    job.leave("b", step=3)
+    assert job.trial("c", **ERROR).is_trial
 
 
 def test_the_only_up_to_date_replica_is_not_quarantined():
