@@ -80,6 +80,7 @@ def test_the_job_never_shrinks_below_min_replicas():
     assert len(job.members) == 3
     job.kill("d")
     job.request("c", failed=True, **PEER)
+    job.advance(0.5)
     assert job.quarantined() == ""
 
 
