@@ -11,12 +11,12 @@ from collections import Counter
 from pathlib import Path
 
 import click
-import datasets  # type: ignore[import-untyped]
+import datasets  # type: ignore[import-untyped, import-not-found, unused-ignore]
 import numpy as np
 import psutil
 import torch
 import torch._dynamo  # the optimizer imports it, which would otherwise happen in each process
-from pyarrow import parquet, table  # type: ignore[import-untyped]
+from pyarrow import parquet, table  # type: ignore[import-untyped, import-not-found, unused-ignore]
 from torch.utils.data import DataLoader
 
 from benchmarks.fleet import lighthouse
