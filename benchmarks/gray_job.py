@@ -178,7 +178,7 @@ class Job:
         torch.set_num_threads(1)
         is_ring = setup.backend == "ring" and setup.system == OURS
         state = {"weights": np.zeros(1000) if is_ring else torch.zeros(1000)}
-        shared = {
+        shared: dict[str, Any] = {
             "load_state_dict": state.update,
             "state_dict": lambda: state,
             "min_replica_size": MIN_REPLICAS,
@@ -188,7 +188,7 @@ class Job:
             address = f"{self._host}:{self._port}"
             manager = Manager(
                 pg, timeout=COLLECTIVE_TIMEOUT[DEFAULT], lighthouse_addr=address, **shared, **options
-            )  # type: ignore[arg-type]
+            )
         else:
             manager = self._torchft_manager(host, replica, shared)
         loop(Trainer(manager, replica, state, Journal(self.folder), self.folder))
