@@ -75,7 +75,10 @@ def _one_hangs() -> list[Violation]:
 
 
 def _gray(ailment: Ailment) -> list[Violation]:
-    return run(with_gray(undisturbed(4), ailment, Random(1))).violations
+    """The join timeout is long, so that a late replica is not simply left out."""
+    calm = undisturbed(4)
+    patient = replace(calm, settings=calm.settings._replace(join_timeout_s=15.0))
+    return run(with_gray(patient, ailment, Random(1))).violations
 
 
 def _extra_collective() -> list[Violation]:
