@@ -1,7 +1,8 @@
 """Time from SIGKILL of a worker to the next training step, with --warm-restart and with torchrun.
 
 The script trains a small Transformers GPT-2 with DDP on two ranks and resumes from a checkpoint. Both
-launchers get the same kills at the same steps. A run without kills provides the reference weights.
+launchers get the same kills at the same steps. A run without kills provides the reference weights. Each
+kill waits until the standby has finished importing, because an earlier one would cause a cold start.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -28,7 +30,7 @@ RANKS = 2
 STEPS_PER_ATTEMPT = 3
 RATIO_MAX = 0.2
 DEADLINE_S = 600.0
-SETTLE_S = 3.0
+SETTLE_S = 4.0
 """The standby is complete when it has not reported new imports for this long."""
 WORKER = Path(__file__).with_name("warm_restart_worker.py")
 WARM, TORCHRUN = "procguard-run --warm-restart", "torchrun"
@@ -77,20 +79,20 @@ def run_job(launcher: str, kills: int, steps: int) -> Result:
 
             return until(look)
 
-        def standby() -> psutil.Process | None:
-            ready = [
-                one for one in read_lines(directory, "logs/*/events.jsonl") if one["name"] == "standby ready"
-            ]
-            if not ready or time.time() - ready[-1]["timestamp"] / 1000 < SETTLE_S:
+        def standby(paused_at: float) -> psutil.Process | None:
+            events = [one for one in read_lines(directory, "logs/*/events.jsonl") if "standby" in one["name"]]
+            if not events or events[-1]["name"] != "standby ready":
                 return None
-            return psutil.Process(ready[-1]["metadata"]["pid"])
+            if time.time() - max(events[-1]["timestamp"] / 1000, paused_at) < SETTLE_S:
+                return None
+            return psutil.Process(events[-1]["metadata"]["pid"])
 
         try:
             restarts_ms, standby_mib = [], None
             for attempt in range(kills):
                 pid = event("paused", attempt)["pid"]
                 if launcher == WARM:
-                    memory = until(standby).memory_full_info()
+                    memory = until(partial(standby, time.time())).memory_full_info()
                     standby_mib = memory.rss / 2**20, memory.uss / 2**20
                 killed_at = time.monotonic()
                 os.kill(pid, signal.SIGKILL)

@@ -222,6 +222,7 @@ class Standby:
         self._is_stale |= self._plan.add(reports, [start.environment for start in starts])
 
     def _preload(self, plan: Plan, start: WorkerStart) -> None:
+        self._record("standby importing")
         try:
             for _ in range(PASSES_MAX):
                 if self._closed.is_set():
