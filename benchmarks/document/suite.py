@@ -20,6 +20,11 @@ class Benchmark(NamedTuple):
 SUITE = (
     Benchmark("end_to_end", 8),
     Benchmark("vs_torchft", 7),
+    Benchmark("gray", 4),
+    Benchmark("loss_curve", 4),
+    Benchmark("streaming", 1),
+    Benchmark("warm_restart", 3),
+    Benchmark("monitoring", 1),
     Benchmark("detection", 2.5, ("--kills 6",)),
     Benchmark("ddp", 2.5, ("--mib 25 --mib 100 --turns 5", "--mib 400 --turns 4")),
     Benchmark("hsdp", 10),

@@ -227,7 +227,7 @@ class Manager(Replica):
 
 def device_sums(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
     """Of tensors on a GPU, which nobody has without torch."""
-    from procguard.adapters.torch.state_checksum import device_sums as of_torch  # it loads torch
+    from procguard.client.checkpoint.tensor_sums import device_sums as of_torch  # it loads torch
 
     return of_torch(tensors, row_bytes)
 

@@ -9,7 +9,7 @@ from procguard.client.checkpoint.stream import described
 
 torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
-from procguard.adapters.torch.state_checksum import device_sums  # noqa: E402
+from procguard.client.checkpoint.tensor_sums import device_sums  # noqa: E402
 
 
 def test_both_come_to_the_same() -> None:
