@@ -34,10 +34,14 @@ maximum_signature_line_length = 100
 napoleon_use_ivar = True
 toc_object_entries_show_parents = "hide"
 
-# The site builds without the frameworks. Two adapters check a version on import, so their mocks need one.
+# The site builds without the frameworks. Three adapters check a version on import, so their mocks need one.
 autodoc_mock_imports = ["torch", "torchft", "lightning", "transformers", "accelerate"]
 with mock(autodoc_mock_imports):
-    for framework, supported in {"lightning": "2.99.0", "transformers": "5.99.0"}.items():
+    for framework, supported in {
+        "accelerate": "1.99.0",
+        "lightning": "2.99.0",
+        "transformers": "5.99.0",
+    }.items():
         import_module(framework).__version__ = supported
         import_module(f"procguard.adapters.{framework}")
 

@@ -181,7 +181,7 @@ class Fleet:
         return STUCK_S + schedule.longest_lease_s + shrinks * schedule.quorum_timeout_s
 
     def _set_gray(self, is_active: bool) -> None:
-        self.findings.line(f"FAULT {'begins' if is_active else 'ends'}: {self.schedule.gray}")
+        self.findings.line(f"GRAY FAILURE {'begins' if is_active else 'ends'}: {self.schedule.gray}")
         self.condition.is_active = is_active
 
     def _outlast(self, gray: GrayFault) -> None:

@@ -272,6 +272,7 @@ def gentle(schedule: Schedule, random: Random) -> Schedule:
         asks_always=(),
         check_state_every=0,
         is_gentle=True,
+        gray=None,
     )
 
 

@@ -93,8 +93,10 @@ def test_readme_example_learns_the_sum(lighthouse):
     torch.testing.assert_close(names["model"].weight, torch.ones(1, 16), atol=0.01, rtol=0)
 
 
-@pytest.mark.parametrize(("block", "step_count"), [(0, 80), (1, 100)], ids=["basic", "accumulation"])
-def test_training_guide_loop_learns_the_sum(lighthouse, block, step_count):
+@pytest.mark.parametrize(
+    ("keyword", "step_count"), [("loader.epoch", 80), ("batches_per_step", 100), ("global_batch_size", 100)]
+)
+def test_training_guide_loop_learns_the_sum(lighthouse, keyword, step_count):
     from procguard.adapters.torch import prepare
 
     torch.manual_seed(0)
@@ -107,8 +109,11 @@ def test_training_guide_loop_learns_the_sum(lighthouse, block, step_count):
         "optimizer": optimizer,
         "scheduler": torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999),
         "loader": torch.utils.data.DataLoader(dataset, 32),
+        "DataLoader": torch.utils.data.DataLoader,
+        "dataset": dataset,
         "loss_fn": torch.nn.MSELoss(),
     }
-    exec(code_blocks("docs/guides/training.md", "python")[block], names)
+    (block,) = [each for each in code_blocks("docs/guides/training.md", "python") if keyword in each]
+    exec(block.replace("< 1000", "< 100").replace("=512", "=32"), names)
     assert names["manager"].current_step() == step_count
     torch.testing.assert_close(model.weight, torch.ones(1, 4), atol=0.01, rtol=0)
