@@ -691,7 +691,14 @@ def test_importing_it_brings_zmq_and_nothing_heavy():
     system = ("system", "system.after_fork", "system.open_files", "system.signals", "system.wakeup")
     wire = [
         f"wire.{part}"
-        for part in ("legacy", "messages", "protocol", "rendezvous_messages", "snapshot_messages")
+        for part in (
+            "diagnosis_messages",
+            "legacy",
+            "messages",
+            "protocol",
+            "rendezvous_messages",
+            "snapshot_messages",
+        )
     ]
     assert ours == str([f"procguard.{each}" for each in ("errors", *system, *transport, "wire", *wire)])
     assert heavy == "[]"
