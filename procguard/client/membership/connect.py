@@ -63,7 +63,7 @@ def become_member(
         where=endpoint.where,
         host=advertised,
         connect=endpoint.connect,
-        connect_rank=partial(ZmqMemberTransport, keys=within_group),
+        connect_rank=partial(ZmqMemberTransport, keys=within_group, is_lighthouse=False),
         open_server=partial(ZmqRankServer, keys=keys),
         start_process=start_process if proactive else None,
         observer=observer,

@@ -235,7 +235,7 @@ class Session:
         self._lighthouse_spoke(now)
         if isinstance(message, NoticeBatch):
             self._resynced(message)
-        else:
+        elif not isinstance(message, Diagnosis):  # only the trainer sends one
             self._dispatch(message, now)
 
     def _dispatch(self, message: Message | FromTrainer, now: float) -> None:

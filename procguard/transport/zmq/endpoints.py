@@ -342,7 +342,10 @@ class ZmqMemberTransport:
         UsageError: ``host`` or ``port`` cannot be one. What cannot be resolved or reached is tried again.
     """
 
-    def __init__(self, host: str, port: int, keys: MemberKeys | None = None) -> None:
+    def __init__(
+        self, host: str, port: int, keys: MemberKeys | None = None, *, is_lighthouse: bool = True
+    ) -> None:
+        self._is_lighthouse = is_lighthouse
         self._process = os.getpid()
         self._closed = False
         self._host = host.strip("[]")
@@ -451,7 +454,7 @@ class ZmqMemberTransport:
         return frames
 
     def explain(self) -> str:
-        return why_refused(self._host, self._port, self._keys)
+        return why_refused(self._host, self._port, self._keys, is_lighthouse=self._is_lighthouse)
 
     def close(self) -> None:
         if self._closed or self._process != os.getpid():

@@ -121,8 +121,11 @@ class Handshakes:
         return "it may not be a ProcGuard client"
 
 
-def why_refused(host: str, port: int, keys: MemberKeys | None) -> str:
-    """Diagnose a silent server. Returns an empty string unless the keys or the release do not match."""
+def why_refused(host: str, port: int, keys: MemberKeys | None, *, is_lighthouse: bool = True) -> str:
+    """Diagnose a silent server. Returns an empty string unless the keys or the release do not match.
+
+    Only a lighthouse is asked for its release. Another server would not answer, which costs a timeout.
+    """
     mechanism, address = _mechanism(host, port)
     if mechanism == _WITH_KEYS and keys is None:
         return f"the server requires authentication; set {VARIABLE} to a key file created by `procguard keys`"
@@ -132,7 +135,7 @@ def why_refused(host: str, port: int, keys: MemberKeys | None) -> str:
             f"lighthouse with --keys, or unset {VARIABLE}"
         )
     if mechanism == _WITHOUT:
-        return _check_version(address, port, None)
+        return _check_version(address, port, None) if is_lighthouse else ""
     if mechanism != _WITH_KEYS or keys is None:
         return ""
     mine = f"{keys.role} {keys.name}, {fingerprint(keys.public)}, of {keys.origin}"
@@ -144,7 +147,8 @@ def why_refused(host: str, port: int, keys: MemberKeys | None) -> str:
         )
     if outcome == zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
         return f"this key was created for a different lighthouse ({mine}); check {VARIABLE}"
-    return _check_version(address, port, keys) if outcome == zmq.EVENT_HANDSHAKE_SUCCEEDED else ""
+    is_accepted = outcome == zmq.EVENT_HANDSHAKE_SUCCEEDED
+    return _check_version(address, port, keys) if is_accepted and is_lighthouse else ""
 
 
 def _check_version(address: str, port: int, keys: MemberKeys | None) -> str:

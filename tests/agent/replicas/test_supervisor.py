@@ -7,7 +7,7 @@ import signal
 
 import psutil
 
-from tests.guard.processes import until
+from tests.guard.processes import lives, until
 from tests.lighthouse.running import Lighthouse, free_ports
 
 SCRIPT = """\
@@ -67,7 +67,7 @@ def test_killed_agent_is_restarted_and_a_signal_stops_all_groups(run, tmp_path):
         output, errors = job.communicate()
     assert job.returncode == 128 + signal.SIGTERM, errors
     assert address.rpartition(":")[2] in output
-    assert not any(map(psutil.pid_exists, pids))
+    until(lambda: not any(map(lives, pids)), "the workers are killed")
 
 
 def test_job_fails_if_no_group_succeeds(run):

@@ -93,7 +93,13 @@ answers = st.one_of(
 published = st.one_of(batches, batches, st.builds(Beacon, epochs, seqs))
 anything = st.one_of([built(kind) for kind in KINDS.values()])
 trainers = st.builds(
-    TrainerStatus, st.sampled_from(Phase), st.integers(0, 9), st.integers(0, 9), st.booleans()
+    TrainerStatus,
+    st.sampled_from(Phase),
+    st.integers(0, 9),
+    st.integers(0, 9),
+    st.booleans(),
+    compute_us=st.integers(0, 10**9),
+    nonfinite_steps=st.integers(0, 9),
 )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import select
 import time
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
@@ -92,3 +93,12 @@ def test_it_listens_where_and_on_what_port_it_is_told(server: ZmqRankServer) -> 
         one.close()
     finally:
         told.close()
+
+
+def test_explaining_silence_does_not_send_it_the_lighthouse_probe(server):
+    """A group server never answers that probe, so each timeout would take a second longer."""
+    host, _, port = server.address.rpartition(":")
+    with closing(ZmqMemberTransport(host, int(port), is_lighthouse=False)) as client:
+        assert client.explain() == ""
+        client.send(b"first")
+        assert [frame[-1] for frame in drained(server, 1)] == [b"first"]
