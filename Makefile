@@ -53,7 +53,7 @@ $(OLDEST)/.ready: pyproject.toml .ci/oldest.py
 
 check: lint test
 
-# About 50 minutes, on a machine that should have nothing else to do. ONLY=quorum measures that alone.
+# About 75 minutes, on a machine that should have nothing else to do. ONLY=quorum measures that alone.
 bench: $(PEERS)/.ready
 	$(PEERS)/bin/python -m benchmarks.page --measure $(ONLY:%=--only %)
 

@@ -11,6 +11,8 @@ import pytest
 from procguard.system import webhook
 from procguard.system.webhook import Webhook
 from tests.guard.processes import until
+from tests.lighthouse.running import Lighthouse
+from tests.lighthouse.trainer import Trainer
 
 
 class Receiver(BaseHTTPRequestHandler):
@@ -64,3 +66,11 @@ def test_a_hung_endpoint_does_not_block_the_sender(server, monkeypatch):
     server.responsive.set()
     until(lambda: len(server.events) == 3, "the queued events")
     hook.close()
+
+
+def test_a_lighthouse_posts_the_failure_of_a_replica(server):
+    with Lighthouse("--port=0", f"--webhook-url=http://127.0.0.1:{server.server_port}/") as lighthouse:
+        lighthouse.listening()
+        lighthouse.answer(Trainer("train:a", 1).hello())  # and never sends a heartbeat
+        (event,) = until(lambda: [e for e in server.events if e["event"] == "replica_failed"], "the event")
+    assert (event["job_id"], event["replica_id"]) == ("train", "a")
