@@ -27,7 +27,7 @@ SUITE = (
     Benchmark("monitoring", 1),
     Benchmark("detection", 2.5, ("--kills 6",)),
     Benchmark("ddp", 2.5, ("--mib 25 --mib 100 --turns 5", "--mib 400 --turns 4")),
-    Benchmark("hsdp", 10),
+    Benchmark("hsdp", 13),
     Benchmark("frameworks", 4, ("--turns 10",)),
     Benchmark("step", 0.5),
     Benchmark("state_check", 0.2),
