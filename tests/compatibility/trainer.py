@@ -16,24 +16,30 @@ import numpy as np
 from procguard.adapters.collective import RingProcessGroup
 from procguard.client import Manager
 
+
+def say(*words):
+    """Unbuffered ``print`` writes each word separately, so another thread's log line could split it."""
+    sys.stdout.write(" ".join(map(str, words)) + "\n")
+
+
 state = {"total": 0.0}
 manager = Manager(RingProcessGroup(), state.update, state.copy, int(sys.argv[1]), use_async_quorum=False)
-manager.on_failure(lambda notice: print("cause", notice.cause.kind.name))
+manager.on_failure(lambda notice: say("cause", notice.cause.kind.name))
 if Path("checkpoint.json").exists():
     manager.load_state_dict(json.loads(Path("checkpoint.json").read_text()))
-    print("loaded", json.dumps(manager.state_dict()))
-print("joined")
+    say("loaded", json.dumps(manager.state_dict()))
+say("joined")
 while True:
     manager.start_quorum()
     values = np.array([float(os.environ.get("REPLICA_GROUP_ID", "0")), Path("stop").exists()])
     manager.allreduce(values).wait()
     if not manager.should_commit():
-        print("DISCARDED")
+        say("DISCARDED")
         continue
     state["total"] += float(values[0])
-    print("committed", manager.current_step(), state["total"])
+    say("committed", manager.current_step(), state["total"])
     if values[1]:
         break
     time.sleep(0.02)
-print("saved", json.dumps(manager.state_dict()))
+say("saved", json.dumps(manager.state_dict()))
 manager.shutdown()
