@@ -1,7 +1,8 @@
 # Every target sets up what it needs in .venv; PYTHON=python3.12 make test chooses the interpreter.
 
 PYTHON ?= python3
-PARALLEL ?= -n logical --dist worksteal
+# One more worker than cores, because many tests wait for other processes.
+PARALLEL ?= -n $(shell echo $$(($$(env -u OMP_NUM_THREADS nproc) + 1))) --dist worksteal
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
