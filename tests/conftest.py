@@ -32,6 +32,9 @@ def pytest_unconfigure() -> None:
 # wait for it, for five seconds each time; one second will do.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
+# Test processes share a few cores, where idle OpenMP threads would spin.
+os.environ.setdefault("OMP_NUM_THREADS", "1")
+
 # On a loaded machine any example may be slow; a failure prints the line that replays it.
 settings.register_profile("procguard", deadline=None, max_examples=50, print_blob=True)
 settings.load_profile("procguard")

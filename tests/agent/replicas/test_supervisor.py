@@ -67,7 +67,7 @@ def test_killed_agent_is_restarted_and_a_signal_stops_all_groups(run, tmp_path):
         output, errors = job.communicate()
     assert job.returncode == 128 + signal.SIGTERM, errors
     assert address.rpartition(":")[2] in output
-    until(lambda: not any(map(lives, pids)), "the workers are killed")
+    assert not any(map(psutil.pid_exists, pids))
 
 
 def test_job_fails_if_no_group_succeeds(run):
@@ -103,4 +103,4 @@ def test_signal_to_every_process_is_one_signal_and_a_second_one_kills(run, tmp_p
     job.terminate()
     job.communicate()
     assert job.returncode == 128 + signal.SIGTERM
-    assert not any(map(psutil.pid_exists, pids))
+    until(lambda: not any(map(lives, pids)), "the workers are killed")
