@@ -86,6 +86,8 @@ def test_check_reports_only_breaking_changes(changed, broken):
         ("adapters.mock_adapter", "adapters", "MockCommunicationAdapter"),
         ("utils.logger", "system.logs", "written_log"),
         ("messages", "wire.messages", "Notice"),
+        ("ctrl_c", "entrypoints", "procguard"),
+        ("guard.process.spawn", "process.spawn", "spawn"),
     ],
 )
 def test_alias_provides_the_current_object(old, new, name):
