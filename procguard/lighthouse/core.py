@@ -232,7 +232,7 @@ class Core:
         if timer is Timer.REQUEST:
             self._quorums.expire(subject, now)
         elif timer is Timer.JOIN:
-            subject.join_timeout_expired = not self._health.is_transferring(subject, now)
+            subject.join_timeout_expired = not self._health.extends_join_timeout(subject, now)
             self.members.changed(subject.job_id)
         elif timer is Timer.CALL_OFF:
             self._quorums.call_off(subject)

@@ -38,6 +38,10 @@ def test_a_fixed_set_of_schedules_keeps_every_promise(first: int) -> None:
         assert not violations, f"{violations[0]}\n{replay_line(seed, (2, 8))}"
 
 
+def test_replicas_blocked_past_the_join_timeout_do_not_shield_a_faulty_one():
+    assert run(schedule_of(1255, 2, 16)).violations == []
+
+
 def test_nothing_happens_where_nothing_goes_wrong() -> None:
     result = run(calm())
     assert result.violations == []

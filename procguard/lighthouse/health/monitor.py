@@ -161,7 +161,8 @@ class HealthMonitor:
             for each in quorum.participants
         )
         health.progress.formed(step, len(quorum.participants), now, after_failure=has_failed)
-        health.quorum, health.formed_at, health.is_reviewed = quorum, now, False
+        health.quorum, health.formed_at = quorum, now
+        health.is_reviewed = health.is_aborted = False
         if has_failed and job in self._probing:
             self._probing[job].rounds = min(1, self._probing[job].rounds)
 
@@ -171,9 +172,12 @@ class HealthMonitor:
         assert quarantine is not None
         return Directive(clipped(quarantine.blame.reason), quarantine.is_final)
 
-    def is_transferring(self, job: Job, now: float) -> bool:
-        """Return whether a member of the last quorum is healing and making progress."""
-        return bool(healing(job, quorum_members(job), now))
+    def extends_join_timeout(self, job: Job, now: float) -> bool:
+        """Return whether absent members get more time: they are healing, or were only just unblocked."""
+        members = quorum_members(job)
+        if healing(job, members, now):
+            return True
+        return not job.health.is_aborted and self._abort_if_failed(job, members, now)
 
     # --- periodic checks
 
@@ -229,6 +233,8 @@ class HealthMonitor:
             probing.commits, probing.rounds, probing.next_at = progress.commits, 0, 0.0
             probing.failed = frozenset()
         self._abort_if_cut(job, members)
+        if not healing(job, members, now, TRANSFER_S):
+            self._abort_if_failed(job, members, now - BLOCKED_S)
         if probing.is_running or now < probing.next_at or probing.rounds >= PROBE_ROUNDS_MAX:
             return
         if self._is_suspicious(job, members, now) and not healing(job, members, now, TRANSFER_S):
@@ -266,22 +272,42 @@ class HealthMonitor:
 
     def _abort_if_cut(self, job: Job, members: Sequence[Member]) -> None:
         """Free the members from a step that cannot complete, if the job can continue without some of them."""
-        cut, quorum = job.health.cut, job.health.quorum
-        if not cut or quorum is None or not self._options.quarantine_after:
+        cut = job.health.cut
+        if not cut or not self._options.quarantine_after:
             return
         names = [member.replica_id for member in members]
         current = [member.replica_id for member in members if member.health.is_current]
         blamed = attribute({}, names, [link for link in cut if set(link) <= set(names)], current)
         if not blamed or not can_continue(job, [m for m in members if m.replica_id not in blamed]):
             return
-        later = QuorumId(quorum.quorum_id.epoch, quorum.quorum_id.number + 1)
-        reason = clipped(f"replica {min(blamed)} failed a probe: {blamed[min(blamed)].reason}")
+        self._abort(job, members, f"replica {min(blamed)} failed a probe: {blamed[min(blamed)].reason}")
+
+    def _abort_if_failed(self, job: Job, members: Sequence[Member], by: float) -> bool:
+        """Free the members from a step in which one of them had reported a local error by that time.
+
+        The failed member has aborted its own process group, but not every backend tells its peers.
+        """
+        quorum = job.health.quorum
+        if quorum is None or all(member.request for member in members):
+            return False
+        for member in members:
+            report = member.health.report if member.request and member.health.asked_at <= by else None
+            if report and report.failure is Failure.LOCAL and report.quorum == quorum.quorum_id.packed:
+                self._abort(job, members, f"replica {member.replica_id} failed with {report.error}")
+                return True
+        return False
+
+    def _abort(self, job: Job, members: Sequence[Member], reason: str) -> None:
+        """Abort the last quorum on the members that are still in it."""
+        assert job.health.quorum is not None
+        job.health.is_aborted = True
+        abort = Abort(job.health.quorum.quorum_id, clipped(reason))
+        later = QuorumId(abort.quorum_id.epoch, abort.quorum_id.number + 1)
         for member in members:
             for slot in () if member.request else member.slots.values():
-                message = (
-                    Abort(quorum.quorum_id, reason) if member.health.report else Excluded(slot.token, later)
+                self._outbox.send(
+                    slot.listener_peer, abort if member.health.report else Excluded(slot.token, later)
                 )
-                self._outbox.send(slot.listener_peer, message)
 
     def _track(self, job: Job, assessment: Assessment, now: float) -> None:
         """Record the job's state, its stalls and its throughput."""

@@ -120,6 +120,8 @@ class JobHealth:
     formed_at: float = 0.0
     is_reviewed: bool = True
     """The reports about that quorum's last step have been counted."""
+    is_aborted: bool = False
+    """Its members were told to abort their step."""
     reviewed_commits: int = 0
     form_at: float = -inf
     """The end of the backoff after steps that no quarantine can fix."""

@@ -146,6 +146,18 @@ def test_a_cut_aborts_the_blocked_step_and_quarantines_its_victim(job, victim_co
     assert job.members == "bcd"
 
 
+def test_an_error_aborts_the_step_on_replicas_that_stay_blocked(job):
+    job.set_phase("acd", Phase.COLLECTIVE)
+    job.request("b", failed=True, **ERROR)
+    job.request("c", failed=True, **PEER)
+    job.expect_nothing("a", Abort)  # its collective may be about to complete
+    job.advance(1.0)
+    for name in "ad":
+        aborts = [message for message in job.trainer(name).inbox if isinstance(message, Abort)]
+        assert {abort.quorum_id for abort in aborts} == {job.quorum.quorum_id}
+    job.expect_nothing("c", Abort)
+
+
 def test_a_probe_that_one_rank_does_not_answer_is_inconclusive(job):
     job.set_phase("abcd", Phase.COLLECTIVE)
     for _ in range(10):
