@@ -11,6 +11,7 @@ from statistics import median_low
 from weakref import WeakKeyDictionary
 
 from procguard.lighthouse.events import Outbox
+from procguard.lighthouse.health.aborts import abort_if_cut, abort_if_drained, abort_if_failed
 from procguard.lighthouse.health.assessment import (
     Assessment,
     assess,
@@ -19,7 +20,7 @@ from procguard.lighthouse.health.assessment import (
     quorum_members,
     stall_cost_s,
 )
-from procguard.lighthouse.health.attribution import Blame, Fault, Link, attribute
+from procguard.lighthouse.health.attribution import Blame, Fault, Link
 from procguard.lighthouse.health.probes import Probes, reliable, ring_pairs
 from procguard.lighthouse.health.quarantine import Quarantines, can_continue, held, only_holder
 from procguard.lighthouse.health.records import HealthOptions, Stall
@@ -29,14 +30,12 @@ from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
 from procguard.lighthouse.quorum.rules import Waiting
 from procguard.lighthouse.timers import Timer, Timers
-from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis, Vitals
+from procguard.wire.diagnosis_messages import Diagnose, Diagnosis, Vitals
 from procguard.wire.messages import (
     Directive,
-    Excluded,
     Failure,
     Participant,
     Quorum,
-    QuorumId,
     Reason,
     clipped,
 )
@@ -177,7 +176,7 @@ class HealthMonitor:
         members = quorum_members(job)
         if healing(job, members, now):
             return True
-        return not job.health.is_aborted and self._abort_if_failed(job, members, now)
+        return not job.health.is_aborted and abort_if_failed(job, members, now, self._outbox)
 
     # --- periodic checks
 
@@ -232,12 +231,15 @@ class HealthMonitor:
         if probing.commits != progress.commits:
             probing.commits, probing.rounds, probing.next_at = progress.commits, 0, 0.0
             probing.failed = frozenset()
-        self._abort_if_cut(job, members)
-        if not healing(job, members, now, TRANSFER_S):
-            self._abort_if_failed(job, members, now - BLOCKED_S)
+        if self._options.quarantine_after:
+            abort_if_cut(job, members, self._outbox)
+        is_transferring = bool(healing(job, members, now, TRANSFER_S))
+        if not is_transferring:
+            abort_if_failed(job, members, now - BLOCKED_S, self._outbox)
+            abort_if_drained(job, members, now, self._outbox)
         if probing.is_running or now < probing.next_at or probing.rounds >= PROBE_ROUNDS_MAX:
             return
-        if self._is_suspicious(job, members, now) and not healing(job, members, now, TRANSFER_S):
+        if self._is_suspicious(job, members, now) and not is_transferring:
             probing.is_running = True
             self._probes.start(ring_pairs(members), partial(self._probed, job, progress.commits), now)
 
@@ -268,46 +270,8 @@ class HealthMonitor:
             if failed and not job.health.failed_links:
                 probing.next_at = now
             probing.failed = failed
-            self._abort_if_cut(job, quorum_members(job))
-
-    def _abort_if_cut(self, job: Job, members: Sequence[Member]) -> None:
-        """Free the members from a step that cannot complete, if the job can continue without some of them."""
-        cut = job.health.cut
-        if not cut or not self._options.quarantine_after:
-            return
-        names = [member.replica_id for member in members]
-        current = [member.replica_id for member in members if member.health.is_current]
-        blamed = attribute({}, names, [link for link in cut if set(link) <= set(names)], current)
-        if not blamed or not can_continue(job, [m for m in members if m.replica_id not in blamed]):
-            return
-        self._abort(job, members, f"replica {min(blamed)} failed a probe: {blamed[min(blamed)].reason}")
-
-    def _abort_if_failed(self, job: Job, members: Sequence[Member], by: float) -> bool:
-        """Free the members from a step in which one of them had reported a local error by that time.
-
-        The failed member has aborted its own process group, but not every backend tells its peers.
-        """
-        quorum = job.health.quorum
-        if quorum is None or all(member.request for member in members):
-            return False
-        for member in members:
-            report = member.health.report if member.request and member.health.asked_at <= by else None
-            if report and report.failure is Failure.LOCAL and report.quorum == quorum.quorum_id.packed:
-                self._abort(job, members, f"replica {member.replica_id} failed with {report.error}")
-                return True
-        return False
-
-    def _abort(self, job: Job, members: Sequence[Member], reason: str) -> None:
-        """Abort the last quorum on the members that are still in it."""
-        assert job.health.quorum is not None
-        job.health.is_aborted = True
-        abort = Abort(job.health.quorum.quorum_id, clipped(reason))
-        later = QuorumId(abort.quorum_id.epoch, abort.quorum_id.number + 1)
-        for member in members:
-            for slot in () if member.request else member.slots.values():
-                self._outbox.send(
-                    slot.listener_peer, abort if member.health.report else Excluded(slot.token, later)
-                )
+            if self._options.quarantine_after:
+                abort_if_cut(job, quorum_members(job), self._outbox)
 
     def _track(self, job: Job, assessment: Assessment, now: float) -> None:
         """Record the job's state, its stalls and its throughput."""

@@ -121,7 +121,7 @@ class JobHealth:
     is_reviewed: bool = True
     """The reports about that quorum's last step have been counted."""
     is_aborted: bool = False
-    """Its members were told to abort their step."""
+    """Its members were told that one of them had failed the step."""
     reviewed_commits: int = 0
     form_at: float = -inf
     """The end of the backoff after steps that no quarantine can fix."""

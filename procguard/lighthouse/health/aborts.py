@@ -1,0 +1,67 @@
+"""Aborts a step on replicas that would otherwise stay blocked in it until their timeout."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from procguard.lighthouse.events import Outbox
+from procguard.lighthouse.health.assessment import busy_ranks
+from procguard.lighthouse.health.attribution import attribute
+from procguard.lighthouse.health.quarantine import can_continue
+from procguard.lighthouse.members import Job, Member
+from procguard.wire.diagnosis_messages import Abort
+from procguard.wire.messages import Excluded, Failure, QuorumId, clipped
+
+DRAIN_WAIT_S, DRAIN_STEP_TIMES = 3.0, 2.0
+"""Longer than a replica that requested its own stop waits, so that it gives up the step by itself."""
+
+
+def abort_if_cut(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
+    """Abort a step that is stuck on a cut, if the job can continue without some of its members."""
+    if not (cut := job.health.cut):
+        return
+    names = [member.replica_id for member in members]
+    current = [member.replica_id for member in members if member.health.is_current]
+    blamed = attribute({}, names, [link for link in cut if set(link) <= set(names)], current)
+    if blamed and can_continue(job, [m for m in members if m.replica_id not in blamed]):
+        _abort(job, members, f"replica {min(blamed)} failed a probe: {blamed[min(blamed)].reason}", outbox)
+
+
+def abort_if_failed(job: Job, members: Sequence[Member], by: float, outbox: Outbox) -> bool:
+    """Abort a step in which a member had reported a local error by that time. Returns whether it did.
+
+    That member has aborted its own process group, but not every backend tells its peers.
+    """
+    quorum = job.health.quorum
+    if quorum is None or all(member.request for member in members):
+        return False
+    for member in members:
+        report = member.health.report if member.request and member.health.asked_at <= by else None
+        if report and report.failure is Failure.LOCAL and report.quorum == quorum.quorum_id.packed:
+            _abort(job, members, f"replica {member.replica_id} failed with {report.error}", outbox)
+            job.health.is_aborted = True
+            return True
+    return False
+
+
+def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Outbox) -> None:
+    """Abort the step of drained members that wait for a busy peer, such as one that is saving.
+
+    They then wait in a quorum request, which a stop cuts short. A group needs a quorum to agree on a stop.
+    """
+    progress = job.health.progress
+    drained = [m for m in members if m.stop_to_tell and m.group_world_size == 1 and not busy_ranks(m)]
+    if not drained or job.standing is None or progress.committed_at is None:
+        return
+    is_overdue = now - progress.committed_at >= DRAIN_WAIT_S + DRAIN_STEP_TIMES * (progress.step_s or 0.0)
+    if is_overdue and any(map(busy_ranks, members)):
+        _abort(job, drained, "this replica is drained, and a peer has not reached the step", outbox)
+
+
+def _abort(job: Job, members: Sequence[Member], reason: str, outbox: Outbox) -> None:
+    assert job.health.quorum is not None
+    abort = Abort(job.health.quorum.quorum_id, clipped(reason))
+    later = QuorumId(abort.quorum_id.epoch, abort.quorum_id.number + 1)
+    for member in members:
+        for slot in () if member.request else member.slots.values():  # earlier releases know no Abort
+            outbox.send(slot.listener_peer, abort if member.health.report else Excluded(slot.token, later))
