@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import multiprocessing
+import os
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
@@ -45,10 +46,21 @@ def run_seed(members: tuple[int, int], seed: int) -> Result:
         gc.collect()
 
 
+def _prepare_worker(started: Any) -> None:
+    """Keep this worker on one core. Its threads take turns, and waking them on another core is slow."""
+    gc.freeze()
+    with started.get_lock():
+        started.value += 1
+        cores = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, {cores[started.value % len(cores)]})
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+
+
 def run_seeds(seeds: range, members: tuple[int, int], jobs: int) -> Iterator[Result]:
     """All of them, in the order of their seeds, over so many processes."""
     spawn = multiprocessing.get_context("spawn")
-    with ProcessPoolExecutor(jobs, mp_context=spawn, initializer=gc.freeze) as pool:
+    started = spawn.Value("i", 0)
+    with ProcessPoolExecutor(jobs, spawn, _prepare_worker, (started,)) as pool:
         yield from pool.map(partial(run_seed, members), seeds, chunksize=CHUNK)
 
 
