@@ -212,16 +212,20 @@ class OneQuorum:
 
     Not owed while a member is out of reach of a lighthouse that was started after its quorum had formed: who
     may be standing is what such a lighthouse learns from them. ``min_replicas`` is the promise there.
+    The same holds for a lighthouse that lost its state: it cannot tell that there are members to wait for.
+    ``Standing`` limits both cases to one lease.
     """
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
+        self.stateless_epochs: set[int] = set()
         self._late: set[tuple[str, QuorumId]] = set()
 
     def committed(self, process: TrainerProcess, quorum_id: QuorumId, newest: QuorumId, now: float) -> None:
         if quorum_id >= newest:
             return
-        if quorum_id.epoch < newest.epoch and process.machine.well_since > now - RECOVERY_S:
+        is_unknown = newest.epoch in self.stateless_epochs or process.machine.well_since > now - RECOVERY_S
+        if quorum_id.epoch < newest.epoch and is_unknown:
             return
         key = process.label, quorum_id
         if key in self._late:
@@ -729,6 +733,8 @@ class Watch:
             self._over_here, self._before = {}, ()
             self.told_once.started()
             self.answered.started()
+            if not core.timers.runs(Timer.SETTLE):
+                self.one_quorum.stateless_epochs.add(core.epoch)
         for effect in effects:
             if isinstance(effect, Publish):
                 if effect.job_id != self._job_id or not isinstance(effect.message, NoticeBatch):
