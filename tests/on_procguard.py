@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
+from functools import partial
 
 import pytest
+import torch
 import torchft.manager
 
 from procguard.adapters import torchft as on_procguard
@@ -14,6 +16,20 @@ on_procguard.install()
 assert torchft.manager.ManagerServer is on_procguard.ManagerServer
 
 EXIT_STATUS = pytest.StashKey[int]()
+
+
+@pytest.fixture(autouse=True)
+def lock_random_draws(request, monkeypatch):
+    """The replicas are threads that share one generator. torchft's tests seed it and build the model under a
+    lock, but draw batches without it, so a fast replica can change the initial weights of a slow one."""
+    lock = getattr(request.module, "INIT_LOCK", None)
+
+    def locked(draw, *args, **kwargs):
+        with lock:
+            return draw(*args, **kwargs)
+
+    for name in ("rand", "randint") if lock else ():
+        monkeypatch.setattr(torch, name, partial(locked, getattr(torch, name)))
 
 
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
