@@ -13,12 +13,13 @@ import inspect
 import os
 import threading
 from abc import ABC, abstractmethod
+from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cached_property
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, TypeVar
 
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
 from procguard.wire.messages import QuorumId
@@ -55,25 +56,49 @@ class Task:
         self.future.set_running_or_notify_cancel()  # a caller's cancel() must not settle it behind our back
 
 
-class GroupQuorum(Protocol):
-    """One configured quorum. Whoever takes a task out of it, under its lock, settles the task's future."""
+class GroupQuorum:
+    """One configured quorum: its unfinished tasks in call order, and the error that ended it.
 
-    error: CollectiveError | None
+    The thread that takes a task out of it settles the task's future. ``timeout_s`` bounds each collective.
+    """
 
-    @property
-    def place(self) -> Place: ...
+    def __init__(self, place: Place, timeout_s: float, on_end: Callable[[], None] = lambda: None) -> None:
+        self.place = place
+        self.timeout_s = timeout_s
+        self.forming = Task()
+        self.error: CollectiveError | None = None  # once it is set, there are no tasks
+        self._on_end = on_end
+        self._tasks: OrderedDict[Task, None] = OrderedDict({self.forming: None})
+        self._lock = threading.Lock()
 
-    @property
-    def timeout_s(self) -> float:
-        """Bounds each collective."""
-        ...
+    def register(self, task: Task) -> bool:
+        """Own a collective that has not started. If the quorum has ended, fail it and return False."""
+        with self._lock:
+            if (error := self.error) is None:
+                check_room(len(self._tasks))
+                self._tasks[task] = None
+                return True
+        task.future.set_exception(fresh(error))
+        return False
 
-    @property
-    def forming(self) -> Task: ...
+    def claim(self, task: Task) -> bool:
+        """Take over the duty to settle a task. Returns False if it has been settled or failed meanwhile."""
+        with self._lock:
+            return self._tasks.pop(task, False) is None
 
     def end(self, error: CollectiveError) -> None:
-        """Fail every task with ``error``, now and from now on. The first error stays. Returns at once."""
-        ...
+        """Fail all current and future tasks, without blocking. The first error is kept."""
+        with self._lock:
+            if self.error is not None:
+                return
+            self.error = fresh(error)
+            doomed, self._tasks = list(self._tasks), OrderedDict()
+        self._fail(doomed, error)
+        self._on_end()
+
+    def _fail(self, tasks: Sequence[Task], error: CollectiveError) -> None:
+        for task in tasks:
+            task.future.set_exception(fresh(error))
 
 
 M = TypeVar("M")

@@ -14,10 +14,9 @@ from __future__ import annotations
 import logging
 import socket
 import threading
-from collections import deque
 from collections.abc import Callable
 
-from procguard.adapters.collective.fenced_group import Task, check_room, fresh
+from procguard.adapters.collective.fenced_group import GroupQuorum, Task, fresh
 from procguard.adapters.collective.links import RingPlace
 from procguard.adapters.collective.rendezvous import Rendezvous
 from procguard.adapters.collective.ring import Announcement, Payload, Ring
@@ -27,55 +26,24 @@ from procguard.system.wakeup import Wakeup
 _log = logging.getLogger(__name__)
 
 
-class RingQuorum:
-    """One configured quorum: its tasks in call order, and the error that ended it."""
+class RingQuorum(GroupQuorum):
+    """A quorum whose tasks the I/O thread runs one by one."""
+
+    place: RingPlace
 
     def __init__(self, place: RingPlace, wake: Callable[[], None], timeout_s: float) -> None:
-        self.place = place
-        self.timeout_s = timeout_s
-        """Bounds each collective."""
-        self.forming = Task()
-        self.error: CollectiveError | None = None  # once it is set there are no tasks any more
-        self._tasks: deque[Task] = deque([self.forming])
-        self._lock = threading.Lock()
+        super().__init__(place, timeout_s, on_end=wake)
         self._wake = wake
 
     def submit(self, task: Task) -> None:
-        """Queue a collective; its future fails at once if the quorum is over."""
-        with self._lock:
-            error = self.error
-            if error is None:
-                check_room(len(self._tasks))
-                self._tasks.append(task)
-        if error is None:
+        """Queue a collective. Its future fails immediately if the quorum has ended."""
+        if self.register(task):
             self._wake()
-        else:
-            task.future.set_exception(fresh(error))
-
-    def end(self, error: CollectiveError) -> None:
-        """Fail every task with ``error``, now and from now on. The first error stays."""
-        with self._lock:
-            if self.error is not None:
-                return
-            self.error = fresh(error)
-            doomed = list(self._tasks)
-            self._tasks.clear()
-        for task in doomed:
-            task.future.set_exception(fresh(error))
-        self._wake()
 
     def head(self) -> Task | None:
         """The task to work on next."""
         with self._lock:
-            return self._tasks[0] if self._tasks else None
-
-    def claim(self, task: Task) -> bool:
-        """Take the finished head of the queue out; False if it has been failed meanwhile."""
-        with self._lock:
-            if self.error is not None:
-                return False
-            self._tasks.popleft()
-            return True
+            return next(iter(self._tasks), None)
 
 
 class IoThread:

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import re
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from procguard.adapters.collective.fenced_group import Place, Task, check_room, fresh
+from procguard.adapters.collective.fenced_group import GroupQuorum, Place, Task
 from procguard.adapters.torch.completion import Ended
 from procguard.adapters.torch.payload import Payload
 from procguard.errors import CollectiveError, without_frames
@@ -47,21 +47,14 @@ class Backend(Protocol):
         ...
 
 
-class TorchQuorum:
-    """One configured quorum: its unfinished tasks, and the error that ended it."""
+class TorchQuorum(GroupQuorum):
+    """A quorum whose tasks run on a PyTorch backend."""
 
     def __init__(self, place: Place, timeout_s: float, on_end: Callable[[], None] = lambda: None) -> None:
-        self._on_end = on_end
+        super().__init__(place, timeout_s, on_end)
         self._launching = threading.Lock()
         """Orders calls into the backend. These can block, so ``end`` never takes this lock."""
-        self.place = place
-        self.timeout_s = timeout_s
-        """Bounds each collective."""
-        self.forming = Task()
-        self.error: CollectiveError | None = None  # once it is set there are no tasks any more
         self._backend: Backend | None = None
-        self._tasks: dict[Task, None] = {self.forming: None}  # a set that keeps its order
-        self._lock = threading.Lock()
 
     def adopt(self, backend: Backend) -> None:
         """Attach a connected backend and complete the configuration."""
@@ -81,16 +74,6 @@ class TorchQuorum:
         """Start a collective. Its future fails immediately if the quorum has ended."""
         self.register(task)
         return self.launch(task)
-
-    def register(self, task: Task) -> None:
-        """Own a collective that has not started, so that it fails when the quorum ends."""
-        with self._lock:
-            error = self.error
-            if error is None:
-                check_room(len(self._tasks))
-                self._tasks[task] = None
-        if error is not None:
-            task.future.set_exception(fresh(error))
 
     def launch(self, task: Task) -> Begun:
         """Pass a registered collective to the backend. A quorum of one replica has none."""
@@ -118,11 +101,6 @@ class TorchQuorum:
             reason = f"allreduce of {self.place} failed: {first_line(problem)}"
             self.end(CollectiveError(reason, self.place.quorum_id))
 
-    def claim(self, task: Task) -> bool:
-        """Take over the duty to settle a task. Returns False if it has been settled or failed meanwhile."""
-        with self._lock:
-            return self._tasks.pop(task, False) is None
-
     def finish(self, task: Task) -> None:
         """Give the result to the caller, unless the task has been failed meanwhile."""
         if not self.claim(task):
@@ -135,20 +113,14 @@ class TorchQuorum:
             task.future.set_exception(failure)
             self.end(failure)
 
-    def end(self, error: CollectiveError) -> None:
-        """Fail every task with ``error``, now and from now on. The first error stays. Returns at once."""
+    def _fail(self, tasks: Sequence[Task], error: CollectiveError) -> None:
         with self._lock:
-            if self.error is not None:
-                return
-            self.error = fresh(error)
-            doomed, self._tasks = list(self._tasks), {}
             backend, self._backend = self._backend, None
-        for task in doomed:
+        for task in tasks:
             task.payload = None  # the backend may know the task for a while yet; the gradients are free
-            task.future.set_exception(fresh(error))
+        super()._fail(tasks, error)
         if backend is not None:
             backend.close()
-        self._on_end()
 
 
 def first_line(error: BaseException) -> str:
