@@ -22,10 +22,10 @@ from procguard.env import (
     parse_name,
     parse_on_nonfinite,
 )
-from procguard.errors import ConfigError, UsageError
+from procguard.errors import UsageError
 from procguard.system.proc import process_name
-from procguard.transport.zmq.key_files import find_member, read_member
-from procguard.transport.zmq.keys import VARIABLE, MemberKeys
+from procguard.transport.zmq.key_files import member_keys
+from procguard.transport.zmq.keys import MemberKeys
 
 DEFAULT_JOB = "default"
 
@@ -118,17 +118,8 @@ class ManagerOptions:
             on_nonfinite=found.on_nonfinite or policy,
             proactive=True if proactive is None else proactive,
             hostname=None if hostname is None else _host(hostname),
-            keys=_keys(found, name),
+            keys=member_keys(found.keys, name),
         )
-
-
-def _keys(found: TrainerSettings, replica_id: str) -> MemberKeys | None:
-    if found.keys is None:
-        return None
-    try:
-        return read_member(find_member(found.keys, replica_id))
-    except ConfigError as error:
-        raise ConfigError(f"{VARIABLE}: {error}") from None
 
 
 def _lighthouse(

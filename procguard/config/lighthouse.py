@@ -16,10 +16,8 @@ import logging
 import os
 import re
 from collections.abc import Iterator, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Literal, NamedTuple
-from urllib.parse import urlsplit
 
 from pydantic import (
     AfterValidator,
@@ -37,6 +35,7 @@ from procguard.config.problems import KeyPath, problem_of, shown
 from procguard.config.yaml_file import read_yaml
 from procguard.env import LIGHTHOUSE_PORT, PORT_MAX, find_lighthouse_variables, parse_flag
 from procguard.errors import ConfigError
+from procguard.system.text import is_http_url
 
 _log = logging.getLogger(__name__)
 
@@ -68,13 +67,8 @@ def _directory(path: object) -> object:
 
 
 def _http_url(text: str | None) -> str | None:
-    if text is None:
-        return None
-    with suppress(ValueError):
-        url = urlsplit(text)
-        is_plain = text.isascii() and text.isprintable() and " " not in text
-        if url.scheme in ("http", "https") and url.hostname and url.port != 0 and is_plain:
-            return text
+    if text is None or is_http_url(text):
+        return text
     raise ValueError("must be an http:// or https:// URL, such as https://alerts.example.com/procguard")
 
 

@@ -15,7 +15,6 @@ import signal
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Literal
-from urllib.parse import urlsplit
 
 from pydantic import AfterValidator, BaseModel, BeforeValidator, ConfigDict, Field
 
@@ -23,6 +22,7 @@ from procguard.config.env_file import named_in, read_env_file, with_variables
 from procguard.config.problems import validated
 from procguard.config.shell_syntax import leading_assignment, shells_own, without_line_joints
 from procguard.errors import UsageError
+from procguard.system.text import is_http_url
 
 _log = logging.getLogger(__name__)
 
@@ -106,13 +106,7 @@ def _variables(env: dict[str, str]) -> dict[str, str]:
 
 
 def _url(text: str) -> str:
-    try:
-        parts = urlsplit(text)
-        whole = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
-        whole = whole and text.isascii() and text.isprintable() and " " not in text
-    except ValueError:  # a port that is none, brackets left open
-        whole = False
-    if not whole:
+    if not is_http_url(text):
         raise ValueError("must be an http or https URL, such as http://127.0.0.1:8000/health")
     return text
 

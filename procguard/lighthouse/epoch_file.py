@@ -23,7 +23,7 @@ from itertools import count
 from pathlib import Path
 
 from procguard.errors import StateError
-from procguard.system.files import Locked, lock_file, replace_file
+from procguard.system.files import Locked, lock_file, opened, replace_file
 from procguard.wire.messages import EPOCH_MAX
 
 VERSION = 1
@@ -104,7 +104,7 @@ class EpochFile:
         with self._or_state_error():
             try:
                 # A FIFO of this name must not make us wait for a writer.
-                with _descriptor(self.path, os.O_RDONLY | os.O_NONBLOCK) as file:
+                with opened(self.path, os.O_RDONLY) as file:
                     content = os.read(file, FILE_BYTES_MAX + 1)
             except FileNotFoundError:
                 return None
@@ -150,12 +150,3 @@ def first_epoch(wall_clock_ms: int, stored: int | None = None) -> int:
     """The epoch of a start, given the stored one."""
     clock = wall_clock_ms if wall_clock_ms < EPOCH_MAX else 0  # a clock beyond the year 2109 says nothing
     return max((stored or 0) + 1, clock)
-
-
-@contextlib.contextmanager
-def _descriptor(path: Path, flags: int) -> Iterator[int]:
-    descriptor = os.open(path, flags | os.O_CLOEXEC)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)

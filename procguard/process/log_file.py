@@ -23,13 +23,13 @@ from procguard.process.log_position import (
     Stage,
     backup,
     keep_as_backup,
-    opened,
     read_part,
     read_position,
     size_of,
     write_position,
 )
 from procguard.process.output.open_log import OpenLog
+from procguard.system.files import opened
 from procguard.system.kernel_calls import collapse_range
 
 _log = logging.getLogger(__name__)

@@ -8,15 +8,14 @@ first, and whoever opens the log next finishes it.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
-from collections.abc import Iterator
 from enum import Enum
 from pathlib import Path
 from typing import NamedTuple
 
 from procguard.process.log_offsets import LogPart
+from procguard.system.files import opened
 
 _RECORD_BYTES = 256
 """One write of so few bytes into a file's first page is not torn by a SIGKILL."""
@@ -121,16 +120,6 @@ def size_of(path: Path) -> int:
         return os.stat(path).st_size
     except OSError:
         return 0
-
-
-@contextlib.contextmanager
-def opened(path: Path, flags: int) -> Iterator[int]:
-    """A descriptor of the file; a FIFO is not waited for. Raises ``OSError``."""
-    descriptor = os.open(path, flags | os.O_CLOEXEC | os.O_NONBLOCK, 0o644)
-    try:
-        yield descriptor
-    finally:
-        os.close(descriptor)
 
 
 def _read(path: Path, begin: int, count: int) -> bytes:

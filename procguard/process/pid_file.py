@@ -12,7 +12,7 @@ import os
 from pathlib import Path
 
 from procguard.errors import UsageError
-from procguard.system.files import replace_file
+from procguard.system.files import opened, replace_file
 
 _log = logging.getLogger(__name__)
 
@@ -51,11 +51,8 @@ class PidFile:
     def remove(self, pid: int) -> None:
         """Say so no longer, unless it is by now about another process."""
         with contextlib.suppress(OSError):
-            descriptor = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
-            try:
+            with opened(self._path, os.O_RDONLY) as descriptor:
                 content = os.read(descriptor, CONTENT_BYTES_MAX)
-            finally:
-                os.close(descriptor)
             if content.strip() == str(pid).encode():
                 self._path.unlink()
 

@@ -58,7 +58,7 @@ def replace_file(
             os.unlink(temporary)
         raise
     if sync_folder:
-        with _folder(os.path.dirname(path) or ".") as folder:
+        with opened(os.path.dirname(path) or ".", os.O_RDONLY | os.O_DIRECTORY) as folder:
             os.fsync(folder)
 
 
@@ -155,7 +155,7 @@ def locked_folder(folder: Path, timeout_s: float | None = None) -> Iterator[None
     Raises:
         OSError: the folder cannot be opened, or not be locked.
     """
-    with _folder(folder) as descriptor:
+    with opened(folder, os.O_RDONLY | os.O_DIRECTORY) as descriptor:
         if timeout_s is None:
             fcntl.flock(descriptor, fcntl.LOCK_EX)
         else:
@@ -174,8 +174,9 @@ def _try_lock(descriptor: int) -> bool:
 
 
 @contextmanager
-def _folder(path: str | Path) -> Iterator[int]:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+def opened(path: str | Path, flags: int) -> Iterator[int]:
+    """Open a file descriptor for a ``with`` block, without waiting for the other end of a FIFO."""
+    descriptor = os.open(path, flags | os.O_CLOEXEC | os.O_NONBLOCK, 0o644)
     try:
         yield descriptor
     finally:

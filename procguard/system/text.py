@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterator, Sequence
 from itertools import islice
+from urllib.parse import urlsplit
 
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 _STEP = 1024.0
@@ -47,3 +48,13 @@ def table(rows: Sequence[Sequence[str]], right: Container[int] = ()) -> Iterator
         cells = enumerate(zip(row, widths, strict=True))
         aligned = [cell.rjust(width) if i in right else cell.ljust(width) for i, (cell, width) in cells]
         yield ("  " + "  ".join(aligned)).rstrip()
+
+
+def is_http_url(text: str) -> bool:
+    """Return whether the text is an HTTP or HTTPS URL that can be requested as it is."""
+    try:
+        url = urlsplit(text)
+        is_complete = url.scheme in ("http", "https") and bool(url.hostname) and url.port != 0
+    except ValueError:  # an invalid port, or unbalanced brackets
+        return False
+    return is_complete and text.isascii() and text.isprintable() and " " not in text

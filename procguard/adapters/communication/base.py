@@ -23,9 +23,18 @@ What every adapter promises:
 
 from __future__ import annotations
 
+import json
+import logging
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
+
+from procguard.errors import UsageError
+from procguard.wire.messages import DATA_BYTES_MAX
+
+NAME_CHARACTERS_MAX = 255
+
+_log = logging.getLogger(__name__)
 
 HeartbeatCallback = Callable[[str], None]
 """Gets the worker_id of each beat."""
@@ -127,6 +136,14 @@ class CommunicationAdapter(ABC):
         """Set the function to call for each heartbeat, typically ``ProcessMonitor.heartbeat``."""
         self.heartbeat_callback = callback
 
+    def _report_heartbeats(self, *worker_ids: str) -> None:
+        callback = self.heartbeat_callback or (lambda worker_id: None)
+        for worker_id in worker_ids:
+            try:
+                callback(worker_id)
+            except Exception:  # noqa: BLE001  # a failing callback must not stop the adapter
+                _log.exception("The heartbeat callback failed for worker %s", worker_id)
+
     def connected_workers(self) -> list[str]:
         """Return the sorted IDs of the workers that are known to be connected."""
         return []
@@ -167,3 +184,23 @@ class CheckpointAdapter(ABC):
     @abstractmethod
     def after_restart(self, worker_ids: Sequence[str]) -> None:
         """Called after the workers have restarted."""
+
+
+def encode_arguments(command: str, arguments: Mapping[str, Any] | None) -> bytes:
+    """Validate a command and return its arguments as JSON. Raises ``UsageError``."""
+    if not isinstance(command, str) or not 1 <= len(command) <= NAME_CHARACTERS_MAX:
+        raise UsageError(
+            f"invalid command {command!r}; expected a string of 1 to {NAME_CHARACTERS_MAX} characters"
+        )
+    try:
+        encoded = json.dumps(dict(arguments or {}), allow_nan=False).encode()
+    except (TypeError, ValueError, RecursionError) as error:
+        raise UsageError(
+            f"the arguments of {command!r} cannot be sent ({error}); use JSON-serializable values"
+        ) from None
+    if len(encoded) > DATA_BYTES_MAX:
+        raise UsageError(
+            f"the arguments of {command!r} are {len(encoded)} bytes long (limit: {DATA_BYTES_MAX}); write "
+            "them to a file and pass its path"
+        )
+    return encoded

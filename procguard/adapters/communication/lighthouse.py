@@ -33,7 +33,6 @@ from procguard.adapters.communication.base import (
     CommandAnswer,
     CommunicationAdapter,
     FailureCallback,
-    HeartbeatCallback,
     WorkerFailure,
 )
 from procguard.errors import ProtocolError, UsageError
@@ -124,7 +123,6 @@ class LighthouseAdapter(CommunicationAdapter):
         self._transport_lost = False
         """The transport is broken: nothing more will be known."""
         self._settled = False
-        self._heartbeat: HeartbeatCallback | None = None
         self._failed: FailureCallback | None = None
         self._closing = False
         self._thread: threading.Thread | None = None
@@ -192,11 +190,8 @@ class LighthouseAdapter(CommunicationAdapter):
             known = worker_id in self._workers_of(self.replica_id(worker_id))
             if self._closing or self._thread is None or not known:
                 return False
-        self._report_beats([worker_id])
+        self._report_heartbeats(worker_id)
         return True
-
-    def set_heartbeat_callback(self, callback: HeartbeatCallback | None) -> None:
-        self._heartbeat = callback
 
     def set_failure_callback(self, callback: FailureCallback | None) -> None:
         self._failed = callback
@@ -290,7 +285,7 @@ class LighthouseAdapter(CommunicationAdapter):
             now = time.monotonic()
             if now >= ask_at:
                 if now - asked_at >= LOOK_INTERVAL_S / 2:  # what had come was taken: there is no answer
-                    self._report_beats(self._assumed_beats())
+                    self._report_heartbeats(*self._assumed_beats())
                 transport.send(encode(SnapshotRequest(self._job_id)))
                 asked_at = min(asked_at, now)
                 ask_at = now + (EAGER_INTERVAL_S if self._waiters else LOOK_INTERVAL_S)
@@ -319,7 +314,7 @@ class LighthouseAdapter(CommunicationAdapter):
             with self._changed:
                 if self._changed.wait_for(lambda: self._closing, LOOK_INTERVAL_S):
                     return
-            self._report_beats(self._assumed_beats())
+            self._report_heartbeats(*self._assumed_beats())
 
     def _wake(self) -> None:
         """With the lock held."""
@@ -344,7 +339,7 @@ class LighthouseAdapter(CommunicationAdapter):
             self._note_alive(snapshot)
             beats = self._new_beats(now)
             self._changed.notify_all()
-        self._report_beats([*beats, *self._assumed_beats(absent=True)])
+        self._report_heartbeats(*[*beats, *self._assumed_beats(absent=True)])
         notices = [view.notice for view in job.notices] if job else []
         self._report_failures(notices, tell=self._settled)  # what was over before we first looked is old news
         self._settled = True
@@ -433,16 +428,6 @@ class LighthouseAdapter(CommunicationAdapter):
             return UNKNOWN
         process = member.ranks[0].process
         return process if _counts_pids_as_we_do(process) else process._replace(pid=0)
-
-    def _report_beats(self, worker_ids: Iterable[str]) -> None:
-        callback = self._heartbeat
-        if callback is None:
-            return
-        for worker_id in worker_ids:
-            try:
-                callback(worker_id)
-            except Exception:  # noqa: BLE001  # the guard's own; the log has it with its traceback
-                _log.exception("The heartbeat callback failed for worker %s", worker_id)
 
 
 def _counts_pids_as_we_do(process: Process) -> bool:

@@ -10,7 +10,6 @@ Passes the contract of the real one, on the thread of whoever calls: there is no
 from __future__ import annotations
 
 import json
-import logging
 import threading
 from collections import deque
 from collections.abc import Mapping
@@ -20,13 +19,11 @@ from procguard.adapters.communication.base import (
     CommandAnswer,
     CommandCallback,
     CommunicationAdapter,
-    HeartbeatCallback,
+    encode_arguments,
 )
 from procguard.errors import UsageError
 
 SENT_KEPT_MAX = 1000
-
-_log = logging.getLogger(__name__)
 
 
 class Sent(NamedTuple):
@@ -51,7 +48,6 @@ class MockCommunicationAdapter(CommunicationAdapter):
         self._open = False
         self._registered: set[str] = set()
         self._callbacks: dict[str, CommandCallback] = {}
-        self._heartbeat: HeartbeatCallback | None = None
         self._in_callback = threading.local()
 
     def initialize(self) -> None:
@@ -85,7 +81,7 @@ class MockCommunicationAdapter(CommunicationAdapter):
     ) -> CommandAnswer:
         if getattr(self._in_callback, "now", False):
             raise UsageError("a heartbeat callback cannot send commands; use another thread")
-        given = as_sent(command, arguments)
+        given = json.loads(encode_arguments(command, arguments))
         with self._lock:
             if not self._open:
                 return CommandAnswer(False, error="the adapter is closed")
@@ -104,34 +100,13 @@ class MockCommunicationAdapter(CommunicationAdapter):
         with self._lock:
             if not self._open or worker_id not in self._registered:
                 return False
-            callback = self._heartbeat
         self._in_callback.now = True
         try:
-            if callback is not None:
-                callback(worker_id)
-        except Exception:  # noqa: BLE001  # the guard's own; the log has it with its traceback
-            _log.exception("The heartbeat callback failed for worker %s", worker_id)
+            self._report_heartbeats(worker_id)
         finally:
             self._in_callback.now = False
         return True
 
-    def set_heartbeat_callback(self, callback: HeartbeatCallback | None) -> None:
-        self._heartbeat = callback
-
     def connected_workers(self) -> list[str]:
         with self._lock:
             return sorted(self._registered) if self._open else []
-
-
-def as_sent(command: str, arguments: Mapping[str, Any] | None) -> dict[str, Any]:
-    """A copy of the arguments, as they would arrive. Raises ``UsageError``."""
-    if not isinstance(command, str) or not command:
-        raise UsageError(f"invalid command {command!r}; expected a non-empty string")
-    try:
-        copy = json.loads(json.dumps(dict(arguments or {}), allow_nan=False))
-    except (TypeError, ValueError, RecursionError) as error:
-        raise UsageError(
-            f"the arguments of {command!r} cannot be sent ({error}); use JSON-serializable values"
-        ) from None
-    assert isinstance(copy, dict)
-    return copy

@@ -26,14 +26,19 @@ from collections.abc import Callable, Mapping
 from itertools import count
 from typing import Any, NamedTuple
 
-from procguard.adapters.communication.base import CommandAnswer, CommunicationAdapter, HeartbeatCallback
+from procguard.adapters.communication.base import (
+    NAME_CHARACTERS_MAX,
+    CommandAnswer,
+    CommunicationAdapter,
+    encode_arguments,
+)
 from procguard.adapters.communication.workers import WorkerConnections
 from procguard.errors import ProtocolError, UsageError
 from procguard.transport.base import Frame, HandshakeFailed, LighthouseTransport
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
 from procguard.wire.guard_messages import GUARD, Answer, Command, FromGuard
 from procguard.wire.legacy import is_legacy, reject_legacy
-from procguard.wire.messages import DATA_BYTES_MAX, Heartbeat, Hello, Settings, Welcome
+from procguard.wire.messages import Heartbeat, Hello, Settings, Welcome
 
 DEFAULT_PORT = 29520
 WAIT_S_MAX = 1.0
@@ -42,7 +47,6 @@ COMMANDS_COUNT_MAX = 10_000
 """Given and not answered yet, by all threads together."""
 CLOSE_TIMEOUT_S = 5.0
 WARNING_INTERVAL_S = 1.0
-NAME_CHARACTERS_MAX = 255
 LOST = "the connection to the workers was lost; see the guard's log for the cause"
 
 _log = logging.getLogger(__name__)
@@ -102,7 +106,6 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         self._assumed_alive: set[str] = set()
         """Workers that were connected when the transport was lost, and have not been started again since."""
         self._address = ""
-        self._heartbeat: HeartbeatCallback | None = None
         self._outbox: deque[_Outgoing] = deque()
         self._waiting: dict[int, _Waiting] = {}
         # Another guard's commands, given before it ended, may be answered to this one: not under our numbers.
@@ -180,7 +183,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
     ) -> CommandAnswer:
         if threading.current_thread() is self._thread:
             raise UsageError("a heartbeat callback cannot send commands; use another thread")
-        encoded = _encoded(command, arguments)
+        encoded = encode_arguments(command, arguments)
         waiting, number = _Waiting(), next(self._numbers)
         with self._lock:
             if (refusal := self._refusal(worker_id)) or self._transport is None:
@@ -200,11 +203,8 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         with self._lock:
             if self._thread is None or self._closing or worker_id not in self._registered:
                 return False
-        self._report_beat(worker_id)
+        self._report_heartbeats(worker_id)
         return True
-
-    def set_heartbeat_callback(self, callback: HeartbeatCallback | None) -> None:
-        self._heartbeat = callback
 
     def connected_workers(self) -> list[str]:
         with self._lock:
@@ -269,7 +269,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             with self._lock:
                 assumed_alive = sorted(self._assumed_alive)
             for worker_id in assumed_alive:
-                self._report_beat(worker_id)
+                self._report_heartbeats(worker_id)
 
     def _run_once(self, transport: LighthouseTransport, connections: WorkerConnections) -> None:
         transport.wait(WAIT_S_MAX)
@@ -316,7 +316,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             level = message.capability_level if isinstance(message, Hello) else 0
             transport.send(frame.peer, GUARD.encode(reply, level))
         if beats is not None:
-            self._report_beat(beats)
+            self._report_heartbeats(beats)
         if isinstance(message, Answer):
             self._answered(message.number, _decoded(message))
 
@@ -327,38 +327,11 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             waiting.answer = answer
             waiting.done.set()
 
-    def _report_beat(self, worker_id: str) -> None:
-        callback = self._heartbeat
-        try:
-            if callback is not None:
-                callback(worker_id)
-        except Exception:  # noqa: BLE001  # the guard's own; the log has it with its traceback
-            _log.exception("The heartbeat callback failed for worker %s", worker_id)
-
     def _warn(self, text: str) -> None:
         now = time.monotonic()
         if now - self._warned_at >= WARNING_INTERVAL_S:
             self._warned_at = now
             _log.warning("Worker connection: %s", text)
-
-
-def _encoded(command: str, arguments: Mapping[str, Any] | None) -> bytes:
-    if not isinstance(command, str) or not 1 <= len(command) <= NAME_CHARACTERS_MAX:
-        raise UsageError(
-            f"invalid command {command!r}; expected a string of 1 to {NAME_CHARACTERS_MAX} characters"
-        )
-    try:
-        encoded = json.dumps(dict(arguments or {}), allow_nan=False).encode()
-    except (TypeError, ValueError, RecursionError) as error:
-        raise UsageError(
-            f"the arguments of {command!r} cannot be sent ({error}); use JSON-serializable values"
-        ) from None
-    if len(encoded) > DATA_BYTES_MAX:
-        raise UsageError(
-            f"the arguments of {command!r} are {len(encoded)} bytes long (limit: {DATA_BYTES_MAX}); write "
-            "them to a file and pass its path"
-        )
-    return encoded
 
 
 def _decoded(answer: Answer) -> CommandAnswer:

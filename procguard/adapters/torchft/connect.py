@@ -17,9 +17,9 @@ from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
 from procguard.client.options import DEFAULT_JOB, ManagerOptions
 from procguard.env import Address, TrainerSettings, parse_address
-from procguard.errors import ConfigError, UsageError
-from procguard.transport.zmq.key_files import find_member, read_member
-from procguard.transport.zmq.keys import VARIABLE, MemberKeys
+from procguard.errors import UsageError
+from procguard.transport.zmq.key_files import member_keys
+from procguard.transport.zmq.keys import MemberKeys
 
 UNLIMITED = timedelta(days=1)
 """For options that nothing here waits by."""
@@ -48,17 +48,8 @@ def endpoint_of(address: str, replica_id: str = "") -> Endpoint:
         )
     found = TrainerSettings.read()
     parsed = parse_address(address)
-    return Endpoint(parsed, str(parsed), found.job_id or DEFAULT_JOB, _keys(found, replica_id))
-
-
-def _keys(found: TrainerSettings, replica_id: str) -> MemberKeys | None:
-    """torchft puts a new UUID behind each replica's name; the key is the replica's."""
-    if found.keys is None:
-        return None
-    try:
-        return read_member(find_member(found.keys, replica_id.partition(":")[0]))
-    except ConfigError as error:
-        raise ConfigError(f"{VARIABLE}: {error}") from None
+    keys = member_keys(found.keys, replica_id.partition(":")[0])  # torchft appends a UUID to the name
+    return Endpoint(parsed, str(parsed), found.job_id or DEFAULT_JOB, keys)
 
 
 def become_member(

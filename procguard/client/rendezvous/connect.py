@@ -11,10 +11,9 @@ from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Identity, Membership
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, NodeOptions
 from procguard.env import TrainerSettings, parse_address, parse_name
-from procguard.errors import ConfigError, UsageError
+from procguard.errors import UsageError
 from procguard.system.proc import process_name
-from procguard.transport.zmq.key_files import find_member, read_member
-from procguard.transport.zmq.keys import VARIABLE, MemberKeys
+from procguard.transport.zmq.key_files import member_keys
 from procguard.wire.rendezvous_messages import RunLimits
 
 JOB_PREFIX = "rdzv/"
@@ -59,7 +58,7 @@ def connect(
     except UsageError as error:
         raise UsageError(f"{where_set}: {error}") from None
     name = process_name(os.getpid())
-    endpoint = Endpoint(at, f"{at} (from {where_set})", _keys(environ, name))
+    endpoint = Endpoint(at, f"{at} (from {where_set})", member_keys(TrainerSettings.read(environ).keys, name))
     address = address or local_address_toward(at.host, at.port, connect_timeout_s)
     identity = Identity(job_id, name, min_replicas=0, progress_timeout_s=0.0)
 
@@ -81,13 +80,3 @@ def connect(
     )
     worker_environment = {"PROCGUARD_LIGHTHOUSE": str(at), "PROCGUARD_JOB_ID": run_id}
     return LighthouseRendezvous(options, endpoint.where, join, endpoint.connect, worker_environment)
-
-
-def _keys(environ: Mapping[str, str], name: str) -> MemberKeys | None:
-    path = TrainerSettings.read(environ).keys
-    if path is None:
-        return None
-    try:
-        return read_member(find_member(path, name))
-    except ConfigError as error:
-        raise ConfigError(f"{VARIABLE}: {error}") from None

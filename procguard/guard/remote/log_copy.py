@@ -18,12 +18,12 @@ from procguard.process.log_position import (
     Position,
     Stage,
     keep_as_backup,
-    opened,
     read_part,
     read_position,
     size_of,
     write_position,
 )
+from procguard.system.files import opened
 
 _log = logging.getLogger(__name__)
 

@@ -23,6 +23,7 @@ from urllib.parse import SplitResult, urlsplit
 
 from procguard.errors import UsageError
 from procguard.process.health.events import UrlCheckDone, UrlCheckStarted
+from procguard.system.text import is_http_url
 
 _log = logging.getLogger(__name__)
 
@@ -37,16 +38,11 @@ OnEvent: TypeAlias = Callable[[str, "UrlCheckStarted | UrlCheckDone"], None]
 
 def checked_url(url: str) -> SplitResult:
     """The parts of a URL that can be asked; raises ``UsageError``."""
-    try:
-        parts = urlsplit(url)
-        usable = parts.scheme in _PORTS and bool(parts.hostname) and parts.port != 0
-    except ValueError:  # a port that is no number, an address with a bracket too many
-        usable = False
-    if not usable or not url.isascii() or not url.isprintable() or " " in url:
+    if not is_http_url(url):
         raise UsageError(
             f"health_check_url: {url!r} is not a valid URL; use a URL such as http://127.0.0.1:8080/health"
         )
-    return parts
+    return urlsplit(url)
 
 
 def ask(url: str, timeout_s: float) -> tuple[bool, str]:

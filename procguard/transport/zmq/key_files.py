@@ -377,3 +377,11 @@ def listed_keys(directory: Path) -> Iterator[tuple[Listed, str]]:
     yield Listed(LIGHTHOUSE, ""), _read_lighthouse(directory)["public"]
     for public, listed in read_allowed(directory / ALLOWED_FILE).items():
         yield listed, public
+
+
+def member_keys(path: Path | None, name: str) -> MemberKeys | None:
+    """Return the named member's keys from the value of ``PROCGUARD_KEYS``, or None if that is not set."""
+    try:
+        return None if path is None else read_member(find_member(path, name))
+    except ConfigError as error:
+        raise ConfigError(f"{VARIABLE}: {error}") from None
