@@ -9,9 +9,16 @@ import time
 import uuid
 from contextlib import suppress
 
+import pytest
+
 from tests.nursery import Child
 
 DEADLINE_S = 150
+
+
+def require_fsdp2():
+    if pytest.importorskip("torch").__version__ < "2.7":
+        pytest.skip("FSDP2 of PyTorch 2.6 does not run on CPUs, with or without ProcGuard")
 
 
 class Job:
@@ -23,6 +30,8 @@ class Job:
 
     def start(self, program, replica, ranks=1, **arguments):
         """Start one replica and return its ranks."""
+        if any("fsdp" in str(value) for value in arguments.values()):
+            require_fsdp2()
         run, started = uuid.uuid4().hex, []
         for rank in range(ranks):
             child = Child(self.directory / f"{replica}-{rank}-{run}.log")

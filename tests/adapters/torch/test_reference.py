@@ -11,6 +11,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 
 from tests.adapters.torch import reference  # noqa: E402
+from tests.adapters.torch.jobs import require_fsdp2  # noqa: E402
 
 TABLE = {
     "mode": ["plain", "ddp", "fsdp", "tp"],
@@ -202,6 +203,7 @@ def test_a_batch_that_always_fails_can_be_skipped(job):
 
 @pytest.mark.parametrize("with_loader", [True, False])
 def test_resume_from_a_sharded_checkpoint(job, with_loader):
+    require_fsdp2()
     for steps in (2, 4):
         for weights in job.run("resumable", ranks=2, steps=steps, with_loader=with_loader):
             assert_weights(weights, in_order(steps))
@@ -249,6 +251,8 @@ def test_prepare_rejects_another_layout_by_name(job):
     ],
 )
 def test_prepare_rejects_what_would_train_differently(job, mistake, named):
+    if mistake == "scheduler stepped twice":
+        require_fsdp2()
     for result in job.run("misprepared", ranks=2, mistake=mistake):
         assert named in result["rejected"]
 
@@ -269,5 +273,7 @@ def test_wrapper_trains_correctly_if_the_ranks_average(job, variant):
     ],
 )
 def test_wrapper_points_to_prepare_where_it_would_be_wrong(job, variant, named):
+    if variant == "sharded later":
+        require_fsdp2()
     for result in job.run("rank_by_rank", ranks=2, variant=variant):
         assert named in result["rejected"] and "prepare()" in result["rejected"]
