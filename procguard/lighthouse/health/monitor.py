@@ -124,7 +124,10 @@ class HealthMonitor:
             return Waiting(Reason.TOO_FEW_REPLICAS, len(members), len(members) + 1, (holder.replica_id,))
         if not health.is_reviewed:
             health.is_reviewed = True
+            quarantined = held(job)
             members = self._review.run(job, members, now)
+            if any(member.health.quarantine is None for member in quarantined):
+                return None  # a readmission has changed the job, so it is decided again
         if now < health.form_at:
             self._timers.start(Timer.BACKOFF, job, now, health.form_at - now)
             return None

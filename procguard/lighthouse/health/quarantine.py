@@ -66,6 +66,24 @@ def held(job: Job) -> list[Member]:
     return members
 
 
+def cleared_by(job: Job, name: str) -> list[Member]:
+    """Return the members that are in quarantine only because they cannot exchange data with this replica.
+
+    Either end explains one bad link. If the same replica then fails with another peer, it was the wrong end.
+    """
+    return [
+        member
+        for member in held(job)
+        if (quarantine := member.health.quarantine) and quarantine.blame.peers == (name,)
+        if not quarantine.is_final
+    ]
+
+
+def by_suspicion(job: Job, members: Sequence[Member]) -> list[str]:
+    """Return the replica IDs in the order for ``attribute``: last come those on an earlier bad link."""
+    return sorted(_names(members), key=lambda name: len(cleared_by(job, name)))
+
+
 class Quarantines:
     """The quarantines of all jobs."""
 
@@ -80,10 +98,15 @@ class Quarantines:
     ) -> list[Member]:
         """Quarantine as many of the blamed members as is safe. Returns the members that remain."""
         for member in [member for member in members if member.replica_id in blamed]:
+            name, blame = member.replica_id, blamed[member.replica_id]
             others = [other for other in members if other is not member]
-            if can_continue(job, others):
-                self._hold(job, member, blamed[member.replica_id], now)
+            cleared = cleared_by(job, name) if blame.fault is Fault.UNREACHABLE else []
+            if can_continue(job, [*others, *cleared]):
+                self._hold(job, member, blame._replace(peers=(*blame.peers, *_names(cleared))), now)
                 members = others
+                for other in cleared:
+                    self.release(job, other, f"its bad link is explained by replica {name}", now)
+                    other.health.score = other.health.strikes = 0
         return members
 
     def _hold(self, job: Job, member: Member, blame: Blame, now: float) -> None:
@@ -198,6 +221,10 @@ def only_holder(job: Job, participants: Sequence[Participant]) -> Member | None:
     if any(member.health.is_current for member in members):
         return None
     return max(quarantined, key=_state)
+
+
+def _names(members: Sequence[Member]) -> list[str]:
+    return [member.replica_id for member in members]
 
 
 def _is_final(member: Member) -> bool:

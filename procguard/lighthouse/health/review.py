@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 
 from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.health.attribution import Blame, Fault, attribute, late, named
-from procguard.lighthouse.health.quarantine import Quarantines
+from procguard.lighthouse.health.quarantine import Quarantines, by_suspicion
 from procguard.lighthouse.health.records import HealthOptions
 from procguard.lighthouse.members import Job, Member
 from procguard.wire.messages import Failure, StepReport
@@ -112,7 +112,7 @@ class Review:
         excused = self._review_batches(
             job, reports, can_rotate=len(reports) == len(last.participants), now=now
         )
-        names = [member.replica_id for member in returned]
+        names = by_suspicion(job, returned)
         current = [member.replica_id for member in returned if member.health.is_current]
         cut = [link for link in health.cut if set(link) <= set(names)]
         blamed = attribute(reports, names, cut, current)

@@ -146,6 +146,23 @@ def test_a_cut_aborts_the_blocked_step_and_quarantines_its_victim(job, victim_co
     assert job.members == "bcd"
 
 
+@pytest.mark.parametrize("min_replicas", [1, 2])
+def test_the_wrong_end_of_a_link_is_readmitted_when_the_other_end_fails_again(min_replicas):
+    job = TrainingJob("abc", min_replicas)
+    job.commit(2)
+    for cut, quarantined in (("ac", "c"), ("ab", "a")):
+        job.set_phase(job.members, Phase.COLLECTIVE)
+        job.advance(1.0)
+        job.answer_probes(lambda *link, cut=cut: set(link) == set(cut))
+        assert any(isinstance(message, Abort) for message in job.trainer("b").inbox)
+        job.trainer("b").inbox.clear()
+        job.request("c", failed=True, **PEER)
+        job.request("a", "b", failed=True, **PEER)
+        job.await_quorum()
+        assert job.quarantined() == quarantined
+    assert job.members == "bc"
+
+
 def test_an_error_aborts_the_step_on_replicas_that_stay_blocked(job):
     job.set_phase("acd", Phase.COLLECTIVE)
     job.request("b", failed=True, **ERROR)
