@@ -38,8 +38,17 @@ def test_a_fixed_set_of_schedules_keeps_every_promise(first: int) -> None:
         assert not violations, f"{violations[0]}\n{replay_line(seed, (2, 8))}"
 
 
-def test_replicas_blocked_past_the_join_timeout_do_not_shield_a_faulty_one():
-    assert run(schedule_of(1255, 2, 16)).violations == []
+@pytest.mark.parametrize(
+    ("seed", "most"),
+    [
+        pytest.param(1255, 16, id="peers stay blocked past the join timeout"),
+        pytest.param(2530, 8, id="the wrong end of a link holds the only other state"),
+        pytest.param(2811, 8, id="a replica joins during a probe"),
+        pytest.param(3349, 8, id="a peer crashes while a batch is bad"),
+    ],
+)
+def test_quarantine_finds_the_faulty_replica_during_other_faults(seed, most):
+    assert run(schedule_of(seed, 2, most)).violations == []
 
 
 def test_nothing_happens_where_nothing_goes_wrong() -> None:

@@ -6,8 +6,7 @@ from collections.abc import Sequence
 
 from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.health.assessment import busy_ranks
-from procguard.lighthouse.health.attribution import attribute
-from procguard.lighthouse.health.quarantine import by_suspicion, can_continue, cleared_by
+from procguard.lighthouse.health.quarantine import can_continue, cleared_by, explain
 from procguard.lighthouse.members import Job, Member
 from procguard.wire.diagnosis_messages import Abort
 from procguard.wire.messages import Excluded, Failure, QuorumId, clipped
@@ -18,11 +17,7 @@ DRAIN_WAIT_S, DRAIN_STEP_TIMES = 3.0, 2.0
 
 def abort_if_cut(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
     """Abort a step that is stuck on a cut, if the job can continue without some of its members."""
-    if not (cut := job.health.cut):
-        return
-    names = by_suspicion(job, members)
-    current = [member.replica_id for member in members if member.health.is_current]
-    blamed = attribute({}, names, [link for link in cut if set(link) <= set(names)], current)
+    blamed = explain(job, members, {}) if job.health.cut else {}
     cleared = [member for name in blamed for member in cleared_by(job, name)]
     if blamed and can_continue(job, [*[m for m in members if m.replica_id not in blamed], *cleared]):
         _abort(job, members, f"replica {min(blamed)} failed a probe: {blamed[min(blamed)].reason}", outbox)

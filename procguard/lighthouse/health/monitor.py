@@ -244,7 +244,9 @@ class HealthMonitor:
             return
         if self._is_suspicious(job, members, now) and not is_transferring:
             probing.is_running = True
-            self._probes.start(ring_pairs(members), partial(self._probed, job, progress.commits), now)
+            self._probes.start(
+                ring_pairs(members), partial(self._probed, job, members, progress.commits), now
+            )
 
     def _is_suspicious(self, job: Job, members: Sequence[Member], now: float) -> bool:
         progress = job.health.progress
@@ -261,11 +263,13 @@ class HealthMonitor:
             OVERDUE_S, OVERDUE_STEP_TIMES * (progress.step_s or 0)
         )
 
-    def _probed(self, job: Job, commits: int, failed: frozenset[Link] | None, now: float) -> None:
+    def _probed(
+        self, job: Job, probed: Sequence[Member], commits: int, failed: frozenset[Link] | None, now: float
+    ) -> None:
         probing = self._probing[job]
         probing.is_running = False
-        if commits != job.health.progress.commits:
-            return
+        if commits != job.health.progress.commits or not set(quorum_members(job)) <= set(probed):
+            return  # without the links of a member that joined meanwhile, the wrong end could be blamed
         probing.next_at = now + PROBE_PAUSE_S * 2**probing.rounds
         probing.rounds += 1
         if failed is not None:

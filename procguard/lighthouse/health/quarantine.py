@@ -14,10 +14,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
+from itertools import chain
 
 from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.health.assessment import left_gracefully, quorum_members
-from procguard.lighthouse.health.attribution import Blame, Fault, Link
+from procguard.lighthouse.health.attribution import Blame, Fault, Link, attribute
 from procguard.lighthouse.health.probes import Probes
 from procguard.lighthouse.health.records import HealthOptions, Quarantine
 from procguard.lighthouse.member_list import MemberList
@@ -79,9 +80,14 @@ def cleared_by(job: Job, name: str) -> list[Member]:
     ]
 
 
-def by_suspicion(job: Job, members: Sequence[Member]) -> list[str]:
-    """Return the replica IDs in the order for ``attribute``: last come those on an earlier bad link."""
-    return sorted(_names(members), key=lambda name: len(cleared_by(job, name)))
+def explain(job: Job, members: Sequence[Member], reports: Mapping[str, StepReport]) -> dict[str, Blame]:
+    """Attribute a failed step of these members, given the probes and the bad links seen earlier."""
+    cleared = {member.replica_id: cleared_by(job, member.replica_id) for member in members}
+    names = sorted(cleared, key=lambda name: len(cleared[name]))  # ties are decided against the last
+    current = [member for member in chain(members, *cleared.values()) if member.health.is_current]
+    return attribute(
+        reports, names, [link for link in job.health.cut if set(link) <= set(names)], _names(current)
+    )
 
 
 class Quarantines:

@@ -10,8 +10,8 @@ import logging
 from collections.abc import Mapping, Sequence
 
 from procguard.lighthouse.events import Outbox
-from procguard.lighthouse.health.attribution import Blame, Fault, attribute, late, named
-from procguard.lighthouse.health.quarantine import Quarantines, by_suspicion
+from procguard.lighthouse.health.attribution import Blame, Fault, late, named
+from procguard.lighthouse.health.quarantine import Quarantines, explain
 from procguard.lighthouse.health.records import HealthOptions
 from procguard.lighthouse.members import Job, Member
 from procguard.wire.messages import Failure, StepReport
@@ -107,15 +107,10 @@ class Review:
         self, job: Job, returned: Sequence[Member], reports: Mapping[str, StepReport], now: float
     ) -> dict[str, Blame]:
         """Score one failed step. Returns the members whose score has reached the limit."""
-        health, last = job.health, job.health.quorum
+        last = job.health.quorum
         assert last is not None
-        excused = self._review_batches(
-            job, reports, can_rotate=len(reports) == len(last.participants), now=now
-        )
-        names = by_suspicion(job, returned)
-        current = [member.replica_id for member in returned if member.health.is_current]
-        cut = [link for link in health.cut if set(link) <= set(names)]
-        blamed = attribute(reports, names, cut, current)
+        excused = self._review_batches(job, reports, can_rotate=len(reports) == len(returned), now=now)
+        blamed = explain(job, returned, reports)
         if len(returned) < len(last.participants):  # the missing member explains what its peers saw
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is Fault.ERROR}
             waiter = next((report for report in reports.values() if report.failure is Failure.TIMEOUT), None)
