@@ -45,6 +45,7 @@ def test_a_fixed_set_of_schedules_keeps_every_promise(first: int) -> None:
         pytest.param(2530, 8, id="the wrong end of a link holds the only other state"),
         pytest.param(2811, 8, id="a replica joins during a probe"),
         pytest.param(3349, 8, id="a peer crashes while a batch is bad"),
+        pytest.param(4808, 8, id="the others are no majority without it"),
     ],
 )
 def test_quarantine_finds_the_faulty_replica_during_other_faults(seed, most):

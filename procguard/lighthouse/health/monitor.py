@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from functools import partial
 from itertools import count
 from statistics import median_low
@@ -54,6 +55,14 @@ STRAGGLING_S, STRAGGLING_STEPS = 5.0, 30
 """A replica must be a straggler for this long before it is evicted."""
 STACK_REQUEST = 0
 _ALERTING = (HealthState.STALLED, HealthState.DEGRADED)
+
+
+class Deferral(Enum):
+    """Why a quorum does not form although its members are waiting."""
+
+    BACKOFF = auto()
+    MEMBERS_CHANGED = auto()
+    """A replica was quarantined or readmitted, so the quorum rules must be applied again."""
 
 
 @dataclass
@@ -112,7 +121,7 @@ class HealthMonitor:
 
     def admit(
         self, job: Job, participants: Sequence[Participant], now: float
-    ) -> list[Participant] | Waiting | None:
+    ) -> list[Participant] | Waiting | Deferral:
         """Return the participants of the quorum that is about to form, or what it has to wait for first."""
         health = job.health
         members = [job.members[participant.replica_id] for participant in participants]
@@ -125,12 +134,12 @@ class HealthMonitor:
         if not health.is_reviewed:
             health.is_reviewed = True
             quarantined = held(job)
-            members = self._review.run(job, members, now)
-            if any(member.health.quarantine is None for member in quarantined):
-                return None  # a readmission has changed the job, so it is decided again
+            self._review.run(job, members, now)
+            if held(job) != quarantined:
+                return Deferral.MEMBERS_CHANGED
         if now < health.form_at:
             self._timers.start(Timer.BACKOFF, job, now, health.form_at - now)
-            return None
+            return Deferral.BACKOFF
         return [member.request for member in members if member.request]
 
     def directive(self, job: Job, participants: Sequence[Participant]) -> Directive | None:

@@ -44,8 +44,8 @@ class Review:
         self._quarantines = quarantines
         self._outbox = outbox
 
-    def run(self, job: Job, members: list[Member], now: float) -> list[Member]:
-        """Return the members that may form the next quorum. Call it once per quorum."""
+    def run(self, job: Job, members: list[Member], now: float) -> None:
+        """Quarantine those of the next quorum's members that keep failing. Call it once per quorum."""
         health, last = job.health, job.health.quorum
         assert last is not None
         returned = [member for member in members if member.answer is last]
@@ -70,7 +70,6 @@ class Review:
         repeats = health.progress.failed_in_a_row - BACKOFF_AFTER
         if fails_quickly and repeats >= 0 and len(remaining) == len(returned) == len(last.participants):
             health.form_at = now + min(BACKOFF_LAST_S, BACKOFF_FIRST_S * 2 ** min(repeats, 10))
-        return remaining
 
     def _forgive(self, job: Job, members: Sequence[Member]) -> None:
         health = job.health

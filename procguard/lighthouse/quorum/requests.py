@@ -10,7 +10,7 @@ import logging
 from collections.abc import Sequence
 
 from procguard.lighthouse.events import Outbox, SendMessage
-from procguard.lighthouse.health.monitor import HealthMonitor
+from procguard.lighthouse.health.monitor import Deferral, HealthMonitor
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
@@ -193,8 +193,11 @@ class QuorumRequests:
             self._wait(job, outcome, now)
         elif isinstance(admitted := self._health.admit(job, outcome.participants, now), list):
             self._form(job, Formed(tuple(admitted), outcome.excluded), now)
+        elif admitted is Deferral.MEMBERS_CHANGED:
+            job.join_timeout_expired = conditions.join_timeout_expired
+            self.decide(job, now)
         else:
-            self._wait(job, admitted, now)
+            self._wait(job, admitted if isinstance(admitted, Waiting) else None, now)
 
     def answer_quarantined(self, job: Job, now: float) -> None:
         """Tell quarantined members to run a trial step, or to exit."""
