@@ -52,6 +52,10 @@ def test_quarantine_finds_the_faulty_replica_during_other_faults(seed, most):
     assert run(schedule_of(seed, 2, most)).violations == []
 
 
+def test_a_join_as_the_first_step_of_a_quorum_ends_costs_no_step():
+    assert run(schedule_of(4596, 2, 8)).violations == []
+
+
 def test_nothing_happens_where_nothing_goes_wrong() -> None:
     result = run(calm())
     assert result.violations == []

@@ -135,8 +135,8 @@ class StandingQuorum:
     def _steps_until_heard(self, now: float) -> int:
         """How many steps the members complete before all have heard what is published now."""
         (first_at, first), (last_at, last) = self._steps[0], self._steps[-1]
-        if last == first:
-            return int(self._to_hear_s / (now - first_at))
+        if last == first:  # the length of a step is unknown, so this one may end at any moment
+            return int(self._to_hear_s / (now - first_at)) + 1
         # One heartbeat may tell of many steps a moment after the one before was looked at.
         step_s = max(last_at - first_at, self._heartbeat_s) / (last - first)
         since_last_s = now - last_at + SEEN_LATE_S
