@@ -56,6 +56,10 @@ def test_a_join_as_the_first_step_of_a_quorum_ends_costs_no_step():
     assert run(schedule_of(4596, 2, 8)).violations == []
 
 
+def test_a_delayed_request_does_not_redirect_the_answers_to_a_later_one():
+    assert run(schedule_of(1429, 2, 8)).violations == []
+
+
 def test_nothing_happens_where_nothing_goes_wrong() -> None:
     result = run(calm())
     assert result.violations == []

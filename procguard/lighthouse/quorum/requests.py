@@ -83,14 +83,16 @@ class QuorumRequests:
         if not member.complete or len(asks.ranks) != member.group_world_size:
             self._outbox.counters["quorum requests that do not speak for every rank"] += 1
             return
-        member.request_peer = peer
+        is_outdated = asks.round < (member.request.round if member.request else member.answered_round)
+        if not is_outdated:  # or a delayed copy would redirect answers to a closed connection
+            member.request_peer = peer
         if asks.round == member.answered_round and member.answer is not None:
             to = peer, self._ids.epoch
             if to != member.answered_to or now >= member.answered_at + _sending_s(member.answer):
                 member.answered_to, member.answered_at = to, now
                 self._outbox.send(peer, QuorumFormed(self._ids.epoch, member.answer))
             return
-        if asks.round < (member.request.round if member.request else member.answered_round):
+        if is_outdated:
             self._outbox.counters["quorum requests of an older round"] += 1
             return
         if not request.ttl_s:
