@@ -2,7 +2,8 @@
 
 ``progress`` tracks committed steps, and ``assessment`` derives the job's health state from them.
 ``attribution`` explains a failed step, with the help of ``probes`` and ``batches``. ``quarantine`` keeps the
-replicas that it names out of quorums. ``monitor`` connects these parts to the core; open it first.
+replicas that it names out of quorums, and ``aborts`` frees those that are blocked in the failed step.
+``monitor`` connects these parts to the core; open it first.
 """
 
 from __future__ import annotations
