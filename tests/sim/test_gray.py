@@ -15,7 +15,9 @@ from sim.schedule import undisturbed, with_gray
 
 
 @pytest.mark.parametrize("ailment", Ailment, ids=lambda ailment: ailment.name.lower())
-def test_only_the_culprit_is_quarantined_and_all_train_again_afterward(ailment):
+def test_only_the_culprit_is_quarantined_and_all_train_again_afterward(ailment, monkeypatch):
+    if ailment is Ailment.LATE:  # the others commit between its three failed steps
+        monkeypatch.setattr("sim.fleet.GRAY_COMMITS", 20)
     ranks = 2 if ailment in (Ailment.ERROR, Ailment.CUT) else 1
     schedule = with_gray(replace(undisturbed(3), ranks=ranks, length_s=0.0), ailment, Random(ailment.name))
     trace = []

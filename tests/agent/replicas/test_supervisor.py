@@ -67,7 +67,7 @@ def test_killed_agent_is_restarted_and_a_signal_stops_all_groups(run, tmp_path):
         output, errors = job.communicate()
     assert job.returncode == 128 + signal.SIGTERM, errors
     assert address.rpartition(":")[2] in output
-    assert not any(map(psutil.pid_exists, pids))
+    assert not any(map(lives, pids))  # init may not have reaped the killed agent's worker yet
 
 
 def test_job_fails_if_no_group_succeeds(run):
