@@ -141,9 +141,9 @@ class Member:
         self._voice.say("ready")
         while True:
             heard = self._told.count
-            self._regroup = False
             manager.start_quorum()
             size = manager.num_participants()
+            self._regroup = False  # an order that came while waiting was for the previous quorum
             self._voice.say("in_quorum", size=size, listeners=manager.listening_pids())
             if self._spin:
                 while self._told.count == heard and not self._regroup:
