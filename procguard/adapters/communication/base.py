@@ -30,9 +30,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from procguard.errors import UsageError
-from procguard.wire.messages import DATA_BYTES_MAX
-
-NAME_CHARACTERS_MAX = 255
 
 _log = logging.getLogger(__name__)
 
@@ -188,19 +185,11 @@ class CheckpointAdapter(ABC):
 
 def encode_arguments(command: str, arguments: Mapping[str, Any] | None) -> bytes:
     """Validate a command and return its arguments as JSON. Raises ``UsageError``."""
-    if not isinstance(command, str) or not 1 <= len(command) <= NAME_CHARACTERS_MAX:
-        raise UsageError(
-            f"invalid command {command!r}; expected a string of 1 to {NAME_CHARACTERS_MAX} characters"
-        )
+    if not isinstance(command, str) or not command:
+        raise UsageError(f"invalid command {command!r}; expected a non-empty string")
     try:
-        encoded = json.dumps(dict(arguments or {}), allow_nan=False).encode()
+        return json.dumps(dict(arguments or {}), allow_nan=False).encode()
     except (TypeError, ValueError, RecursionError) as error:
         raise UsageError(
             f"the arguments of {command!r} cannot be sent ({error}); use JSON-serializable values"
         ) from None
-    if len(encoded) > DATA_BYTES_MAX:
-        raise UsageError(
-            f"the arguments of {command!r} are {len(encoded)} bytes long (limit: {DATA_BYTES_MAX}); write "
-            "them to a file and pass its path"
-        )
-    return encoded

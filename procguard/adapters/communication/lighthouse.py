@@ -339,7 +339,7 @@ class LighthouseAdapter(CommunicationAdapter):
             self._note_alive(snapshot)
             beats = self._new_beats(now)
             self._changed.notify_all()
-        self._report_heartbeats(*[*beats, *self._assumed_beats(absent=True)])
+        self._report_heartbeats(*beats, *self._assumed_beats(absent=True))
         notices = [view.notice for view in job.notices] if job else []
         self._report_failures(notices, tell=self._settled)  # what was over before we first looked is old news
         self._settled = True

@@ -26,19 +26,14 @@ from collections.abc import Callable, Mapping
 from itertools import count
 from typing import Any, NamedTuple
 
-from procguard.adapters.communication.base import (
-    NAME_CHARACTERS_MAX,
-    CommandAnswer,
-    CommunicationAdapter,
-    encode_arguments,
-)
+from procguard.adapters.communication.base import CommandAnswer, CommunicationAdapter, encode_arguments
 from procguard.adapters.communication.workers import WorkerConnections
 from procguard.errors import ProtocolError, UsageError
 from procguard.transport.base import Frame, HandshakeFailed, LighthouseTransport
 from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
 from procguard.wire.guard_messages import GUARD, Answer, Command, FromGuard
 from procguard.wire.legacy import is_legacy, reject_legacy
-from procguard.wire.messages import Heartbeat, Hello, Settings, Welcome
+from procguard.wire.messages import DATA_BYTES_MAX, Heartbeat, Hello, Settings, Welcome
 
 DEFAULT_PORT = 29520
 WAIT_S_MAX = 1.0
@@ -47,6 +42,7 @@ COMMANDS_COUNT_MAX = 10_000
 """Given and not answered yet, by all threads together."""
 CLOSE_TIMEOUT_S = 5.0
 WARNING_INTERVAL_S = 1.0
+NAME_CHARACTERS_MAX = 255
 LOST = "the connection to the workers was lost; see the guard's log for the cause"
 
 _log = logging.getLogger(__name__)
@@ -183,7 +179,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
     ) -> CommandAnswer:
         if threading.current_thread() is self._thread:
             raise UsageError("a heartbeat callback cannot send commands; use another thread")
-        encoded = encode_arguments(command, arguments)
+        encoded = _encoded(command, arguments)
         waiting, number = _Waiting(), next(self._numbers)
         with self._lock:
             if (refusal := self._refusal(worker_id)) or self._transport is None:
@@ -332,6 +328,18 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         if now - self._warned_at >= WARNING_INTERVAL_S:
             self._warned_at = now
             _log.warning("Worker connection: %s", text)
+
+
+def _encoded(command: str, arguments: Mapping[str, Any] | None) -> bytes:
+    encoded = encode_arguments(command, arguments)
+    if len(command) > NAME_CHARACTERS_MAX:
+        raise UsageError(f"invalid command {command!r}; expected 1 to {NAME_CHARACTERS_MAX} characters")
+    if len(encoded) > DATA_BYTES_MAX:
+        raise UsageError(
+            f"the arguments of {command!r} are {len(encoded)} bytes long (limit: {DATA_BYTES_MAX}); write "
+            "them to a file and pass its path"
+        )
+    return encoded
 
 
 def _decoded(answer: Answer) -> CommandAnswer:

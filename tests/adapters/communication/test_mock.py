@@ -26,3 +26,9 @@ def test_who_was_given_nothing_to_do_does_nothing_well() -> None:
         assert adapter.request("a", "look").error == "ZeroDivisionError: division by zero"
         adapter.set_command_callback("a", None)
         assert adapter.request("a", "look").ok
+
+
+def test_the_size_limits_of_the_wire_do_not_apply():
+    with MockCommunicationAdapter() as adapter:
+        adapter.register_worker("a")
+        assert adapter.send_command("a", "c" * 300, data="x" * 100_000)
