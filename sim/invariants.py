@@ -212,20 +212,20 @@ class OneQuorum:
 
     Not owed while a member is out of reach of a lighthouse that was started after its quorum had formed: who
     may be standing is what such a lighthouse learns from them. ``min_replicas`` is the promise there.
-    The same holds for a lighthouse that lost its state: it cannot tell that there are members to wait for.
-    ``Standing`` limits both cases to one lease.
+    A lighthouse that lost its state cannot know that there are members to wait for, so it is exempt until
+    they have had time to reconnect.
     """
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
-        self.stateless_epochs: set[int] = set()
+        self.stateless_start_at = -inf
         self._late: set[tuple[str, QuorumId]] = set()
 
     def committed(self, process: TrainerProcess, quorum_id: QuorumId, newest: QuorumId, now: float) -> None:
         if quorum_id >= newest:
             return
-        is_unknown = newest.epoch in self.stateless_epochs or process.machine.well_since > now - RECOVERY_S
-        if quorum_id.epoch < newest.epoch and is_unknown:
+        reachable_since = max(process.machine.well_since, self.stateless_start_at)
+        if quorum_id.epoch < newest.epoch and reachable_since > now - RECOVERY_S:
             return
         key = process.label, quorum_id
         if key in self._late:
@@ -734,7 +734,7 @@ class Watch:
             self.told_once.started()
             self.answered.started()
             if not core.timers.runs(Timer.SETTLE):
-                self.one_quorum.stateless_epochs.add(core.epoch)
+                self.one_quorum.stateless_start_at = now
         for effect in effects:
             if isinstance(effect, Publish):
                 if effect.job_id != self._job_id or not isinstance(effect.message, NoticeBatch):
