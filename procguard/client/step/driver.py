@@ -146,7 +146,8 @@ class StepDriver:
         if machine.steps_begun == 1 and (check := getattr(self._transport, "check", None)):
             # The optimizer has a state by now. One that cannot be sent must fail here, not when a peer heals.
             check({"user": self._state.parts()})
-        state_sum = None if self._is_alone() else self._state_check.sum_at(step, self._state.parts)
+        compares = self._state_check.is_due(step) and not self._is_alone()
+        state_sum = self._state_check.sum_at(step, self._state.parts) if compares else None
         terms = Terms(allow_heal, shrink_only, tuple(self._alike))
         is_valid = self._membership.may_go_on() and self._abort.goes_on(step)
         this = machine.next_round(terms, limit, is_valid=is_valid, state_sum=state_sum)
@@ -187,10 +188,11 @@ class StepDriver:
         if this.is_known:
             return
         formed = this.use()
-        if not formed.done():
-            with self._phases.during(Phase.QUORUM):
-                formed.result()
-        formed.result()
+        if not this.standing:
+            if not formed.done():
+                with self._phases.during(Phase.QUORUM):
+                    formed.result()
+            formed.result()
         this.is_known = True
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
@@ -212,14 +214,14 @@ class StepDriver:
             ReplicaQuarantined: this replica kept failing in quarantine. Exit, and replace its node.
         """
         this = self._this_round("should_commit")
-        limit = max(self._options.timeout, positive_or(self._options.timeout, "timeout", timeout))
+        limit = positive_or(self._options.timeout, "timeout", timeout)
         for work in tuple(this.pending):
             work.wait(timeout)
         if not this.is_known:
             self.wait_quorum()
         self._verify(this)
-        self._load(this)
-        if not this.standing:  # where nobody heals
+        if not this.standing:  # no replica heals in a standing quorum
+            self._load(this)
             with self._phases.during(Phase.HEAL):
                 self._transport.disallow_checkpoint()
         assert this.quorum is not None
@@ -230,8 +232,9 @@ class StepDriver:
         machine = self._machine
         commits = machine.vote(this)
         if machine.is_grouped:
+            vote_s = VOTE_TIMEOUTS * max(limit, self._options.timeout).total_seconds()
             with self._phases.during(Phase.COLLECTIVE):
-                commits = self._membership.vote(this.number, commits, VOTE_TIMEOUTS * limit.total_seconds())
+                commits = self._membership.vote(this.number, commits, vote_s)
         machine.finish(this, commits, self._clock())
         if commits:
             self._state.commit(this.quorum.quorum_id.packed, len(machine.contributors(this)))
@@ -240,7 +243,7 @@ class StepDriver:
             self._state.fail()
         is_last = self._end_step(this.quorum)
         self._record(this)
-        if not is_last:
+        if not (commits or is_last):
             machine.check_retries(this, self._state.progress.commit_failures)
         return commits
 
@@ -344,9 +347,11 @@ class StepDriver:
     def _record(self, this: Round) -> None:
         """Prepare the report about a step that has ended, and send a sign of progress."""
         quorum, recorder = this.quorum, self._recorder
-        index = self._machine.batch_index(this) if quorum is not None else None
-        batch = None if index is None or this.has_committed else self._state.progress.batches + index
-        counts = index is not None and (this.has_committed or this.is_trial)
+        batch, counts = None, False
+        if this.has_committed:
+            counts = self._plan().replica_rank in self._machine.contributors(this)
+        elif quorum is not None and (index := self._machine.batch_index(this)) is not None:
+            batch, counts = self._state.progress.batches + index, this.is_trial
         self._phases.progressed()
         recorder.end(
             quorum.quorum_id.packed if quorum else 0, batch, counts=counts, has_healed=this.has_healed
@@ -362,9 +367,11 @@ class StepDriver:
         except UsageError as error:
             self._fail(this, UsageError(str(error)))
             raise
-        confirm = getattr(self._pg, "confirm", None) if getattr(self._pg, "confirms_steps", False) else None
+        if not (this.has_reduced and getattr(self._pg, "confirms_steps", False)):
+            return
+        confirm = getattr(self._pg, "confirm", None)
         has_peers = self._formation.checks_steps and self._plan().replica_world_size > 1
-        if confirm is not None and has_peers and this.has_reduced and this.error is None:
+        if confirm is not None and has_peers and this.error is None:
             try:
                 with self._phases.during(Phase.COLLECTIVE):
                     confirm(self.current_step()).wait(self._options.timeout)
@@ -471,11 +478,12 @@ class StepDriver:
         self._membership.call_later(delay_s, call)
 
     def _update_status(self, phase: Phase, progress: int) -> None:
-        self._membership.update_status(phase=phase, progress=progress, step=self._committed_step())
+        step = self._state.progress.step
+        self._membership.update_status(phase=phase, progress=progress, step=step)
         self._recorder.enter(phase, self._clock())
         self._progress.enter(phase)
         if self._progress_bound is not None:
-            self._progress_bound.see(phase, self._committed_step())
+            self._progress_bound.see(phase, step)
 
     def _bound_progress(self, timeout_s: float) -> None:
         """Not at once: the train loop holds a lock."""

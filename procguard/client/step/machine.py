@@ -152,7 +152,7 @@ class Round:
             if not self.standing or self.in_use or self.concluded or self.error is not None:
                 return False
             self.standing = self.reuses = False
-            self.quorum = self.plan = None
+            self.quorum = self.plan = self.contributors = None
             self.formed = request(self)
             return True
 
@@ -205,6 +205,7 @@ class StepMachine:
             if this.reuses and not self.is_grouped:
                 this.standing = True
                 this.number, this.quorum, this.plan = last.number, last.quorum, last.plan
+                this.contributors = last.contributors
         this.blocks = not self.options.use_async_quorum or (self._heals_first and not this.reuses)
         return this
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import Sequence
-from statistics import median_low
 
 from procguard.errors import CollectiveError, CollectiveTimeout, ProcGuardError
 from procguard.wire.messages import Failure, Phase, StepReport, clipped
@@ -57,8 +56,8 @@ class StepRecorder:
     def enter(self, phase: Phase, now: float) -> None:
         """Record the current phase. Calls must not overlap."""
         since, self._computing_since = self._computing_since, now if phase is Phase.COMPUTE else None
-        if since is not None:
-            self._compute_s += max(0.0, now - since)
+        if since is not None and now > since:
+            self._compute_s += now - since
 
     def fail(self, failure: Failure, error: Exception, silent_peers: Sequence[str] = ()) -> None:
         """Record an error, from any thread. The first of the most specific kind is kept.
@@ -106,7 +105,8 @@ class StepRecorder:
     @property
     def compute_us(self) -> int:
         """The median compute time of the recent steps in microseconds, or 0 if there are too few."""
-        return int(median_low(self._recent_s) * 1e6) if len(self._recent_s) >= COMPUTE_SAMPLES_MIN else 0
+        count = len(self._recent_s)
+        return int(sorted(self._recent_s)[(count - 1) // 2] * 1e6) if count >= COMPUTE_SAMPLES_MIN else 0
 
     def _listed_samples(self) -> str:
         indices = [index for part in self._samples for index in part]

@@ -60,9 +60,13 @@ class StateCheck:
         """Leave more keys out of the comparison."""
         self._left_out = (*self._left_out, *names)
 
+    def is_due(self, step: int) -> bool:
+        """Return whether the replicas compare their states after this many committed steps."""
+        return bool(self._every and step and step % self._every == 0)
+
     def sum_at(self, step: int, state: Callable[[], Any]) -> StateSum | None:
         """What to say as the step after this one begins; None when no check is due."""
-        if not self._every or not step or step % self._every:
+        if not self.is_due(step):
             return None
         return StateSum(self._heals, (state_sum(state(), self._left_out, self._device_sums),))
 

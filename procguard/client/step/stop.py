@@ -37,6 +37,9 @@ class StopAgreement:
         self._replica_id = replica_id
         self._wishes = {_NOTHING}
         """With their reasons. Only ever added to, which no signal can come between."""
+        self._quorum: Quorum | None = None
+        self._said = _NOTHING
+        """The stop request in ``_quorum``. Cached, because many steps reuse one quorum."""
         self.is_agreed = False
         self.reason = ""
 
@@ -55,8 +58,10 @@ class StopAgreement:
         Args:
             is_alone: the lighthouse is unreachable and this replica has one rank, so it needs no agreement.
         """
-        said = self._said_in(quorum)
-        if said == _NOTHING and self.wanted[0] is StopScope.GROUP and is_alone:
+        if quorum is not self._quorum:
+            self._quorum, self._said = quorum, self._said_in(quorum)
+        said = self._said
+        if said == _NOTHING and is_alone and self.wanted[0] is StopScope.GROUP:
             said = self.wanted
         if self.is_agreed or said[0] is StopScope.NONE:
             return False

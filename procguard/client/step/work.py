@@ -198,7 +198,7 @@ class ManagedWork(AwaitedFuture):
             self._fail(error)
 
     def _is_under_way(self) -> bool:
-        return not self.done() or self._has_failed
+        return (self._work is not None and not self.done()) or self._has_failed
 
     def _await(self, limit: timedelta) -> None:
         work = self._work
@@ -214,7 +214,7 @@ class ManagedWork(AwaitedFuture):
                 on_lost()
 
     def _completed(self, inner: Future[Any]) -> None:
-        _, error = _outcome(inner)
+        _, error = _outcome(inner, needs_result=False)
         if error is None and self._finish is not None:
             try:
                 self._finish()
@@ -231,7 +231,7 @@ class ManagedWork(AwaitedFuture):
         self._settle(self._value)
 
 
-def _outcome(settled: Any) -> tuple[Any, Exception | None]:
+def _outcome(settled: Any, *, needs_result: bool = True) -> tuple[Any, Exception | None]:
     """The result of a future, of ``concurrent.futures`` or of torch, or what it failed with."""
     try:
         if hasattr(settled, "value"):  # torch's word for it
@@ -240,7 +240,7 @@ def _outcome(settled: Any) -> tuple[Any, Exception | None]:
     except (Exception, concurrent.futures.CancelledError) as raised:  # noqa: BLE001  # whatever the user's work raises
         return None, without_frames(raised)
     if error is None:
-        return settled.result(), None
+        return (settled.result() if needs_result else None), None
     return None, error if isinstance(error, Exception) else RuntimeError(repr(error))
 
 
