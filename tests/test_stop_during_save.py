@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -25,36 +26,53 @@ def step(manager):
     return manager.should_commit()
 
 
+@pytest.mark.parametrize("ranks", [1, 2])
 @pytest.mark.parametrize("is_drained", [False, True])
-def test_a_stop_does_not_wait_for_a_peer_that_is_saving(monkeypatch, tmp_path, is_drained):
+def test_a_stop_does_not_wait_for_a_peer_that_is_saving(monkeypatch, tmp_path, is_drained, ranks):
     keys = Keys(tmp_path / "keys")
     monkeypatch.setenv("PROCGUARD_KEYS", str(keys.directory))
+    monkeypatch.setenv("TORCHELASTIC_RUN_ID", "test")
     monkeypatch.setattr("procguard.client.step.machine.STOP_WAIT_S", 0.25)
     monkeypatch.setattr("procguard.client.membership.lighthouse_client.STOP_PATIENCE_S", 0.25)
-    with Lighthouse("--port=0", f"--keys={keys.directory}") as lighthouse, ThreadPoolExecutor(2) as pool:
+    with Lighthouse("--port=0", f"--keys={keys.directory}") as lighthouse, ThreadPoolExecutor(4) as pool:
         lighthouse.listening()
         options = {"lighthouse_addr": lighthouse.address, "timeout": timedelta(seconds=2 * DEADLINE_S)}
-        saver, stopper = managers = [
-            Manager(RingProcessGroup(), lambda state: None, dict, 1, replica_id=name, **options)
-            for name in "ab"
-        ]
+
+        def join(name, rank):
+            place = {"replica_id": name, "rank": rank, "world_size": ranks}
+            return Manager(RingProcessGroup(), lambda state: None, dict, 1, **place, **options)
+
+        def steps(group):
+            return pool.map(step, group, timeout=DEADLINE_S)
+
+        saver, stopper = (list(pool.map(join, [name] * ranks, range(ranks))) for name in "ab")
         try:
-            while not (stopper._round and stopper._round.standing):
-                list(pool.map(step, managers, timeout=DEADLINE_S))
-            saved = stopper.current_step()
-            waiting = pool.submit(step, stopper)  # the saver stays away until the other has stopped
+            while not all(each._round and each._round.reuses for each in saver + stopper):
+                list(steps(saver + stopper))
+            saved = stopper[0].current_step()
+            waiting = steps(stopper)  # the saver stays away until the other has stopped
             if is_drained:
-                drain = Drain("default", "b", stopper._membership.incarnation, StopScope.GROUP, "")
+                drain = Drain("default", "b", stopper[0]._membership.incarnation, StopScope.GROUP, "")
                 command(find(lighthouse.address), drain, DEADLINE_S)
             else:
-                stopper.request_stop()
-            assert not waiting.result(DEADLINE_S)
-            assert not pool.submit(step, stopper).result(DEADLINE_S)
-            assert (stopper.should_stop(), stopper.current_step()) == (True, saved)
+                deadline = time.monotonic() + DEADLINE_S
+                while not all(each._round.pending for each in stopper):
+                    assert time.monotonic() < deadline
+                    time.sleep(0.01)
+                for each in stopper:
+                    each.request_stop()
+            assert list(waiting) == list(steps(stopper)) == [False] * ranks
+            for each in stopper:
+                assert (each.should_stop(), each.current_step(), each.participating_rank()) == (
+                    True,
+                    saved,
+                    0,
+                )
 
             # The saver continues alone while the stopped replica is still a member, writing its checkpoint.
-            assert any(pool.submit(step, saver).result(DEADLINE_S) for _ in range(2))
-            assert (saver.current_step(), saver.num_participants()) == (saved + 1, 1)
+            assert any(list(steps(saver)) == [True] * ranks for _ in range(2))
+            for each in saver:
+                assert (each.current_step(), each.num_participants()) == (saved + 1, 1)
         finally:
-            for manager in managers:
+            for manager in saver + stopper:
                 manager.shutdown()

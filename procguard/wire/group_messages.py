@@ -17,6 +17,7 @@ from procguard.wire.messages import (
     QuorumId,
     QuorumWaiting,
     Seconds,
+    StopScope,
     UInt63,
 )
 
@@ -75,6 +76,14 @@ class GroupGoesOn(NamedTuple):
     round: UInt63
 
 
+class GroupForgoes(NamedTuple):
+    """Server: the group has withdrawn its request in order to stop, so this round is its last."""
+
+    round: UInt63
+    stops: StopScope
+    reason: str
+
+
 class GroupWaiting(NamedTuple):
     """Server: no quorum yet. ``ranks`` have not asked; once all have, ``waiting`` is what it waits for."""
 
@@ -84,7 +93,7 @@ class GroupWaiting(NamedTuple):
 
 
 FromRank = RankAsks | Vote
-FromServer = GroupFormed | GroupGoesOn | GroupWaiting | Verdict
+FromServer = GroupFormed | GroupGoesOn | GroupForgoes | GroupWaiting | Verdict
 GroupMessage = FromRank | FromServer
 
 GROUP: Codec[GroupMessage] = Codec(
@@ -96,5 +105,6 @@ GROUP: Codec[GroupMessage] = Codec(
         33: GroupWaiting,
         34: Verdict,
         35: GroupGoesOn,
+        36: GroupForgoes,
     },
 )

@@ -15,11 +15,12 @@ from math import inf
 from typing import TypeVar
 
 from procguard.client.membership.requests import describe_wait
-from procguard.errors import ProtocolError, QuorumTimeout, ReplicaGroupLost, UsageError
+from procguard.errors import ProtocolError, QuorumForgone, QuorumTimeout, ReplicaGroupLost, UsageError
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.wire.group_messages import (
     GROUP,
+    GroupForgoes,
     GroupFormed,
     GroupGoesOn,
     GroupMessage,
@@ -97,6 +98,7 @@ class GroupClient:
 
         Raises:
             QuorumTimeout: there was none in time; says what was missing.
+            QuorumForgone: the group is stopping, and has withdrawn its request.
             ReplicaGroupLost: another rank has ended.
         """
         give_up_at = self._clock() + timeout_s
@@ -110,6 +112,9 @@ class GroupClient:
                 return RankAsks(self._group_rank, ttl_s, epoch, asks, self._last, stands)
 
             def answers(message: GroupMessage) -> GroupFormed | None:
+                if isinstance(message, GroupForgoes) and message.round == asks.round:
+                    text = f"stop requested while waiting for a quorum: {self._describe_wait()}"
+                    raise QuorumForgone(text, message.stops, message.reason)
                 if not isinstance(message, GroupFormed | GroupGoesOn) or message.round != asks.round:
                     return None
                 if isinstance(message, GroupGoesOn):

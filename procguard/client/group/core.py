@@ -13,6 +13,9 @@ nothing; the ranks, which repeat what is not answered, find it and tell it all t
 Once all ranks say that they may go on in their last quorum, which stands, they do, and the lighthouse is not
 asked. A server that has just taken over can say so, too: all name the same quorum.
 
+A stopping group waits only a few seconds for a quorum. The server then withdraws the request and tells all
+ranks that the round is their last.
+
 The ranks should be equally far. They are not after a step in which one could not load the state it had
 fetched. The group is then as far as the one that is behind, and heals as a whole.
 """
@@ -22,10 +25,12 @@ from __future__ import annotations
 from math import inf
 from typing import NamedTuple
 
+from procguard.client.membership.requests import STOP_PATIENCE_S, WITHDRAWAL_TIMEOUT_S
 from procguard.wire.divergence import of_group, parted, with_sum
 from procguard.wire.group_messages import (
     FromRank,
     FromServer,
+    GroupForgoes,
     GroupFormed,
     GroupGoesOn,
     GroupWaiting,
@@ -35,12 +40,14 @@ from procguard.wire.group_messages import (
 )
 from procguard.wire.messages import (
     AnswerWanted,
+    Drain,
     Incarnation,
     Participant,
     QuorumFormed,
     QuorumRequest,
     QuorumWaiting,
     StepReport,
+    StopScope,
 )
 from procguard.wire.protocol import Message
 
@@ -62,6 +69,7 @@ class Request(NamedTuple):
 
 
 Effect = Answer | Request
+_Decision = GroupFormed | GroupGoesOn | GroupForgoes
 
 
 class _Asked(NamedTuple):
@@ -83,12 +91,15 @@ class GroupCore:
         self._incarnation = incarnation
         self._size = size
         self._asked: dict[int, _Asked] = {}
-        self._formed: GroupFormed | GroupGoesOn | None = None
+        self._formed: _Decision | None = None
         """The last answer."""
         self._votes: dict[int, tuple[bytes, bool]] = {}
         self._vote_round = 0
         self._verdict: Verdict | None = None
         self._waiting: QuorumWaiting | None = None
+        self._drain = StopScope.NONE, ""
+        """The stop that an operator requested while the ranks were waiting."""
+        self._withdraw_at = inf
         self._retry_at = inf
         self._retry_s = RETRY_FIRST_S
         self._effects: list[Effect] = []
@@ -110,6 +121,8 @@ class GroupCore:
         elif isinstance(message, QuorumWaiting) and self._is_complete():
             self._waiting = message
             self._send_reason()
+        elif isinstance(message, Drain) and message.incarnation == self._incarnation and self._is_complete():
+            self._drain = message.scope, message.reason
         return self._flush()
 
     def time_passed(self, now: float) -> tuple[Effect, ...]:
@@ -132,7 +145,7 @@ class GroupCore:
         self._give_up_votes_before(this)
         formed = self._formed
         if formed is not None and this <= formed.round:
-            if this == formed.round and (isinstance(formed, GroupGoesOn) or formed.epoch >= asks.epoch):
+            if this == formed.round and (not isinstance(formed, GroupFormed) or formed.epoch >= asks.epoch):
                 self._effects.append(Answer((peer,), formed))
             return
         known = self._asked.get(asks.group_rank)
@@ -152,6 +165,8 @@ class GroupCore:
 
     def _request(self, now: float) -> None:
         """Ask for all once all have asked; before that, whether an earlier server was answered."""
+        if not self._is_complete():
+            self._withdraw_at = inf
         if not self._asked:
             self._retry_at = inf
             return
@@ -162,7 +177,17 @@ class GroupCore:
                 self._answer(GroupGoesOn(self._round_of(asking)), asking)
                 return
             ttl_s = max(asked.expires_at for asked in asking.values()) - now
-            whole = together([asking[rank].asks.participant for rank in sorted(asking)])
+            ranks = [asking[rank].asks.participant for rank in sorted(asking)]
+            whole = together(ranks)
+            stops, reason = max((whole.stops, whole.stop_reason), self._drain)
+            # Ranks at different steps have no consistent state to save, and must heal first.
+            if stops and len({(rank.step, rank.committed_in) for rank in ranks}) == 1:
+                self._withdraw_at = min(self._withdraw_at, now + STOP_PATIENCE_S)
+            if now >= self._withdraw_at + WITHDRAWAL_TIMEOUT_S:
+                self._answer(GroupForgoes(whole.round, stops, reason), asking)
+                return
+            if now >= self._withdraw_at:  # a quorum that has already formed still counts
+                ttl_s, whole = 0.0, whole._replace(stops=stops, stop_reason=reason)
             self._effects.append(Request(QuorumRequest(self._token, max(0.0, ttl_s), whole)))
         elif self._formed is None:
             rounds = {asked.asks.participant.round for asked in self._asked.values()}
@@ -184,13 +209,13 @@ class GroupCore:
         """The one that these ranks ask for."""
         return next(iter(asking.values())).asks.participant.round
 
-    def _answer(self, formed: GroupFormed | GroupGoesOn, answered: dict[int, _Asked]) -> None:
+    def _answer(self, formed: _Decision, answered: dict[int, _Asked]) -> None:
         """Answer ranks that ask for one round."""
         this = formed.round
         self._formed = formed
         self._effects.append(Answer(tuple([asked.peer for asked in answered.values()]), formed))
         self._asked = {r: asked for r, asked in self._asked.items() if asked.asks.participant.round > this}
-        self._waiting = None
+        self._waiting, self._drain, self._withdraw_at = None, (StopScope.NONE, ""), inf
         if not self._asked:
             self._retry_at = inf
 

@@ -17,6 +17,8 @@ from math import inf
 from typing import NoReturn
 
 from procguard.client.membership.requests import (
+    STOP_PATIENCE_S,
+    WITHDRAWAL_TIMEOUT_S,
     Effect,
     HeartbeatsLost,
     NewIncarnation,
@@ -45,9 +47,6 @@ _log = logging.getLogger(__name__)
 RECEIVE_MAX = 1
 """It is the answer, as a rule, and to look for more takes time."""
 PROBE_TIMEOUT_S = 1.0
-WITHDRAWAL_TIMEOUT_S = 0.5
-STOP_PATIENCE_S = 5.0
-"""So long one that is to stop waits for others that live. Schedulers often give it half a minute in all."""
 WAIT_TOLD_S = 10.0
 """Who has waited so long for a quorum says what for, and again whenever that time has doubled."""
 

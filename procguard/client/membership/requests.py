@@ -46,6 +46,9 @@ SILENCE_FIRST_S = 2.0
 """A request in progress hears something twice a second, if only why it waits. Without a word for so long the
 connection is dead, though nothing has said so: connect afresh."""
 SILENCE_LAST_S = 10.0
+STOP_PATIENCE_S = 5.0
+"""How long a stopping replica waits for live peers. Schedulers often allow it 30 seconds in total."""
+WITHDRAWAL_TIMEOUT_S = 0.5
 
 
 class RequestKind(Enum):

@@ -368,9 +368,8 @@ class StepMachine:
 
         In a standing quorum, a peer that is saving or evaluating has not begun the step, and a collective is
         where the others wait for it. Giving up moves that wait to a quorum request, which a stop cuts short.
-        The ranks of a group need a real quorum to agree on a stop, so they would gain nothing.
         """
-        awaits_peer = this.standing and not any(work.done() for work in tuple(this.pending))
+        awaits_peer = this.reuses and not any(work.done() for work in tuple(this.pending))
         return awaits_peer and waited_s >= STOP_WAIT_S + min(self._step_times_s)
 
 

@@ -43,10 +43,10 @@ def abort_if_failed(job: Job, members: Sequence[Member], by: float, outbox: Outb
 def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Outbox) -> None:
     """Abort the step of drained members that wait for a busy peer, such as one that is saving.
 
-    They then wait in a quorum request, which a stop cuts short. A group needs a quorum to agree on a stop.
+    They then wait in a quorum request, which a stop cuts short.
     """
     progress = job.health.progress
-    drained = [m for m in members if m.stop_to_tell and m.group_world_size == 1 and not busy_ranks(m)]
+    drained = [m for m in members if m.stop_to_tell and not busy_ranks(m)]
     if not drained or job.standing is None or progress.committed_at is None:
         return
     is_overdue = now - progress.committed_at >= DRAIN_WAIT_S + DRAIN_STEP_TIMES * (progress.step_s or 0.0)

@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 
 from procguard.client.group.core import Answer, Effect, GroupCore, Request
+from procguard.client.membership.requests import STOP_PATIENCE_S
 from procguard.wire.divergence import StateSum, with_sum
 from procguard.wire.group_messages import (
+    GroupForgoes,
     GroupFormed,
     GroupGoesOn,
     GroupWaiting,
@@ -20,6 +22,7 @@ from procguard.wire.group_messages import (
 )
 from procguard.wire.messages import (
     AnswerWanted,
+    Drain,
     Participant,
     Quorum,
     QuorumFormed,
@@ -355,3 +358,44 @@ def test_one_ranks_wish_to_stop_is_the_groups(trained: Ranks) -> None:
     (request,) = trained.requests
     assert isinstance(request, QuorumRequest)
     assert request.participant.stops is StopScope.GROUP
+
+
+def waiting_to_stop(ranks, is_drained=False):
+    """Advance two waiting ranks to just before they withdraw their request."""
+    ranks.ask(0, 2)
+    ranks.ask(1, 2, **({} if is_drained else {"stops": StopScope.GROUP, "stop_reason": "new disk"}))
+    if is_drained:
+        ranks.lighthouse_says(Drain("train", "a", LIFE, StopScope.GROUP, "new disk"))
+    ranks.advance(STOP_PATIENCE_S - 0.01)
+    assert all(request.ttl_s for request in ranks.requests)
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_a_stopping_group_withdraws_its_request_and_all_ranks_forgo_the_quorum(trained, is_drained):
+    waiting_to_stop(trained, is_drained)
+    trained.advance(2.0)
+    withdrawal = trained.requests[-1]
+    assert (withdrawal.ttl_s, withdrawal.participant.stops) == (0.0, StopScope.GROUP)
+    forgoes = GroupForgoes(2, StopScope.GROUP, "new disk")
+    assert [trained.answers(rank, GroupForgoes) for rank in range(2)] == [[forgoes]] * 2
+    trained.form(2)
+    trained.ask(0, 2)
+    assert trained.heard[0][-2:] == [forgoes] * 2, "the decision is final"
+
+
+def test_a_quorum_that_formed_before_the_withdrawal_counts(trained):
+    waiting_to_stop(trained)
+    trained.advance(0.3)
+    assert trained.requests[-1].ttl_s == 0.0
+    quorum = trained.form(2)
+    trained.advance(10.0)
+    assert [trained.heard[rank][-1] for rank in range(2)] == [GroupFormed(EPOCH, 2, quorum)] * 2
+
+
+@pytest.mark.parametrize("other", [None, {"step": 99}], ids=["absent", "at another step"])
+def test_a_group_without_a_consistent_state_keeps_waiting(trained, other):
+    trained.ask(0, 2, stops=StopScope.GROUP)
+    if other:
+        trained.ask(1, 2, **other)
+    trained.advance(4 * STOP_PATIENCE_S)
+    assert trained.answers(0, GroupForgoes) == []
