@@ -284,6 +284,7 @@ class World:
         for suffix in ("log", "err"):
             own = self.folder / "logs" / f"{WORKER}.{suffix}"
             copy = self.guard.own_folder / "remote" / "logs" / f"{WORKER}.{suffix}"
+            self.until(copy.exists, f"the first upload of {own}")
             self.until(lambda o=own, c=copy: c.stat().st_size >= o.stat().st_size, f"all of {own}")
             assert own.read_bytes() == copy.read_bytes(), f"{copy} is not {own}\n{self.account()}"
             expected: Counter[str] = Counter()
