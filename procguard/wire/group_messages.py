@@ -18,6 +18,7 @@ from procguard.wire.messages import (
     QuorumWaiting,
     Seconds,
     StopScope,
+    Text,
     UInt63,
 )
 
@@ -81,7 +82,7 @@ class GroupForgoes(NamedTuple):
 
     round: UInt63
     stops: StopScope
-    reason: str
+    reason: Text
 
 
 class GroupWaiting(NamedTuple):
