@@ -25,7 +25,8 @@ BYTES_MAX = 1 << 16
 def is_message(codec: Codec[Any], frame: bytes) -> bool:
     """Whether the codec should take this frame."""
     try:
-        array = msgpack.unpackb(frame, use_list=False, strict_map_key=False)
+        # An ignored field of a later version may hold any extension type, including reserved ones.
+        array = msgpack.unpackb(frame, use_list=False, strict_map_key=False, ext_hook=lambda *_: object())
     except Exception:  # noqa: BLE001  msgpack raises half a dozen unrelated types on garbage
         return False
     if type(array) is not tuple or [*map(type, array[:2])] != [int, int] or array[0] != codec.version:

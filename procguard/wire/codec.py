@@ -166,7 +166,8 @@ def _with_field(problem: str, kind: Any) -> str:
     """msgspec's text, with the field's name in front: ``Hello.process[2]`` for ``$[5][2]``."""
     what, _, path = problem.partition(" - at `$[")
     index, _, inside = path.rstrip("`").partition("]")
-    field = f".{kind._fields[int(index) - 2]}{inside}" if index else ""
+    names = {str(at): name for at, name in enumerate(kind._fields, 2)}
+    field = f".{names[index]}{inside}" if index in names else ""  # a later version's fields have no name
     return f"{kind.__name__}{field}: {what}"
 
 

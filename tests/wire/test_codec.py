@@ -26,6 +26,7 @@ from procguard.wire.messages import (
     Heartbeat,
     Hello,
     Incarnation,
+    Leave,
     NoticeBatch,
     Participant,
     Phase,
@@ -488,3 +489,11 @@ def look_at(kind: Any, seen: set[Any]) -> None:
     hints = get_type_hints(kind, include_extras=True) if hasattr(kind, "_fields") else {}
     for inner in (*get_args(kind), *hints.values()):
         look_at(inner, seen)
+
+
+@pytest.mark.parametrize("unknown_fields", [0, 3])
+def test_a_malformed_field_of_a_later_version_is_a_protocol_error(unknown_fields):
+    bad_timestamp = bytes.fromhex("c700ff")
+    frame = encode(Leave(b"t" * 16, Incarnation(1, 1), 5))
+    frame = bytes([frame[0] + unknown_fields + 1]) + frame[1:] + b"\x00" * unknown_fields + bad_timestamp
+    assert refused(frame).startswith("Leave: ")
