@@ -87,6 +87,14 @@ class Agent:
             worker.kill()
         return at
 
+    def close(self) -> None:
+        """Kill the agent and its descendants. It is suspended first, so that it starts no other worker."""
+        agent = psutil.Process(self.process.pid)
+        agent.suspend()
+        for process in (*agent.children(recursive=True), agent):
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+
 
 def _line(process: psutil.Process) -> str:
     with suppress(psutil.Error):
@@ -116,7 +124,7 @@ def main(*, rounds: int, as_json: bool) -> None:
         finally:
             for node in nodes:
                 with suppress(psutil.Error):
-                    node.end(signal.SIGKILL)
+                    node.close()
     for (word, by), values in found.items():
         report.cases.append(Case.of(f"{by.name}: {word}", 2, values))
     for word, bound in ((TOLD, TOLD_TARGET_MS), (FORMED, FORMED_TARGET_MS)):
