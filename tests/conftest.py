@@ -38,6 +38,11 @@ def pytest_collection():
         gc.enable()
 
 
+def pytest_configure(config):
+    # Older Hypothesis looks for references to its generator, and cannot see the objects frozen above.
+    config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
+
+
 def pytest_unconfigure() -> None:
     _runtime.cleanup()
 
