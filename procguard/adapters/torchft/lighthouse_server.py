@@ -36,7 +36,6 @@ HEARTBEAT_TIMEOUT_MS = 1_000
 CLIENT_TIMEOUT_MS = 5_000
 """Of whoever beats by itself, through a ``LighthouseClient``: torchft's own figure for all."""
 DISCONNECT_GRACE_MS = 300
-STANDING_LEASE_S = 45.0
 INTERVALS_PER_TIMEOUT = 3
 END_TIMEOUT_S = 5.0
 
@@ -134,7 +133,7 @@ def _options(
         thread_heartbeat_timeout_s=client_ms / 1000,
         disconnect_grace_s=min(DISCONNECT_GRACE_MS, timeout_ms / 2) / 1000,
         join_timeout_s=join_ms / 1000,
-        standing_lease_s=max(STANDING_LEASE_S, timeout_ms / 1000),
+        standing_lease_s=0.0,  # as in torchft, a new replica joins in the next step
     )
     return LighthouseOptions(settings, min_replicas, notice_port=0, restarted=False)
 
