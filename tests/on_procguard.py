@@ -32,6 +32,13 @@ def lock_random_draws(request, monkeypatch):
         monkeypatch.setattr(torch, name, partial(locked, getattr(torch, name)))
 
 
+@pytest.fixture(autouse=True)
+def reuse_quorums(request, monkeypatch):
+    """Also cover quorum reuse, as with ``procguard-lighthouse``, unless a replica must join at once."""
+    if "upscale" not in request.node.name:
+        monkeypatch.setattr("procguard.adapters.torchft.lighthouse_server.STANDING_LEASE_S", 45.0)
+
+
 def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
     session.config.stash[EXIT_STATUS] = int(exitstatus)
 

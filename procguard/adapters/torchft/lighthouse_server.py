@@ -36,6 +36,8 @@ HEARTBEAT_TIMEOUT_MS = 1_000
 CLIENT_TIMEOUT_MS = 5_000
 """Of whoever beats by itself, through a ``LighthouseClient``: torchft's own figure for all."""
 DISCONNECT_GRACE_MS = 300
+STANDING_LEASE_S = 0.0
+"""Quorums are not reused, so a new replica joins in the next step, as in torchft."""
 INTERVALS_PER_TIMEOUT = 3
 END_TIMEOUT_S = 5.0
 
@@ -133,7 +135,7 @@ def _options(
         thread_heartbeat_timeout_s=client_ms / 1000,
         disconnect_grace_s=min(DISCONNECT_GRACE_MS, timeout_ms / 2) / 1000,
         join_timeout_s=join_ms / 1000,
-        standing_lease_s=0.0,  # as in torchft, a new replica joins in the next step
+        standing_lease_s=STANDING_LEASE_S,
     )
     return LighthouseOptions(settings, min_replicas, notice_port=0, restarted=False)
 

@@ -110,7 +110,9 @@ class Groups:
 
 
 @pytest.fixture
-def lighthouse() -> Iterator[LighthouseServer]:
+def lighthouse(monkeypatch: pytest.MonkeyPatch) -> Iterator[LighthouseServer]:
+    """Reuses quorums, like ``procguard-lighthouse``."""
+    monkeypatch.setattr("procguard.adapters.torchft.lighthouse_server.STANDING_LEASE_S", 45.0)
     server = LighthouseServer("127.0.0.1:0", 1, join_timeout_ms=60_000)
     yield server
     server.shutdown()
