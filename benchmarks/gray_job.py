@@ -10,6 +10,7 @@ import ctypes
 import logging
 import multiprocessing
 import os
+import random
 import shutil
 import socket
 import subprocess
@@ -242,9 +243,9 @@ def until(condition: Callable[[], object], timeout_s: float) -> bool:
 
 
 def _free_ports() -> int:
-    """Return the first of two free ports."""
+    """Return the first of two free ports, below the ephemeral range in which the trainers get theirs."""
     while True:
-        with socket.create_server(("127.0.0.1", 0)) as first, suppress(OSError, OverflowError):
-            port: int = first.getsockname()[1]
+        port = random.randrange(15_000, 20_000)
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
             socket.create_server(("127.0.0.1", port + 1)).close()
             return port
