@@ -58,9 +58,10 @@ check: lint test
 bench: $(PEERS)/.ready
 	$(PEERS)/bin/python -m benchmarks.page --measure $(ONLY:%=--only %)
 
+# torchft's tests run alone, because their lighthouse waits only 0.1 s for a replica.
 chaos: $(READY)
-	$(BIN)/python -m pytest -q -m chaos $(PARALLEL) tests/adapters/torch
-	$(BIN)/python -m pytest -q -m chaos --ignore tests/adapters/torch
+	$(BIN)/python -m pytest -q -m chaos $(PARALLEL) --ignore tests/test_torchft_own.py
+	$(BIN)/python -m pytest -q -m chaos tests/test_torchft_own.py || test $$? = 5 # 5: torchft is not installed
 	$(BIN)/python -m benchmarks.soak
 	$(BIN)/python -m fuzz.codec
 	$(BIN)/python -m fuzz.live
