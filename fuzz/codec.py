@@ -99,9 +99,13 @@ def judge_message(codec: Codec[Any], payload: bytes) -> bool:
             raise Broken(f"a right message is refused: {error}") from None
         if len(str(error)) > ERROR_CHARACTERS_MAX:
             raise Broken(f"an error text of {len(str(error))} characters") from None
+        if codec.try_decode(payload) is not None:
+            raise Broken("try_decode accepts a frame that decode rejects") from None
         return False
     if not right:
         raise Broken(f"{found!r} should have been refused")
+    if not same(codec.try_decode(payload), found):
+        raise Broken(f"try_decode does not return {found!r}")
     again = codec.decode(codec.encode(found))
     if not same(again, found):
         raise Broken(f"{found!r} came back as {again!r}")

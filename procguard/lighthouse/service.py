@@ -63,7 +63,7 @@ from procguard.transport.base import (
     Subscribed,
     Unsubscribed,
 )
-from procguard.wire.codec import decode, encode
+from procguard.wire.codec import decode, encode, try_decode
 from procguard.wire.legacy import is_legacy, reject_legacy
 from procguard.wire.messages import Heartbeat, Hello, notice_topic
 from procguard.wire.protocol import Message
@@ -71,6 +71,8 @@ from procguard.wire.snapshot_messages import SnapshotRequest
 
 BATCH_COUNT_MAX = 250
 """Frames read in one batch: about a millisecond's work, for which a notice may have to wait."""
+NOISY_BATCH_COUNT_MAX = 50
+"""The limit after an invalid frame, which takes several times as long as a heartbeat."""
 INTERVALS_PER_WAIT_MAX = 0.5
 INTERVALS_PER_READ_MAX = 0.5
 FAST_RATE_PER_S = 2_000
@@ -128,6 +130,7 @@ class Service:
         self._refused: dict[str, None] = {}
         """What was logged of refused keys, oldest first."""
         self._log_lines: list[Log] = []
+        self._saw_invalid = False
         self._has_told = False
         """Somebody was told something since the last rest."""
         self._perform: dict[type, Callable[[Any], None]] = {
@@ -199,12 +202,15 @@ class Service:
         """
         read_until = now + INTERVALS_PER_READ_MAX * self._interval_s
         while True:
-            batch = self._transport.drain(BATCH_COUNT_MAX)
+            count_max = NOISY_BATCH_COUNT_MAX if self._saw_invalid else BATCH_COUNT_MAX
+            self._saw_invalid = False
+            batch = self._transport.drain(count_max)
             self._rate.count(sum([self._receive(inbound, now) for inbound in batch]), now)
-            if len(batch) < BATCH_COUNT_MAX or now >= read_until:
+            if len(batch) < count_max or now >= read_until:
                 return now
             self._step(BatchEnded(), now)
-            self._rest()
+            if not self._saw_invalid:  # yielding the CPU in a flood only lets the backlog grow
+                self._rest()
             now = self._look_at_clock()
 
     def _rest(self) -> None:
@@ -259,12 +265,16 @@ class Service:
         return True
 
     def _decoded(self, frame: bytes, now: float) -> Message | None:
-        try:
-            return decode(frame)
-        except ProtocolError as error:
+        message = try_decode(frame)
+        if message is None:
+            self._saw_invalid = True
             self._counters["invalid frames"] += 1
-            self._invalid_frames.write(now, f"Dropped an invalid frame: {error}")
-            return None
+            if not self._invalid_frames.suppresses(now):
+                try:
+                    decode(frame)
+                except ProtocolError as error:
+                    self._invalid_frames.write(now, f"Dropped an invalid frame: {error}")
+        return message
 
     def _log_refusal(self, text: str, now: float) -> None:
         """Log each refused key once, as far as so many are remembered: its owner tries for ever."""
@@ -333,11 +343,16 @@ class _LimitedLog:
         self._next_at = -inf
         self._left_out = 0
 
+    def suppresses(self, now: float) -> bool:
+        """Return whether it is too early for another line, and count that line as suppressed if so."""
+        too_early = now < self._next_at
+        self._left_out += too_early
+        return too_early
+
     def write(
         self, now: float, text: str, level: int = logging.WARNING, error: Exception | None = None
     ) -> None:
-        if now < self._next_at:
-            self._left_out += 1
+        if self.suppresses(now):
             return
         before = f" ({self._left_out} similar messages suppressed)" if self._left_out else ""
         logger.log(level, "%s%s", text, before, exc_info=error)

@@ -106,6 +106,17 @@ class Codec(Generic[M]):
         except Exception as error:  # noqa: BLE001  garbage must not stop a lighthouse, whatever msgspec raises
             raise ProtocolError(_with_field(str(error), kind)) from None
 
+    def try_decode(self, frame: bytes) -> M | None:
+        """Like ``decode``, but returns None for an invalid frame, without the cost of an error message."""
+        try:
+            kind, fields_of = self._decoders.get(frame[_VERSION_AND_KIND]) or self._decoder_of(frame)
+            try:
+                return tuple.__new__(kind, fields_of(frame)[2:])
+            except ValidationError as error:
+                return self.decode(frame) if _ANOTHER_LENGTH in str(error) else None
+        except Exception:  # noqa: BLE001  as in decode
+            return None
+
     def _decoder_of(self, frame: bytes) -> tuple[type[M], Callable[[bytes], tuple[Any, ...]]]:
         try:
             head = _head_of(frame)
@@ -174,3 +185,4 @@ def _with_field(problem: str, kind: Any) -> str:
 WIRE: Codec[Message] = Codec(PROTOCOL_VERSION, KINDS, peer_level=0)
 encode = WIRE.encode
 decode = WIRE.decode
+try_decode = WIRE.try_decode

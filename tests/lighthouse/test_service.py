@@ -14,7 +14,13 @@ import pytest
 from procguard.errors import StateError
 from procguard.lighthouse.core import Core
 from procguard.lighthouse.events import Effect, Event, LighthouseOptions, MessageReceived, TurnEnded
-from procguard.lighthouse.service import BATCH_COUNT_MAX, REFUSALS_KEPT_MAX, REST_S, Service
+from procguard.lighthouse.service import (
+    BATCH_COUNT_MAX,
+    NOISY_BATCH_COUNT_MAX,
+    REFUSALS_KEPT_MAX,
+    REST_S,
+    Service,
+)
 from procguard.transport.base import (
     FilesRunOut,
     Frame,
@@ -299,6 +305,27 @@ def test_during_a_flood_a_leave_is_published_after_its_batch(
     lighthouse.turn()
     assert told_at[0] == started_at + DRAIN_COST_S
     assert lighthouse.clock() > started_at + DRAIN_COST_S, "and the flood went on"
+
+
+def test_invalid_frames_shorten_batches_until_they_stop(
+    lighthouse: Lighthouse, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    inbox, unread = lighthouse.wire.inbox, []
+    members = {name: lighthouse.join(name) for name in "abc"}
+    monkeypatch.setattr(lighthouse.wire, "publish", lambda frame: unread.append(len(inbox)))
+
+    def frames_read_before_the_notice(name: str, filler: Frame) -> int:
+        unread.clear()
+        inbox.extend([filler] * (NOISY_BATCH_COUNT_MAX + 10))
+        lighthouse.hears(Leave(token(name), members[name], 5))
+        inbox.extend([filler] * BATCH_COUNT_MAX)
+        while inbox:
+            lighthouse.turn()
+        return BATCH_COUNT_MAX - unread[0]
+
+    assert frames_read_before_the_notice("a", Frame(b"flooder", b"\xc1")) < NOISY_BATCH_COUNT_MAX
+    heartbeat = Frame(b"c", encode(beat("c", members["c"])))
+    assert frames_read_before_the_notice("b", heartbeat) > NOISY_BATCH_COUNT_MAX
 
 
 def test_a_full_inbox_is_read_to_its_end_before_deadlines_are_checked(lighthouse: Lighthouse) -> None:

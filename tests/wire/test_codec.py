@@ -87,6 +87,7 @@ def refused(frame: bytes) -> str:
         decode(frame)
     text = str(raised.value)
     assert len(text) < 300
+    assert WIRE.try_decode(frame) is None
     return text
 
 
@@ -291,7 +292,8 @@ def test_too_few_fields(count):
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
 def test_what_a_later_version_has_added_is_left_out(kind):
     message = sample(kind, random.Random(7))
-    assert decode(packed(PROTOCOL_VERSION, KIND_OF[kind], *with_later_fields(message))) == message
+    frame = packed(PROTOCOL_VERSION, KIND_OF[kind], *with_later_fields(message))
+    assert decode(frame) == WIRE.try_decode(frame) == message
 
 
 def with_later_fields(value: Any) -> Any:
