@@ -64,12 +64,14 @@ class Nursery:
 
     def _read(self) -> None:
         assert self._process.stdout is not None
+        running: dict[int, Child] = {}  # only running children, because the kernel reuses pids
         for line in self._process.stdout:
             said = json.loads(line)
             if "code" in said:
-                next(child for child in self._children if child.pid == said["pid"]).code = said["code"]
+                running.pop(said["pid"]).code = said["code"]
             elif "pid" in said:
-                self._children[self._named].pid = said["pid"]
+                child = running[said["pid"]] = self._children[self._named]
+                child.pid = said["pid"]
                 self._named += 1
 
     def close(self) -> None:
