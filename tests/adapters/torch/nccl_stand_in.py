@@ -162,8 +162,11 @@ class Communicator:
                 self.fabric.released.wait(DEADLINE_S)
                 raise RuntimeError("NCCL timeout")
         self._wait_for_peers("first collective")  # transports connect here: runtimeConn in src/enqueue.cc
-        self.kernels.append(Kernel(self, tensors[0]))
-        return self.kernels[-1]
+        with self.mutex:
+            if self.aborted.is_set():  # NCCLComm::getNcclComm (NCCLUtils.cpp)
+                raise RuntimeError("NCCL communicator was aborted")
+            self.kernels.append(Kernel(self, tensors[0]))
+            return self.kernels[-1]
 
     def _wait_for_peers(self, call):
         """initNCCLComm registers a communicator for abort only once its creation returns, so a blocking one

@@ -106,6 +106,20 @@ def test_abort_frees_a_thread_that_is_launching(fabric, ranks, stalls):
     assert fabric.ranks[0].aborted.wait(DEADLINE_S)
 
 
+def test_abort_just_before_a_launch_leaves_no_thread(fabric, ranks, monkeypatch):
+    group, allreduce = ranks.connected(2)[0], fabric.ranks[0].allreduce
+
+    def abort_first(tensors, options):
+        group.abort(1)
+        assert fabric.ranks[0].aborted.wait(DEADLINE_S)
+        return allreduce(tensors, options)
+
+    monkeypatch.setattr(fabric.ranks[0], "allreduce", abort_first)
+    assert isinstance(group.allreduce([full(1)]).get_future().exception(DEADLINE_S), CollectiveAborted)
+    ranks.close()
+    until(lambda: not nccl_threads())
+
+
 @pytest.mark.parametrize("stalls", [None, "first collective"])
 def test_a_timeout_aborts_the_communicator(fabric, ranks, stalls):
     fabric.stalls, (group, _), values = stalls, ranks.connected(2, timeout=timedelta(seconds=0.05)), full(1)
