@@ -90,6 +90,8 @@ class Attacker:
 
     def flood(self, rate: int, seconds: float) -> dict[str, Any]:
         """Send frames at this rate until another line is heard. What does not fit is lost."""
+        while self._dealers:  # a connection that never reads eventually stalls, which would halve the rate
+            self._dealers.pop().close(linger=0)
         dealers = self._connected()
         lines = cycle([dealer.send for dealer in dealers])
         pool = cycle(self._pool)
