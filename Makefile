@@ -6,6 +6,11 @@ PARALLEL ?= -n $(shell echo $$(($$(env -u OMP_NUM_THREADS nproc) + 1))) --dist w
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
+TORCH_READY := $(VENV)/.torch-ready
+INTEGRATIONS_READY := $(VENV)/.integrations-ready
+# The pip arguments that install PyTorch, for example with the --index-url of a CPU-only build.
+TORCH ?= torch==2.13.0
+PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
 PEERS := .venv-peers
 OLDEST := .venv-oldest
 # Python 3.10 if it is installed, directly or with pyenv.
@@ -20,10 +25,29 @@ export PYTHONDONTWRITEBYTECODE :=
 demo: $(READY)
 	$(BIN)/procguard demo
 
-test: $(READY)
-	$(BIN)/python -m pytest -q $(PARALLEL)
+# The core and the PyTorch adapter. tests/parts.py defines the parts.
+test: $(TORCH_READY) $(READY)
+	$(BIN)/python -m pytest -q $(PARALLEL) --part=core
 
-.PHONY: test-fast test-oldest
+.PHONY: test-all test-integrations test-without-torch test-fast test-oldest nemesis
+
+# Adds the frameworks, torchft, the browser, Slurm and promtool, and fails if one of them is missing.
+test-all: $(INTEGRATIONS_READY)
+	$(BIN)/python -m pytest -q $(PARALLEL) --part=all
+
+# Only what test-all adds to test.
+test-integrations: $(INTEGRATIONS_READY)
+	$(BIN)/python -m pytest -q $(PARALLEL) --part=integrations
+
+# Installs the package as a user would, and runs it outside the clone.
+test-without-torch:
+	@$(CHECK_PYTHON)
+	set -e; directory=$$(mktemp -d); trap 'rm -rf "$$directory"' EXIT; \
+		$(PYTHON) -m venv "$$directory"; \
+		"$$directory/bin/python" $(PIP_INSTALL) '.[demo]'; \
+		cd "$$directory"; \
+		bin/python -c 'import importlib.util as u; assert not u.find_spec("torch"), "the core installed PyTorch"'; \
+		bin/procguard demo
 
 # The state machines, wire format, configuration, and architecture rules. Needs no PyTorch, browser, or Slurm.
 test-fast: $(READY)
@@ -59,17 +83,19 @@ bench: $(PEERS)/.ready
 	$(PEERS)/bin/python -m benchmarks.page --measure $(ONLY:%=--only %)
 
 # torchft's tests run alone, because their lighthouse waits only 0.1 s for a replica.
-chaos: $(READY)
+chaos: $(INTEGRATIONS_READY)
 	$(BIN)/python -m pytest -q -m chaos $(PARALLEL) --ignore tests/test_torchft_own.py
-	$(BIN)/python -m pytest -q -m chaos tests/test_torchft_own.py || test $$? = 5 # 5: torchft is not installed
+	$(BIN)/python -m pytest -q -m chaos tests/test_torchft_own.py
 	$(BIN)/python -m benchmarks.soak
 	$(BIN)/python -m fuzz.codec
 	$(BIN)/python -m fuzz.live
 
+nemesis: $(TORCH_READY) $(READY)
+	$(BIN)/python -m nemesis
+
 # The process group contract, with killed peers. The NCCL cases need three GPUs and are skipped without them.
 .PHONY: test-gpu
-test-gpu: $(READY)
-	$(BIN)/python -c 'import torch'
+test-gpu: $(TORCH_READY) $(READY)
 	$(BIN)/python -m pytest -q tests/adapters/torch/test_contract.py
 
 # The pictures in docs/img, of real processes: two minutes. Needs chromium and pngquant.
@@ -84,7 +110,7 @@ docs: $(VENV)/.docs-ready
 $(VENV)/.docs-ready: pyproject.toml
 	@$(CHECK_PYTHON)
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[docs]'
+	$(BIN)/python $(PIP_INSTALL) --editable '.[docs]'
 	touch $@
 
 lint: $(READY)
@@ -105,8 +131,25 @@ clean:
 $(READY): pyproject.toml
 	@$(CHECK_PYTHON)
 	@echo 'Setting up $(VENV): about a minute, once.'
-	$(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[dev]'
+	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	$(BIN)/python $(PIP_INSTALL) --editable '.[dev]'
+	touch $@
+
+# PyTorch is installed first and alone, so that no other package selects a different build. A build that is
+# already in the environment is kept. The pinned release does not exist for every Python version and platform.
+$(TORCH_READY):
+	@$(CHECK_PYTHON)
+	@echo 'Installing PyTorch in $(VENV), once. A CUDA build is a download of about 3 GB.'
+	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	$(BIN)/python -c 'import importlib.util as u, sys; sys.exit(not u.find_spec("torch"))' \
+		|| $(BIN)/python $(PIP_INSTALL) $(TORCH) \
+		$(if $(filter file,$(origin TORCH)),|| $(BIN)/python $(PIP_INSTALL) 'torch>=2.6')
+	touch $@
+
+# torchft is pinned to its declared lower bound, which test-oldest does not cover.
+$(INTEGRATIONS_READY): $(TORCH_READY) $(READY)
+	$(BIN)/python $(PIP_INSTALL) torchft-nightly==2026.10.26 datasets torchdata \
+		--editable '.[dev,lightning,transformers,torchft]'
 	touch $@
 
 # ProcGuard and what it is measured beside. PyTorch comes first: pip then takes it as it is.
@@ -114,7 +157,7 @@ $(PEERS)/.ready: pyproject.toml benchmarks/peers.txt
 	@$(CHECK_PYTHON)
 	@echo 'Setting up $(PEERS): two minutes, once.'
 	$(PYTHON) -m venv $(PEERS)
-	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile torch==2.13.0
-	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --requirement benchmarks/peers.txt \
+	$(PEERS)/bin/python $(PIP_INSTALL) torch==2.13.0
+	$(PEERS)/bin/python $(PIP_INSTALL) --requirement benchmarks/peers.txt \
 		--editable '.[demo,web]'
 	touch $@

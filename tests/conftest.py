@@ -10,6 +10,8 @@ import tempfile
 import pytest
 from hypothesis import settings
 
+pytest_plugins = ["tests.parts"]
+
 # A developer's own settings must not steer the tests, nor the processes that they start.
 for name in [name for name in os.environ if name.startswith(("PROCGUARD_", "TORCHFT_", "REPLICA_"))]:
     del os.environ[name]

@@ -1,0 +1,54 @@
+"""The division of the suite into the core and the integrations."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.lighthouse.running import DEADLINE_S, REPOSITORY
+from tests.parts import INTEGRATIONS
+
+SUITE = """
+import pytest
+
+def test_plain(): pass
+
+@pytest.mark.integration
+def test_marked(): pass
+
+def test_unmarked(): pytest.importorskip("a_missing_package")
+"""
+
+
+@pytest.mark.parametrize("pattern", INTEGRATIONS)
+def test_pattern_matches_a_file(pattern):
+    assert list(REPOSITORY.glob(pattern.partition("::")[0]))
+
+
+@pytest.mark.parametrize(
+    ("options", "summary"),
+    [
+        (["--part=core"], "1 failed, 1 passed, 1 deselected"),
+        (["--part=integrations", "--collect-only"], "1/3 tests collected"),
+        ([], "2 passed, 1 skipped"),
+    ],
+)
+def test_parts_select_tests_and_fail_on_a_missing_package(tmp_path, monkeypatch, options, summary):
+    (tmp_path / "test_suite.py").write_text(SUITE)
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-p",
+        "tests.parts",
+        "-q",
+        *options,
+        tmp_path / "test_suite.py",
+    ]
+    ran = subprocess.run(
+        command, cwd=REPOSITORY, capture_output=True, text=True, timeout=DEADLINE_S, check=False
+    )
+    assert summary in ran.stdout
