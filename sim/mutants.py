@@ -649,7 +649,7 @@ MUTANTS = (
     Mutant(
         "a replica that fails every step is never quarantined",
         "lighthouse.health.review:Review._failed_step",
-        "record.score += 1",
+        "record.errors += 1",
         "pass",
         partial(_gray, Ailment.ERROR),
     ),

@@ -7,6 +7,9 @@ least ``min_replicas`` and include one with the current state. If that stops bei
 A quarantined replica keeps requesting quorums and is told to run *trial steps*: on its own, without
 committing. Their reports, and a probe of the data path, decide whether it is readmitted. Each failed probe
 doubles the wait for the next one. After the last, the replica is told to exit.
+
+A loop may report errors to skip batches. A replica quarantined for errors therefore needs only one clean
+trial step, and must exit only if it fails all probes of a single stay.
 """
 
 from __future__ import annotations
@@ -119,6 +122,7 @@ class Quarantines:
         record, health = member.health, job.health
         if now - record.readmitted_at > FORGET_STRIKES_S:
             record.strikes = 0
+        record.has_error_strikes = blame.fault is Fault.ERROR
         incident = health.add_incident(HealthIncidentKind.QUARANTINE, member.replica_id, blame.reason, now)
         trial_s = record.report.compute_s if record.report else 0.0
         backoff_s = max(self._options.quarantine_backoff_s, min(trial_s, BACKOFF_S_MAX))
@@ -136,9 +140,11 @@ class Quarantines:
         record, quarantine = member.health, member.health.quarantine
         assert quarantine is not None
         record.strikes += 1
+        quarantine.strikes += 1
+        strikes = quarantine.strikes if quarantine.blame.fault is Fault.ERROR else record.strikes
         doublings = min(record.strikes, self._options.quarantine_probes) - 1
         quarantine.probe_at = now + min(quarantine.backoff_s * 2**doublings, BACKOFF_S_MAX)
-        if record.strikes > self._options.quarantine_probes and _is_superseded(job, member):
+        if strikes > self._options.quarantine_probes and _is_superseded(job, member):
             quarantine.is_final = True
             text = (
                 f"Replica {member.replica_id} still fails after {span(now - quarantine.incident.began_at)} "
@@ -147,12 +153,14 @@ class Quarantines:
             self._outbox.log(text, job.job_id, member.replica_id, logging.WARNING)
 
     def release(self, job: Job, member: Member, why: str, now: float) -> None:
-        """Readmit a member on probation: one or two more faults quarantine it again."""
+        """Readmit a member. Except for reported errors, one or two more faults quarantine it again."""
         record, quarantine = member.health, member.health.quarantine
         assert quarantine is not None
         quarantine.incident.ended_at = record.readmitted_at = now
         record.quarantine = None
-        record.score = self._options.quarantine_after - 1
+        record.errors = 0
+        if quarantine.blame.fault is not Fault.ERROR:
+            record.score = self._options.quarantine_after - 1
         self._members.changed(job.job_id)
         text = f"Replica {member.replica_id} is readmitted: {why}"
         step = job.health.progress.step
@@ -180,6 +188,7 @@ class Quarantines:
         is_slow = limit_s is not None and report.compute_s > limit_s
         quarantine.trial_failed = report.failure is Failure.LOCAL or report.nonfinite_steps > 0 or is_slow
         quarantine.clean_steps = 0 if quarantine.trial_failed else quarantine.clean_steps + 1
+        quarantine.has_passed_trial |= not quarantine.trial_failed
 
     def check(self, job: Job, now: float) -> None:
         """Probe the members whose backoff has elapsed."""
@@ -188,9 +197,10 @@ class Quarantines:
             assert quarantine is not None
             if quarantine.is_final or quarantine.is_probing or now < quarantine.probe_at:
                 continue
-            if quarantine.trial_failed:
+            can_compute = quarantine.blame.fault is Fault.ERROR and quarantine.has_passed_trial
+            if quarantine.trial_failed and not can_compute:
                 self._strike(job, member, now)
-            elif quarantine.clean_steps >= CLEAN_STEPS_MIN:
+            elif can_compute or quarantine.clean_steps >= CLEAN_STEPS_MIN:
                 quarantine.is_probing = True
                 peers = sorted(quorum_members(job), key=lambda m: m.replica_id not in quarantine.blame.peers)
                 peers = [peer for peer in peers if peer is not member][:PROBED_MAX]

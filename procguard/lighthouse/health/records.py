@@ -62,6 +62,10 @@ class Quarantine:
     probe_at: float
     clean_steps: int = 0
     """Consecutive trial steps without a fault."""
+    has_passed_trial: bool = False
+    """At least one trial step was without a fault."""
+    strikes: int = 0
+    """The member's strikes during this stay."""
     trial_failed: bool = False
     """Whether the most recent trial step showed a fault."""
     is_probing: bool = False
@@ -80,12 +84,18 @@ class MemberHealth:
     is_current: bool = False
     """It holds the job's newest state, or the one before a step that only some of its quorum committed."""
     score: float = 0.0
-    """Rises with each failed step that it causes, and falls with each commit."""
+    """Rises with each failed step that it causes without reporting an error, and falls with each commit."""
+    errors: int = 0
+    """Steps in which it has reported an error since it last committed one."""
+    extra_errors: int = 0
+    """How many more of them are tolerated, because it has recovered from such errors before."""
     is_at_fault: bool = False
     """Its errors are known not to follow the data."""
     missed: tuple[int, StepReport] | None = None
     """A quorum whose other members continued without it, and the report of one that had timed out."""
     strikes: int = 0
+    has_error_strikes: bool = False
+    """Its last quarantine was for reported errors, so a commit clears its strikes."""
     readmitted_at: float = -inf
     quarantine: Quarantine | None = None
     straggler: StragglerView | None = None

@@ -2,6 +2,7 @@
 
 At that point every member's request has arrived, with its report about the last step. Each failed step adds
 one point to the replicas that ``attribution`` names, and each commit takes a fraction of a point away.
+Reported errors count separately, and only until the replica commits a step: a loop may skip batches that way.
 """
 
 from __future__ import annotations
@@ -12,12 +13,13 @@ from collections.abc import Mapping, Sequence
 from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.health.attribution import Blame, Fault, late, named
 from procguard.lighthouse.health.quarantine import Quarantines, explain
-from procguard.lighthouse.health.records import HealthOptions
+from procguard.lighthouse.health.records import HealthOptions, MemberHealth
 from procguard.lighthouse.members import Job, Member
 from procguard.wire.messages import Failure, StepReport
 from procguard.wire.snapshot_messages import HealthIncidentKind
 
 FORGIVEN_PER_COMMIT = 0.25
+EXTRA_ERRORS_MAX = 100
 BACKOFF_AFTER = 3
 BACKOFF_FIRST_S = 0.05
 BACKOFF_LAST_S = 1.0
@@ -80,13 +82,22 @@ class Review:
         if not commits:
             return
         at_fault = health.batches.committed()
+        assert health.quorum is not None
+        first_step = max([participant.step for participant in health.quorum.participants])
         for member in members:
             record = member.health
-            if record.score:
-                record.score = max(0.0, record.score - FORGIVEN_PER_COMMIT * commits)
-                record.is_at_fault = record.score > 0 and (
-                    record.is_at_fault or member.replica_id in at_fault
-                )
+            record.score = max(0.0, record.score - FORGIVEN_PER_COMMIT * commits)
+            if record.request is not None and record.request.step > first_step:  # further than by healing
+                self._forgive_errors(record)
+            record.is_at_fault = record.errors > 0 and (record.is_at_fault or member.replica_id in at_fault)
+
+    def _forgive_errors(self, record: MemberHealth) -> None:
+        """A member has committed a step. From now on, tolerate twice as many errors as preceded that."""
+        if record.has_error_strikes:
+            record.errors += self._limit + record.extra_errors
+            record.strikes, record.has_error_strikes = 0, False
+        record.extra_errors = min(max(record.extra_errors, 2 * record.errors), EXTRA_ERRORS_MAX)
+        record.errors = 0
 
     def _late_arrivals(self, members: Sequence[Member]) -> dict[str, Blame]:
         """Score members that were so late for a step that the next quorum formed without them."""
@@ -124,9 +135,13 @@ class Review:
             record = job.members[name].health
             if name in excused:
                 continue
-            record.score += 1
-            is_certain = blame.fault is not Fault.ERROR or record.is_at_fault
-            if blame.is_confirmed or (record.score >= self._limit and is_certain):
+            if blame.fault is Fault.ERROR:
+                record.errors += 1
+                is_convicted = record.errors >= self._limit + record.extra_errors and record.is_at_fault
+            else:
+                record.score += 1
+                is_convicted = record.score >= self._limit or blame.is_confirmed
+            if is_convicted:
                 convicted[name] = blame
         return convicted
 
@@ -139,7 +154,7 @@ class Review:
             job.members[name].health.is_at_fault = True
         for name in findings.excused & job.members.keys():
             if not job.members[name].health.is_at_fault:
-                job.members[name].health.score = 0.0
+                job.members[name].health.errors = 0
         for bad in findings.bad:
             if bad.is_certain:
                 job.health.add_incident(HealthIncidentKind.BAD_BATCH, "", bad.text, now).ended_at = now

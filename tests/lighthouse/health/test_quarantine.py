@@ -27,15 +27,43 @@ def test_a_replica_is_quarantined_after_three_failed_steps(job):
     assert "ECC" in job.member("b").quarantine.reason
 
 
-def test_occasional_errors_are_forgiven_and_frequent_ones_are_not(job):
-    for _ in range(5):
-        job.fail(b=ERROR)
-        job.commit(4, seconds=0.1)
-    assert job.quarantined() == ""
-    for _ in range(4):
-        job.fail(b=ERROR)
+@pytest.mark.parametrize("runs", [[1] * 20, [2] * 20, [1, 4, 1, 10, 2, 20]])
+def test_a_replica_that_skips_batches_is_only_quarantined_once_it_stops_committing(job, runs):
+    for skipped in runs:
+        job.fail(skipped, b=ERROR)
         job.commit(seconds=0.1)
+    assert job.health.quarantines == 0
+    job.fail(3 + 2 * max(runs), b=ERROR)
     assert job.quarantined() == "b"
+
+
+def readmit_after_one_clean_trial(job):
+    job.commit(seconds=0.1)
+    job.trial("b")
+    while job.quarantined():
+        answer = job.trial("b", **ERROR)
+        assert answer is None or not answer.directive.must_exit
+        job.answer_probes()
+    job.request("b")
+    job.commit(seconds=0.1)
+    assert job.members == "abcd"
+
+
+def test_a_replica_that_passes_some_trial_steps_never_exits(job):
+    for _ in range(8):
+        job.fail(3, b=ERROR)
+        assert job.quarantined() == "b"
+        readmit_after_one_clean_trial(job)
+
+
+def test_a_replica_that_commits_after_its_quarantine_may_skip_longer_runs(job):
+    job.fail(3, b=ERROR)
+    readmit_after_one_clean_trial(job)
+    job.commit(seconds=0.1)
+    job.fail(8, b=ERROR)
+    assert job.quarantined() == ""
+    job.fail(b=ERROR)
+    assert job.member("b").quarantine.strikes == 1
 
 
 def test_quarantine_can_be_disabled():
@@ -57,7 +85,7 @@ def test_a_replica_is_readmitted_after_clean_trial_steps_and_a_probe(job):
     job.request("b")
     job.commit()
     assert job.members == "abcd"
-    job.fail(2, b=ERROR)
+    job.fail(3, b=ERROR)
     assert job.member("b").quarantine.strikes == 3
     events = [event["event"] for event in job.events() if event["replica_id"] == "b"]
     assert events == ["replica_quarantined", "replica_readmitted", "replica_quarantined"]
