@@ -56,8 +56,8 @@ class Manager(Replica):
         pg: the process group that reduces across replicas. It is reconfigured for each quorum.
         load_state_dict: loads a peer's training state.
         state_dict: returns the training state, which may contain None, bool, int, float, str, bytes, lists,
-            tuples, dicts with str or int keys, arrays, tensors and DTensors. It may be called whenever a
-            quorum is requested, so return references rather than copies, and do not call collectives.
+            tuples, dicts with str or int keys, arrays, tensors and DTensors. It is called in the first two
+            steps, for state checks, and when a replica heals or is about to. It must not call collectives.
         min_replica_size: minimum number of replicas required to commit a step.
         use_async_quorum: form the quorum during the forward pass. A replica then contributes no gradients to
             the step in which it heals.

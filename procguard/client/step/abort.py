@@ -57,6 +57,8 @@ class FencedAbort:
         self._ask_again = ask_again
         self._ended = -1
         """Packed id of the last quorum that was aborted."""
+        self._was_left_out = False
+        """Since the last quorum formed, this replica was evicted or missed a quorum."""
         self._lock = threading.Lock()
         self._fence = Fence()
         self._callbacks: list[Callable[[Notice], None]] = []
@@ -79,12 +81,18 @@ class FencedAbort:
     def install(self, quorum: Quorum) -> bool:
         """Make a quorum the one in use; False when it, or a member of it, is known to be over."""
         with self._lock:
+            self._was_left_out = False
             return self._fence.install(quorum, self._own_step())
 
     def goes_on(self, step: int) -> bool:
         """Whether the quorum in use stands, and may be used for this step, too."""
         with self._lock:
             return self._fence.goes_on(step)
+
+    def expects_healing(self, min_size: int) -> bool:
+        """Return whether the next quorum is likely to admit a replica, which may be this one."""
+        with self._lock:
+            return self._was_left_out or self._fence.expects_joiner(min_size)
 
     def has_ended(self, quorum_id: int) -> bool:
         """Whether that quorum was aborted: its process group is of no use to anybody any more."""
@@ -129,6 +137,7 @@ class FencedAbort:
         """Our own incarnation is over: whoever goes on, goes on without it. Only the train loop's next step
         joins anew: it may be what has come to a halt."""
         why = f"this replica's incarnation {incarnation} has ended: {cause}"
+        self._was_left_out = True
         outcome = self._judge(Notice(self._replica_id, incarnation, cause, self._own_step()), epoch)
         self._carry_out(outcome, why)
         if outcome.news:
@@ -138,7 +147,7 @@ class FencedAbort:
         """The others did not wait for us any longer."""
         _log.warning("A quorum formed without this replica, which did not request one in time")
         with self._lock:
-            current = self._fence.current
+            current, self._was_left_out = self._fence.current, True
         if current is not None and current.quorum_id < quorum_id:
             self.end(current.quorum_id, "a quorum formed without this replica")
 

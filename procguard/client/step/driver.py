@@ -152,7 +152,7 @@ class StepDriver:
         is_valid = self._membership.may_go_on() and self._abort.goes_on(step)
         this = machine.next_round(terms, limit, is_valid=is_valid, state_sum=state_sum)
         this.may_read_state = this.blocks or self._state.is_guarded
-        if allow_heal and not (this.may_read_state or this.reuses):
+        if allow_heal and not (this.may_read_state or this.reuses) and self._expects_healing(this):
             this.snapshot = self._state.snapshot()
         this.queued = QueuedWork()
         self._recorder.begin()
@@ -317,6 +317,10 @@ class StepDriver:
         this = self._machine.round
         assert this is not None and this.plan is not None
         return this.plan
+
+    def _expects_healing(self, this: Round) -> bool:
+        """Return whether to read the state before this step. Unexpected healing waits for the next one."""
+        return this.expects_healing or self._abort.expects_healing(self._options.min_replica_size)
 
     def _request(self, this: Round) -> Future[None]:
         self._abort.begin_round()

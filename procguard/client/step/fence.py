@@ -49,6 +49,8 @@ class Fence:
         """The current quorum is used for the step in progress at most."""
         self._regroup: Regroup | None = None
         """The last one."""
+        self._reformed: tuple[int, int] | None = None
+        """The last formation that the lighthouse ended of its own accord, as it does to admit a replica."""
         self._ends: dict[str, End] = {}
         self._told: dict[tuple[str, Incarnation], None] = {}
         """Each life once: a notice is heard again after every resync."""
@@ -76,6 +78,8 @@ class Fence:
         """Take in the end of a standing quorum. Returns the current one if its other members do not come to
         the step after ``own_step``."""
         known = self._regroup
+        if not regroup.is_over:
+            self._reformed = regroup.order
         if known is None or (regroup.order, -regroup.at_step) >= (known.order, -known.at_step):
             self._regroup = regroup
         is_in_vain = regroup.is_over and self.current is not None and _ends(regroup, self.current, own_step)
@@ -87,6 +91,15 @@ class Fence:
         if current is None or not current.formation or self._is_over:
             return False
         return self._regroup is None or not _ends(self._regroup, current, step)
+
+    def expects_joiner(self, min_size: int) -> bool:
+        """Return whether the next quorum is likely to have a member that the current one lacks."""
+        current = self.current
+        if current is None:
+            return False
+        survivors = sum((p.replica_id, p.incarnation) not in self._told for p in current.participants)
+        has_too_few = survivors < min(min_size, len(current.participants))
+        return has_too_few or self._reformed == (current.quorum_id.epoch, current.formation)
 
     def end(self) -> None:
         """The current quorum is used for no further step."""

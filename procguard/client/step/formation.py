@@ -10,7 +10,7 @@ from procguard.client.checkpoint.transport import CheckpointTransport
 from procguard.client.membership.membership import Membership
 from procguard.client.step.abort import FencedAbort
 from procguard.client.step.description import Description, all_check_steps, difference, secret_of
-from procguard.client.step.heal_plan import RecoveryPlan
+from procguard.client.step.heal_plan import DEFERRED, RecoveryPlan
 from procguard.client.step.machine import Round, StepMachine
 from procguard.client.step.process_group import ProcessGroup
 from procguard.client.step.recorder import StepRecorder, failure_of
@@ -168,6 +168,7 @@ class Formation:
 
     def _participant(self, this: Round) -> Participant:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.wanted
+        metadata = self._transport.metadata()
         return Participant(
             replica_id=self._membership.replica_id,
             incarnation=self._membership.incarnation,
@@ -179,7 +180,7 @@ class Formation:
             shrink_only=this.terms.shrink_only,
             commit_failures=progress.commit_failures + this.broken * BROKEN_QUORUM,
             data=with_sum(self.description(this.terms.settings), this.state_sum),
-            ranks=(Rank(self._pg.handle(), self._transport.metadata()),),
+            ranks=(Rank(self._pg.handle(), DEFERRED if this.defers_healing else metadata),),
             can_stand=self._membership.can_stand and this.may_stand,
             stops=stops,
             stop_reason=stop_reason,
@@ -229,10 +230,6 @@ class Formation:
 
     def _let_heal(self, this: Round, plan: RecoveryPlan) -> None:
         if not plan.healers:
-            return
-        if this.snapshot is None and not this.may_read_state:
-            _log.info("The quorum changed during the step; peers will heal in the next step")
-            self._transport.abort()
             return
         stall = self._options.timeout * STALL_SHARE
         try:

@@ -13,11 +13,13 @@ the way to the last one may be what is broken.
 A thousand replicas cannot heal from one within a step. Some get through to it, and are sources in the next
 step; but of a group each rank would get through by luck, and all of them never. So the more steps have
 failed, the fewer groups heal at a time, each with all its ranks, and the others wait until it is their turn.
+
+With an asynchronous quorum, a rank can only send or load a state if it read its own before the step. It does
+so when it expects healing. Otherwise it says so in its request, and healing waits for the next step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import NamedTuple
 
 from procguard.wire.divergence import divergence_among
@@ -25,6 +27,8 @@ from procguard.wire.messages import BROKEN_QUORUM, Divergence, Participant, Quor
 
 HEALERS_MAX, HEALERS_MIN = 64, 4
 """Of one source in a step: so many connections it takes, and so many states it sends at a time."""
+DEFERRED = "procguard:deferred"
+"""In place of its checkpoint metadata: this rank can neither send nor load a state in this step."""
 
 
 class RecoveryPlan(NamedTuple):
@@ -47,6 +51,13 @@ class RecoveryPlan(NamedTuple):
     """Nobody has committed a step yet, and all start from one replica's state."""
     divergence: Divergence | None = None
     """Replicas that should be alike and are not."""
+    is_deferred: bool = False
+    """A replica is behind, but it or all of its sources cannot heal before the next step."""
+
+    @property
+    def has_healers(self) -> bool:
+        """Some replica has to heal, now or later."""
+        return len(self.contributors) < self.replica_world_size
 
     @property
     def is_behind(self) -> bool:
@@ -74,9 +85,12 @@ def recovery_plan(quorum: Quorum, replica_id: str, group_rank: int, init_sync: b
     )
     initial = newest[0] == 0 and init_sync
     contributors = up_to_date[:1] if initial else up_to_date
+    behind = sorted({*range(len(participants))} - {*contributors})
+    sources = [rank for rank in contributors if behind and _can_heal(participants[rank])]
+    ready = [rank for rank in behind if sources and _can_heal(participants[rank])]
     source_of = {
-        rank: contributors[(nth + group_rank + participants[rank].commit_failures) % len(contributors)]
-        for nth, rank in enumerate(_whose_turn(quorum, contributors))
+        rank: sources[(nth + group_rank + participants[rank].commit_failures) % len(sources)]
+        for nth, rank in enumerate(_whose_turn(quorum, ready, len(sources)))
     }
     me = ranks[replica_id]
     return RecoveryPlan(
@@ -86,19 +100,23 @@ def recovery_plan(quorum: Quorum, replica_id: str, group_rank: int, init_sync: b
         up_to_date=up_to_date,
         source=source_of.get(me),
         healers=tuple([rank for rank, source in source_of.items() if source == me]),
-        waiting=tuple(sorted({*range(len(participants))} - {*contributors, *source_of})),
+        waiting=tuple([rank for rank in behind if rank not in source_of]),
         contributors=contributors,
         initial=initial,
         divergence=divergence,
+        is_deferred=ready != behind,
     )
 
 
-def _whose_turn(quorum: Quorum, contributors: Sequence[int]) -> list[int]:
+def _can_heal(participant: Participant) -> bool:
+    return all(rank.checkpoint_metadata != DEFERRED for rank in participant.ranks)
+
+
+def _whose_turn(quorum: Quorum, behind: list[int], source_count: int) -> list[int]:
     """Who heals in this quorum: all that are behind, unless they are too many groups for their sources."""
     participants = quorum.participants
-    behind = sorted({*range(len(participants))} - {*contributors})
     failures = max([participants[rank].commit_failures % BROKEN_QUORUM for rank in behind], default=0)
-    most = len(contributors) * max(HEALERS_MIN, HEALERS_MAX >> min(failures, HEALERS_MAX))
+    most = source_count * max(HEALERS_MIN, HEALERS_MAX >> min(failures, HEALERS_MAX))
     if participants[0].world_size == 1 or len(behind) <= most:
         return behind
     first = quorum.quorum_id.number * most % len(behind)

@@ -90,6 +90,8 @@ class Round:
     """The training loop waits for the quorum and heals before it computes."""
     may_read_state: bool = True
     """The training loop is blocked, or guards its state itself, so the quorum thread may read the state."""
+    expects_healing: bool = False
+    """The last quorum had a replica that was behind, or this replica's state is new or under comparison."""
     began_at: float = 0.0
     queued: Any = None
     """The ``QueuedWork`` that must finish before the state is read."""
@@ -131,6 +133,11 @@ class Round:
     def is_trial(self) -> bool:
         """This replica is quarantined, and runs the step on its own without committing it."""
         return self.quorum is not None and self.quorum.is_trial
+
+    @property
+    def defers_healing(self) -> bool:
+        """The state was not read before this step and cannot be read during it."""
+        return self.terms.allow_heal and self.snapshot is None and not self.may_read_state
 
     def fail(self, error: Exception) -> bool:
         """Record an error. Returns False if the round has already failed or concluded."""
@@ -177,7 +184,9 @@ class StepMachine:
         self.steps_begun = 0
         self.stop = StopAgreement(replica_id)
         self._mismatches = self._failed_loads = 0
-        self._heals_first = False
+        self._heals_first = self._has_new_state = False
+        self._was_deferred = False
+        """Healing was deferred since the last commit. That step does not count toward ``max_retries``."""
         self._step_times_s = (0.0, 0.0)
         """The durations of the last two committed steps."""
         self._last: tuple[Quorum, RecoveryPlan] | None = None
@@ -198,6 +207,8 @@ class StepMachine:
         """
         this, last = Round(terms, timeout, state_sum), self.round
         this.behind = last is None or last.behind  # until a quorum says otherwise
+        had_healers = last is not None and (last.plan.has_healers if last.plan else last.expects_healing)
+        this.expects_healing = this.behind or had_healers or self._has_new_state or state_sum is not None
         if last is not None and last.has_committed and last.quorum is not None:
             this.may_stand = last.has_reduced or len(last.quorum.participants) == 1
             is_unchanged = terms == last.terms and state_sum is None
@@ -213,10 +224,12 @@ class StepMachine:
         """Make a planned round the current one."""
         this.began_at = now
         self.round = this
+        self._has_new_state = False
         self.steps_begun += 1
 
     def state_replaced(self) -> None:
         """The state came from elsewhere, so the next step must request a quorum and heal if necessary."""
+        self._has_new_state = True
         if self.round is not None:
             self.round.has_committed = False
 
@@ -346,6 +359,7 @@ class StepMachine:
         if commits:
             self._step_times_s = self._step_times_s[1], now - this.began_at
         this.has_committed = commits
+        self._was_deferred = not commits and (self._was_deferred or bool(this.plan and this.plan.is_deferred))
         self._mismatches = 0 if commits else self._mismatches + isinstance(this.error, CollectiveMismatch)
 
     def check_retries(self, this: Round, failures: int) -> None:
@@ -355,7 +369,7 @@ class StepMachine:
         if self._mismatches >= MISMATCHES_MAX:
             self._mismatches = 0
             raise UsageError(f"the replicas repeatedly called different collectives: {this.error}")
-        if (allowed := self.options.max_retries) is not None and failures > allowed:
+        if (allowed := self.options.max_retries) is not None and failures - self._was_deferred > allowed:
             raise ProcGuardError(
                 f"{failures} steps in a row did not commit, more than max_retries={allowed} allows; the last "
                 f"error was: {this.error}"

@@ -635,8 +635,27 @@ def test_a_quorum_that_changes_during_the_step_does_not_read_the_state(stage: St
     stage.membership.answer(of(2, *alike("c", step=0)))
     stage.hear(notice("b", 2))
     assert replica.num_participants() == 1
-    assert stage.transport.is_aborted and not stage.transport.sent
+    assert not stage.transport.sent
     assert replica.should_commit()
+    stage.membership.answer(of(3, *alike("c", step=0)))
+    replica.start_quorum()
+    replica.wait_quorum()
+    assert stage.transport.sent
+
+
+def test_the_state_is_not_read_in_steps_in_which_no_replica_heals(stage: Stage) -> None:
+    reads = []
+    replica = stage.start(of(1, *alike("b")))
+    replica.register_state_dict_fn("counted", print, lambda: reads.append(replica.steps_begun()))
+    for number in range(2, 10):
+        if number % 2:
+            replica.report_error(ValueError("this batch is skipped"))
+        assert replica.should_commit() is not bool(number % 2)
+        stage.membership.answer(
+            lambda asks, n=number: of(n, peer("b", 2, asks.step, asks.committed_in))(asks)
+        )
+        replica.start_quorum()
+    assert reads == []
 
 
 def test_sync_it_loads_before_the_step_and_contributes() -> None:
