@@ -77,7 +77,8 @@ workers:
     # Time allowed to exit before the worker and its descendants are killed (seconds). Default 10.
     stop_timeout: 10
 
-    # Workers that must be ready first. The wait is limited by their start_period. Default [].
+    # Workers that must be ready first. The wait is limited by their start_period. If one fails permanently
+    # during the wait, this worker is not started. At shutdown, they are stopped after this worker. Default [].
     depends_on: []
 
     # Initial tasks, passed in PROCGUARD_TASKS. Each task belongs to one worker. Default [].

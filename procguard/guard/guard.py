@@ -38,6 +38,7 @@ from procguard.guard.event_log import EventLog
 from procguard.guard.event_router import EventRouter
 from procguard.guard.recovery.desired_state import DesiredState
 from procguard.guard.recovery.handler import FailureHandler, OutcomeKind, RecoveryOutcome
+from procguard.guard.recovery.plan import longest_stop
 from procguard.guard.recovery.reload import Reload, ReloadResult
 from procguard.guard.recovery.state import StateManager
 from procguard.guard.recovery.workers import FOLDER_SUFFIX
@@ -311,8 +312,11 @@ class ProcGuard:
     def _log_stop(self) -> None:
         """Say why the guard stops, and which workers it may have to wait for."""
         living = [w for w, status in self.process_manager.statuses().items() if status.pid is not None]
-        configs = [config for worker_id in living if (config := self._worker_configs.get(worker_id))]
-        longest_s = max((config.stop_timeout for config in configs), default=0)
+        configs = dict(self._worker_configs)
+        timeouts = {
+            worker_id: configs[worker_id].stop_timeout for worker_id in living if worker_id in configs
+        }
+        longest_s = longest_stop(timeouts, {w: config.depends_on for w, config in configs.items()})
         waits = f"; {', '.join(living[:NAMES_TOLD_MAX])}{', ...' if len(living) > NAMES_TOLD_MAX else ''} "
         waits += f"may take up to {longest_s:g} s to exit; repeat the signal to kill immediately"
         level = logging.ERROR if self._exit_code else logging.INFO
@@ -337,6 +341,7 @@ class ProcGuard:
                 parts.callback(self._close_adapter)
                 parts.callback(self.failure_handler.closed)
                 parts.callback(self.process_manager.close)
+                parts.callback(self.failure_handler.stop_local_workers)
                 parts.callback(self.remote_workers.launchers.close)
                 parts.callback(self._jobs.close, JOBS_CLOSE_S, cancel=True)
                 parts.callback(self.failure_handler.close)

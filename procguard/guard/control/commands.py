@@ -24,7 +24,7 @@ from procguard.guard.event_log import EventLog
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.plan import Journal, Step
 from procguard.guard.recovery.state import StateManager
-from procguard.guard.recovery.state_file import LEFT_OUT_FINISHED, WorkerRecord
+from procguard.guard.recovery.state_file import LEFT_OUT_DEPENDENCY, LEFT_OUT_FINISHED, WorkerRecord
 from procguard.process.events import WorkerStatus
 from procguard.process.exits import ExitKind, WorkerState
 from procguard.process.health.events import HealthStatus
@@ -106,6 +106,7 @@ class GuardCommands:
             reasons=(
                 *self._left_out(record),
                 *self._awaited(config, status, record),
+                *(self._failed_dependencies(config) if status.pid is not None else []),
                 *([OUTDATED_TEXT] if status.outdated else []),
                 *self._workers.get_reasons(worker_id),
             ),
@@ -144,6 +145,15 @@ class GuardCommands:
             return []
         not_ready = [w for w in config.depends_on if self._workers.get_status(w) is HealthStatus.STARTING]
         return [f"waiting for {', '.join(not_ready)} to become ready"] if not_ready else []
+
+    def _failed_dependencies(self, config: WorkerConfig) -> list[str]:
+        records = self._state.document.workers
+        failed = [
+            w
+            for w in config.depends_on
+            if w in records and records[w].left_out not in ("", LEFT_OUT_FINISHED)
+        ]
+        return [f"{LEFT_OUT_DEPENDENCY}: {', '.join(failed)}"] if failed else []
 
     def _progress(self, journal: Journal) -> RecoverySnapshot:
         def state_of(index: int) -> StepState:

@@ -183,9 +183,11 @@ class Chain:
                 not journal.stop_all and (self._others_waiting() or self._failures.has_more())
             ),
         )
-        if deferred := {w: journal for w in due if w in self._desired.start_queue}:
-            self._deferred |= deferred
-            self._set_journal(replace(journal, start=tuple(w for w in journal.start if w not in deferred)))
+        deferred = {w: journal for w in due if w in self._desired.start_queue}
+        self._deferred |= deferred
+        skipped = {w for w, view in self._workers.views().items() if w in due and view.failed_permanently}
+        if not_started := skipped | deferred.keys():
+            self._set_journal(replace(journal, start=tuple(w for w in journal.start if w not in not_started)))
         if errors and (journal.stop_all or not self._is_last_attempt(journal)):
             return "; ".join(f"{worker_id} {error}" for worker_id, error in sorted(errors.items()))
         if not self._clock.closing.is_set() and not self._must_stop_again(journal):
@@ -367,7 +369,7 @@ class Chain:
         self._state.update_anyway(
             lambda document: replace(document, recovery=None, gave_up=gave_up), durable=True
         )
-        if alive := self._workers.stop(self._workers.states(), StopReason.GAVE_UP):
+        if alive := self._workers.stop_in_order(self._workers.states(), StopReason.GAVE_UP):
             _log.error("%s could not be stopped", ", ".join(sorted(alive)))
         return outcome
 

@@ -22,7 +22,7 @@ from procguard.errors import StateError
 from procguard.guard.recovery import plan, tasks
 from procguard.guard.recovery.start_queue import OnError, StartQueue
 from procguard.guard.recovery.state import StateManager, task_table, with_task_table, with_workers
-from procguard.guard.recovery.state_file import LEFT_OUT_FINISHED, Document, WorkerRecord
+from procguard.guard.recovery.state_file import LEFT_OUT_DEPENDENCY, LEFT_OUT_FINISHED, Document, WorkerRecord
 from procguard.guard.recovery.workers import POLL_S, Clock, Workers
 from procguard.process.exits import StopReason, WorkerState
 from procguard.process.restart_policy import RestartHistory
@@ -42,18 +42,28 @@ class DesiredState:
     Args:
         dependency_timeout_s: how long a start waits for workers that others depend on; then those start
             without.
+        recovers: whether failed workers are restarted.
+        on_skip: receives a worker that is not started, its failed dependency, and the reason as text.
     """
 
     def __init__(
-        self, state: StateManager, workers: Workers, clock: Clock, dependency_timeout_s: float
+        self,
+        state: StateManager,
+        workers: Workers,
+        clock: Clock,
+        dependency_timeout_s: float,
+        *,
+        recovers: bool,
+        on_skip: Callable[[str, str, str], object],
     ) -> None:
+        self._on_skip = on_skip
         self._state = state
         self._workers = workers
         self._clock = clock
         self._dependency_timeout_s = dependency_timeout_s
         self._starting = threading.RLock()
         """Held for each start, and while it is written down who is wanted, or has finished."""
-        self.start_queue = StartQueue(workers, clock, self._start_if_wanted)
+        self.start_queue = StartQueue(workers, clock, self._start_if_wanted, self._skip, recovers=recovers)
         self._ends = False
         """This guard has begun to stop its workers for good."""
 
@@ -70,7 +80,9 @@ class DesiredState:
         """These are not to run; who of them could not be stopped."""
         with self._starting:
             self._change(worker_ids, lambda record: replace(record, wanted=False, start_due=None))
-        return self._workers.stop(worker_ids, StopReason.OPERATOR, force)
+        if force:
+            return self._workers.stop(worker_ids, StopReason.OPERATOR, force)
+        return self._workers.stop_in_order(worker_ids, StopReason.OPERATOR)
 
     def is_wanted(self, worker_id: str) -> bool:
         """No operator has stopped it."""
@@ -85,6 +97,7 @@ class DesiredState:
             due = now if record.wanted else None
             return replace(record, left_out="", exhausted=False, restarts=RestartHistory(), start_due=due)
 
+        self.start_queue.reset(worker_ids)
         self._change(worker_ids, fresh)
         self._state.update_anyway(lambda document: replace(document, gave_up=None))
 
@@ -94,6 +107,11 @@ class DesiredState:
         Which of them are to run is written down before, so that a guard that dies meanwhile leaves it to the
         next one; ``start`` starts them. Returns who could not be stopped.
         """
+        self.record_reload(removed, changed)
+        return self._workers.stop_in_order({*removed, *changed}, StopReason.RELOAD)
+
+    def record_reload(self, removed: Collection[str], changed: Collection[str]) -> None:
+        """Record that the removed workers are to stop and the changed ones are to restart."""
         now = self._clock.now()
 
         def change(document: Document) -> Document:
@@ -103,7 +121,6 @@ class DesiredState:
             return with_workers(document, new)
 
         self._state.update_anyway(change, durable=True)
-        return self._workers.stop_in_order({*removed, *changed}, StopReason.RELOAD)
 
     def start(
         self, worker_ids: Iterable[str], on_error: OnError = lambda worker_id, error: None
@@ -233,7 +250,7 @@ class DesiredState:
         if self._state.document.ending:
             if left := sorted(self._workers.living_here()):
                 _log.warning("The previous guard was killed while stopping %s", ", ".join(left))
-                self._workers.stop(left, StopReason.SHUTDOWN)
+                self._workers.stop_in_order(left, StopReason.SHUTDOWN)
             self._state.update_anyway(lambda document: replace(document, ending=False))
 
     def reconcile(self, among: Collection[str] | None = None) -> None:
@@ -289,6 +306,11 @@ class DesiredState:
     def _start_if_wanted(self, worker_id: str, due: float) -> str:
         with self._starting:
             return self._workers.start(worker_id, due) if self._may_start(worker_id) else ""
+
+    def _skip(self, worker_id: str, dependency: str) -> None:
+        reason = f"{LEFT_OUT_DEPENDENCY}: {dependency}"
+        self._change([worker_id], lambda record: replace(record, left_out=reason, start_due=None))
+        self._on_skip(worker_id, dependency, reason)
 
     def _may_start(self, worker_id: str) -> bool:
         """Whether it may start now; if so, that it has finished is no longer true."""
@@ -360,7 +382,9 @@ def _may_run(state: WorkerState, record: WorkerRecord, restart: str, recovers: b
     """It runs, or will by itself, or an operator may want it to."""
     if record.start_due is not None:
         return True
-    if _had_finished(state, record):
+    if _had_finished(state, record) or (
+        state in _AT_REST and record.left_out.startswith(LEFT_OUT_DEPENDENCY)
+    ):
         return False
     if state not in _ENDED:
         return True

@@ -10,6 +10,7 @@ them, and failures do not join them.
 from __future__ import annotations
 
 import threading
+from collections import Counter
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
@@ -101,6 +102,9 @@ class FailureQueue:
         self._lock = threading.Lock()
         self._waiting: list[FailureReport] = []
         self._taken: list[FailureReport] = []
+        self.replacing: Counter[str] = Counter()
+        """Workers that a restart or reload is stopping. Reports about them are ignored. Requires the
+        recovery lock."""
 
     def put(self, report: FailureReport) -> None:
         """Have the next chain recover from it, or the one under way if it is not too late."""
@@ -140,7 +144,9 @@ class FailureQueue:
                 view = views.get(worker_id)
                 if view is None or view.wanted is False or view.out or view.state is WorkerState.WAITING:
                     continue
-                if worker_id in self._start_queue:  # its restart is already decided
+                if (
+                    worker_id in self._start_queue or self.replacing[worker_id]
+                ):  # its restart is already decided
                     continue
                 if not view.living or now_pids.get(worker_id) == pid:
                     why = report.hung.get(worker_id)

@@ -6,7 +6,8 @@ stop for one; otherwise the next chain is about it, unless the worker has been r
 has ended in good order and is to run again joins none: it starts with all the others, or after the chain.
 
 A stop by an operator is remembered the moment it is asked for, so that the chain in progress does not start
-that worker again, and carried out without waiting for that chain.
+that worker again, and carried out without waiting for that chain. A restart or reload releases the
+recovery lock while its workers exit, so other workers can recover in the meantime.
 
 After the guard has been killed the next one calls ``resume``, which ends the chain that was under way, starts
 what should be running, and takes what died unseen for a failure.
@@ -22,8 +23,9 @@ import logging
 import random
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from typing import Any
 
@@ -110,7 +112,12 @@ class FailureHandler:
             health_of=health,
         )
         self._desired = DesiredState(
-            state_manager, self._workers, self._clock, self.settings.recovery_timeout
+            state_manager,
+            self._workers,
+            self._clock,
+            self.settings.recovery_timeout,
+            recovers=self.settings.enable_auto_recovery,
+            on_skip=self._report_skipped,
         )
         self._failures = FailureQueue(self._workers, self._desired.start_queue)
         self._waiting_threads: set[int] = set()
@@ -355,13 +362,67 @@ class FailureHandler:
         self._refuse_at_the_end()  # before it is written: the next guard would do it
         self._desired.mark_wanted(asked)
         errors: dict[str, str] = {}
-        with self._in_turn_to_start():
-            self._recover()
-            self._desired.reset_failures(asked)
-            unkillable = self._workers.stop(asked, StopReason.OPERATOR) if stop_first else set()
-            self._desired.start([w for w in asked if w not in unkillable], errors.__setitem__)
-        failed = {*unkillable, *errors, *(w for w in asked if self.gave_up or w in self._desired.start_queue)}
+
+        def prepare(desired: DesiredState) -> list[str]:
+            desired.reset_failures(asked)
+            return asked
+
+        def start(desired: DesiredState, unkillable: Collection[str]) -> None:
+            errors.update(dict.fromkeys(unkillable, "could not be stopped"))
+            if self.gave_up is None:
+                # A worker that a recovery has restarted or left out in the meantime stays as it is.
+                views = self._workers.views()
+                due = [w for w in asked if w in views and w not in errors and not views[w].failed_permanently]
+                desired.start(due, errors.__setitem__)
+
+        if stop_first:
+            self.replace_workers(prepare, StopReason.OPERATOR, start)
+        else:
+            with self.between_recoveries() as desired:
+                prepare(desired)
+                start(desired, ())
+        views = self._workers.views()
+        failed = {*errors, *(w for w in asked if self.gave_up or w in self._desired.start_queue)}
+        failed.update(w for w in asked if w not in views or views[w].failed_permanently)
         return {w: w not in failed and self._desired.is_wanted(w) for w in asked}
+
+    def replace_workers(
+        self,
+        prepare: Callable[[DesiredState], Collection[str]],
+        reason: StopReason,
+        start: Callable[[DesiredState, Collection[str]], object],
+    ) -> None:
+        """Stop workers without delaying the recovery of others, and then start their replacements.
+
+        Args:
+            prepare: Returns the workers to stop. Called between recoveries, with the recovery lock held.
+            reason: Recorded with each exit.
+            start: Receives the workers that could not be stopped. Called with the lock held, possibly from
+                a running recovery, whose workers may need the replacements to form a quorum.
+
+        Raises:
+            GuardError: The guard is shutting down.
+        """
+        queue = self._desired.start_queue
+        started: Future[object] = Future()
+        with self.between_recoveries() as desired:
+            worker_ids = prepare(desired)
+            self._failures.replacing += Counter(worker_ids)
+        unkillable = self._workers.stop_in_order(worker_ids, reason)
+
+        def finish() -> None:
+            self._failures.replacing -= Counter(worker_ids)
+            try:
+                self._refuse_at_the_end()
+                started.set_result(start(desired, unkillable))
+            except Exception as error:  # noqa: BLE001 - raised below, on the caller's thread
+                started.set_exception(error)
+
+        queue.call_soon(finish)
+        with self._in_turn():
+            queue.run_calls()
+            queue.watch(worker_ids)
+        started.result()
 
     @contextmanager
     def between_recoveries(self) -> Iterator[DesiredState]:
@@ -427,6 +488,11 @@ class FailureHandler:
         with self._in_turn():
             self._desired.close()
 
+    def stop_local_workers(self) -> None:
+        """Stop this machine's workers for shutdown, dependents first. Call this after :meth:`close`."""
+        if living := self._workers.living_here():
+            self._workers.stop_in_order(living | self._workers.scheduled_here(), StopReason.SHUTDOWN)
+
     def closed(self) -> None:
         """Record that shutdown has stopped the workers. Otherwise, the next guard stops any that remain."""
         self._desired.closed()
@@ -457,10 +523,19 @@ class FailureHandler:
             self._failures.answer(self._refusal())
         return last
 
+    def _report_skipped(self, worker_id: str, dependency: str, reason: str) -> None:
+        self._publish(RecoveryOutcome(OutcomeKind.DEGRADED, (dependency,), left_out=((worker_id, reason),)))
+
     def _publish(self, outcome: RecoveryOutcome) -> None:
         if outcome.left_out and outcome.kind is not OutcomeKind.GAVE_UP:
             out = "; ".join(f"{worker_id} not restarted: {why}" for worker_id, why in outcome.left_out)
             _log.warning("R%s; %s", outcome.text[1:], out)
+            pids, failed = self._workers.pids(), dict(outcome.left_out).keys()
+            for worker_id, dependencies in self._workers.dependencies().items():
+                if pids.get(worker_id) and (lost := ", ".join(sorted(failed & set(dependencies)))):
+                    _log.warning(
+                        "%s keeps running although %s (depends_on) failed permanently", worker_id, lost
+                    )
         with self._lock:
             subscribers = tuple(self._subscribers)
         for callback in subscribers:

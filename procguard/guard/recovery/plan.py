@@ -78,6 +78,8 @@ class WorkerView(NamedTuple):
     restarts: RestartHistory = RestartHistory()
     start_due: float | None = None
     """A start that has not happened yet; monotonic seconds."""
+    failed_permanently: bool = False
+    """It is ``out`` for a reason other than a successful exit."""
 
     @property
     def living(self) -> bool:
@@ -291,6 +293,29 @@ def start_order(starting: Collection[str], depends_on: Mapping[str, Collection[s
         groups.append(group)
         needs = {w: needed for w, needed in needs.items() if w not in group}
     return groups
+
+
+def stop_order(stopping: Collection[str], depends_on: Mapping[str, Collection[str]]) -> dict[str, set[str]]:
+    """Return, for each worker, the other stopping workers that must exit before it is signaled.
+
+    Workers in a cycle, which the configuration rejects, do not wait for each other.
+    """
+    needs = {worker_id: all_dependencies(worker_id, depends_on) for worker_id in stopping}
+    dependents: dict[str, set[str]] = {worker_id: set() for worker_id in stopping}
+    for worker_id, needed in needs.items():
+        for name in needed & needs.keys():
+            if worker_id not in needs[name]:
+                dependents[name].add(worker_id)
+    return dependents
+
+
+def longest_stop(timeouts_s: Mapping[str, float], depends_on: Mapping[str, Collection[str]]) -> float:
+    """Return how long a stop in dependency order can take, given each worker's ``stop_timeout``."""
+    dependents = stop_order(timeouts_s, depends_on)
+    exits: dict[str, float] = {}
+    for worker_id in sorted(dependents, key=lambda name: len(dependents[name])):  # dependents sort first
+        exits[worker_id] = timeouts_s[worker_id] + max((exits[w] for w in dependents[worker_id]), default=0)
+    return max(exits.values(), default=0)
 
 
 def all_dependencies(worker_id: str, depends_on: Mapping[str, Collection[str]]) -> set[str]:

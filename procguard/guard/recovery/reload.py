@@ -31,6 +31,8 @@ from procguard.guard.recovery.desired_state import DesiredState
 from procguard.guard.recovery.handler import FailureHandler
 from procguard.guard.recovery.plan import LIVING
 from procguard.guard.recovery.state import StateManager
+from procguard.guard.recovery.state_file import LEFT_OUT_DEPENDENCY
+from procguard.process.exits import StopReason
 from procguard.process.health.monitor import ProcessMonitor
 from procguard.process.manager import ProcessManager
 from procguard.process.orphans import find_by_token
@@ -100,14 +102,31 @@ class Reload:
         fixed = [config.model_dump(exclude={"workers"}) for config in (before, after)]
         self._state.update_anyway(lambda document: replace(document, reloading=True), durable=True)
         errors: dict[str, str] = {}
-        with self._recovery.between_recoveries() as desired:
-            change, unkillable = self._stop_changed(desired, {w.worker_id: w for w in after.workers})
+        configs = {worker.worker_id: worker for worker in after.workers}
+        change = Change((), (), (), ())
+
+        def prepare(desired: DesiredState) -> Collection[str]:
+            nonlocal change
+            change = self._change_to(configs)
+            desired.record_reload(change.stopped, change.to_start)
+            return [*change.stopped, *change.to_start]
+
+        def start(desired: DesiredState, _: Collection[str]) -> None:
+            # Stop once more, because a recovery may have restarted a worker with its old settings.
+            unkillable = self._apply_change(desired, change, configs)
+            errors.update(dict.fromkeys(sorted(unkillable), "could not be stopped"))
             self._tell_adapter(before, after)
             desired.start([w for w in change.to_start if w not in unkillable], errors.__setitem__)
+
+        self._recovery.replace_workers(prepare, StopReason.RELOAD, start)
+        records = self._state.document.workers
+        for worker_id in change.to_start:
+            if worker_id in records and records[worker_id].left_out.startswith(LEFT_OUT_DEPENDENCY):
+                errors[worker_id] = f"was not started because {records[worker_id].left_out}"
         did = {worker_id: what for what, ids in change._asdict().items() for worker_id in ids}
         return ReloadResult(
             workers={w: did[w] for w in (*[worker.worker_id for worker in after.workers], *change.stopped)},
-            troubles={**dict.fromkeys(sorted(unkillable), "could not be stopped"), **errors},
+            troubles=errors,
             needs_restart=tuple(keys_that_differ(fixed[0], fixed[1])),
         )
 
@@ -121,7 +140,8 @@ class Reload:
         now = time.monotonic()
         records = self._state.document.workers
         due = [w for w, record in records.items() if record.start_due is not None and record.start_due <= now]
-        self._stop_changed(desired, dict(self._configs), due)
+        configs = dict(self._configs)
+        self._apply_change(desired, self._change_to(configs, due), configs)
 
     def finish(self) -> None:
         """All is as the file says, as far as that can be."""
@@ -130,22 +150,25 @@ class Reload:
 
     # --- inside
 
-    def _stop_changed(
-        self, desired: DesiredState, after: Mapping[str, WorkerConfig], due: Collection[str] = ()
-    ) -> tuple[Change, set[str]]:
-        """Stop who is removed or changed, and have the new settings hold; who could not be stopped.
+    def _change_to(self, after: Mapping[str, WorkerConfig], due: Collection[str] = ()) -> Change:
+        """Compare the current workers with the new settings.
 
         Args:
             due: who is in the middle of a restart already.
         """
         self._configs.update(self._manager.adopt_strangers())
         statuses = self._manager.statuses()
-        change = change_between(
+        return change_between(
             self._configs,
             after,
             running=[w for w, status in statuses.items() if status.state in LIVING],
             outdated=[w for w, status in statuses.items() if status.outdated or w in due],
         )
+
+    def _apply_change(
+        self, desired: DesiredState, change: Change, after: Mapping[str, WorkerConfig]
+    ) -> set[str]:
+        """Stop removed and changed workers and register the new settings. Returns those that did not stop."""
         unkillable = desired.stop_for_reload(change.stopped, change.to_start)
         for worker_id in change.stopped:
             self._unregister(worker_id)
@@ -155,7 +178,7 @@ class Reload:
             self._monitor.register_worker(worker_id, after[worker_id])
         self._forget_removed()
         desired.create_tasks(change.to_start)  # a recovery might be the one that starts them
-        return change, unkillable
+        return unkillable
 
     def _unregister(self, worker_id: str) -> None:
         try:

@@ -35,6 +35,8 @@ from procguard.system.files import Locked, lock_file, replace_file
 
 VERSION = 1
 FILE_BYTES_MAX = 256 << 20
+LEFT_OUT_DEPENDENCY = "a worker in its depends_on failed permanently"
+"""Prefix of ``left_out`` for a worker that was not started. The dependency's ID follows."""
 LEFT_OUT_FINISHED = "it has finished"
 """In ``WorkerRecord.left_out``: it ended in good order, and the next guard does not start it either, should
 this one be killed."""

@@ -16,15 +16,16 @@ from __future__ import annotations
 import logging
 import threading
 from collections.abc import Callable, Collection, Iterable, Mapping
+from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 from urllib.parse import quote
 
 from procguard.config.worker import WorkerConfig
-from procguard.guard.recovery.plan import LIVING, WorkerView, start_order
+from procguard.guard.recovery.plan import LIVING, WorkerView, stop_order
 from procguard.guard.recovery.state import StateManager
-from procguard.guard.recovery.state_file import Document, WorkerRecord
+from procguard.guard.recovery.state_file import LEFT_OUT_FINISHED, Document, WorkerRecord
 from procguard.process.events import WorkerStatus
 from procguard.process.exits import Stop, StopReason, WorkerState
 from procguard.process.health.events import HealthStatus
@@ -126,6 +127,12 @@ class Workers:
         """Those of this machine that live."""
         return {w for w, s in self._manager.statuses().items() if s.state in LIVING and not s.host}
 
+    def scheduled_here(self) -> set[str]:
+        """Return this machine's workers that have a delayed start."""
+        return {
+            w for w, s in self._manager.statuses().items() if s.state is WorkerState.WAITING and not s.host
+        }
+
     def _state_of(self, status: WorkerStatus) -> WorkerState:
         if status.state is WorkerState.RUNNING and self._health_of is not None:
             is_ready = self._health_of(status.worker_id) not in _NOT_READY
@@ -153,6 +160,7 @@ class Workers:
             policy=_policy(config),
             restarts=record.restarts,
             start_due=record.start_due,
+            failed_permanently=record.left_out not in ("", LEFT_OUT_FINISHED),
         )
 
     def describe(self, failed: Iterable[str]) -> dict[str, Any]:
@@ -193,10 +201,24 @@ class Workers:
         return {worker_id for worker_id, dead in stopped.items() if not dead}
 
     def stop_in_order(self, worker_ids: Collection[str], reason: StopReason) -> set[str]:
-        """Stop them, those first that depend on others; who of them could not be stopped."""
+        """Stop each worker as soon as its dependents have exited. Returns those that could not be stopped."""
+        blockers = stop_order(worker_ids, self.dependencies())
+        blocking = {worker_id for dependents in blockers.values() for worker_id in dependents}
+        if not blocking:
+            return self.stop(worker_ids, reason)
         unkillable: set[str] = set()
-        for group in reversed(start_order(worker_ids, self.dependencies())):
-            unkillable |= self.stop(group, reason)
+        exited: set[str] = set()
+        running: dict[Future[set[str]], list[str]] = {}
+        with ThreadPoolExecutor(len(blockers), "procguard-stop") as pool:
+            while blockers or running:
+                ready = [worker_id for worker_id, dependents in blockers.items() if dependents <= exited]
+                blockers = {w: dependents for w, dependents in blockers.items() if w not in ready}
+                # A call returns when its entire batch has exited, so each blocking worker gets its own.
+                batches = [[w] for w in ready if w in blocking] + [[w for w in ready if w not in blocking]]
+                running |= {pool.submit(self.stop, batch, reason): batch for batch in batches if batch}
+                for future in wait(running, return_when=FIRST_COMPLETED).done:
+                    unkillable |= future.result()
+                    exited.update(running.pop(future))
         return unkillable
 
     # --- starting
