@@ -47,18 +47,20 @@ class Checkpoints:
         return {"model": model, "optimizer": optimizer, "scheduler": scheduler, "manager": manager}
 
     def resume(self) -> None:
-        latest = [max(self.directory.glob("step-*"), default=None)]
-        dist.broadcast_object_list(latest)  # another replica may be adding one
-        if latest[0] is None:
+        steps = [int(path.name.removeprefix("step-")) for path in self.directory.glob("step-*[0-9]")]
+        step = torch.tensor(max(steps, default=-1), device=next(self.model.parameters()).device)
+        dist.broadcast(step, 0)  # another replica may be adding a checkpoint
+        if step < 0:
             return
+        latest = self.directory / f"step-{int(step):09d}"
         state = self.state()
-        dcp.load(state, checkpoint_id=latest[0])
+        dcp.load(state, checkpoint_id=latest)
         set_state_dict(
             self.model, self.optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
         )
         self.scheduler.load_state_dict(state["scheduler"])
         self.manager.load_state_dict(state["manager"])  # includes the position in the data
-        log(self.manager, f"resumed from {latest[0]}")
+        log(self.manager, f"resumed from {latest}")
 
     def save(self) -> None:
         """Write under a temporary name, so that an interrupted save is never resumed from."""

@@ -300,3 +300,12 @@ READING = re.compile(r"""(environ\[|environ\.get\(|getenv\()\s*["'](PROCGUARD|TO
 @pytest.mark.parametrize("module", [module for module in MODULES if module != "env"])
 def test_only_env_reads_our_variables(module: str) -> None:
     assert not READING.search(MODULES[module].read_text(encoding="utf-8")), "ask procguard.env for it"
+
+
+@pytest.mark.parametrize("name", ["all_gather_object", "broadcast_object_list", "recv_object_list"])
+def test_linter_bans_collectives_that_unpickle(name):
+    ruff = pytest.importorskip("ruff.__main__").find_ruff_bin()
+    source = f"import torch.distributed as dist\n\ndist.{name}([])\n"
+    command = [ruff, "check", "--no-cache", "--stdin-filename=procguard/example.py"]
+    ran = subprocess.run(command, input=source, cwd=REPOSITORY, capture_output=True, text=True, check=False)
+    assert "TID251" in ran.stdout

@@ -20,6 +20,7 @@ from procguard.adapters.lightning.refusals import COUNTED_IN_BATCHES, refuse_wha
 from procguard.adapters.lightning.train_loader import TrainLoader
 from procguard.adapters.torch import Manager
 from procguard.adapters.torch.loop import loop_of
+from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.adapters.torch.trainer_manager import (
     PATIENCE,
     CheckpointWriter,
@@ -321,7 +322,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         """Whether a checkpoint needs another name. Lightning asks the first replica alone, and the others
         would take that of an earlier training's."""
         is_taken = str(filepath) in self._writer.requested or (exists and not self._is_written(filepath))
-        return bool(self.broadcast(is_taken))
+        return bool(is_taken if self.world_size == 1 else all_gather_values(is_taken)[0])
 
     def _is_written(self, filepath: Any) -> bool:
         return is_written(filepath, self.manager.state_dict())

@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 
+from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.client.checkpoint.shards import describe_sharding, is_dtensor, local
 from procguard.errors import UsageError
 
@@ -60,7 +61,7 @@ def parallelism_of(model: nn.Module, rank: int, ranks: int) -> Parallelism:
     """
     if ranks == 1:
         return Parallelism(0, 1)
-    descriptions = _gather(describe(model))
+    descriptions = all_gather_values(describe(model))
     if other := next((i for i, each in enumerate(descriptions) if each != descriptions[0]), 0):
         raise UsageError(
             f"rank 0 has {descriptions[0]}, but rank {other} has {descriptions[other]}; prepare() requires "
@@ -105,7 +106,9 @@ def ranks_share_gradients(model: nn.Module, ranks: int, step_failed: bool) -> bo
     norms = [
         0.0 if each.grad is None else float(local(each.grad).float().norm()) for each in model.parameters()
     ]
-    descriptions, failures, all_norms = zip(*_gather((describe(model), step_failed, norms)), strict=True)
+    descriptions, failures, all_norms = zip(
+        *all_gather_values((describe(model), step_failed, norms)), strict=True
+    )
     if len(set(descriptions)) > 1:
         return True
     comparable = [each for each in zip(*all_norms, strict=False) if all(0 < n < torch.inf for n in each)]
@@ -136,12 +139,6 @@ def _require_managed(wrapper: str, model: nn.Module, managed: Sequence[torch.Ten
                 f"parameter {name!r} is not managed by {wrapper}, so the ranks of a replica would not "
                 f"average its gradient; apply {wrapper} to the root module"
             )
-
-
-def _gather(value: Any) -> list[Any]:
-    values = [None] * dist.get_world_size()
-    dist.all_gather_object(values, value)
-    return values
 
 
 def _checksum(value: object) -> str:

@@ -15,9 +15,9 @@ from typing import Any
 
 import numpy as np
 import torch
-import torch.distributed as dist
 
 from procguard.adapters.torch.group import ProcessGroupGloo, ProcessGroupNCCL, TorchProcessGroup
+from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.client.manager import Manager
 
 PATIENCE = timedelta(minutes=10)
@@ -193,10 +193,7 @@ class CheckpointWriter:
 
     def agree(self, value: bool) -> bool:
         """Return whether a value is true on all ranks that write together."""
-        values = [value] * (dist.get_world_size() if self.all_ranks else 1)
-        if self.all_ranks:
-            dist.all_gather_object(values, value)
-        return all(values)
+        return all(all_gather_values(bool(value))) if self.all_ranks else bool(value)
 
     def elect(self) -> None:
         """Take this replica's rank in the current quorum."""

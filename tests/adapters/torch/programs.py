@@ -30,6 +30,7 @@ from procguard.adapters.torch import (
     ProcessGroupNCCL,
     prepare,
 )
+from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.errors import UsageError
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of, token_losses
 from tests.nursery import serve
@@ -491,6 +492,11 @@ def killed_peer(backend, moment):
             averages.append([loss.item(), *(bucket / manager.num_participants()).unique().tolist()])
     manager.shutdown()
     return averages
+
+
+def gathered_values():
+    rank = dist.get_rank()
+    return all_gather_values(("é" * 300 * rank, rank == 0, [0.1, float("inf")], None))
 
 
 def main(args):

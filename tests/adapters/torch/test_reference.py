@@ -277,3 +277,8 @@ def test_wrapper_points_to_prepare_where_it_would_be_wrong(job, variant, named):
         require_fsdp2()
     for result in job.run("rank_by_rank", ranks=2, variant=variant):
         assert named in result["rejected"] and "prepare()" in result["rejected"]
+
+
+def test_ranks_gather_values_of_different_sizes(job):
+    expected = [["é" * 300 * rank, rank == 0, [0.1, float("inf")], None] for rank in range(2)]
+    assert job.run("gathered_values", ranks=2) == [expected] * 2
