@@ -90,5 +90,5 @@ http_host: 127.0.0.1
 # text or json (one object per line). Default text.
 log_format: text
 
-# debug, info, warning or error. Default info.
+# debug, info, warning or error, in any case. Default info.
 log_level: info

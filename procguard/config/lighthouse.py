@@ -66,6 +66,10 @@ def _directory(path: object) -> object:
     raise ValueError("must be the path of a directory")
 
 
+def _lowercase(value: object) -> object:
+    return value.lower() if isinstance(value, str) else value
+
+
 def _http_url(text: str | None) -> str | None:
     if text is None or is_http_url(text):
         return text
@@ -101,7 +105,7 @@ class LighthouseConfig(BaseModel):
     http_port: Annotated[int, Field(ge=0, le=PORT_MAX)] = 0  # 0: no page
     http_host: Annotated[str, AfterValidator(_bind_address)] = "127.0.0.1"
     log_format: Literal["text", "json"] = "text"
-    log_level: Literal["debug", "info", "warning", "error"] = "info"
+    log_level: Annotated[Literal["debug", "info", "warning", "error"], BeforeValidator(_lowercase)] = "info"
 
     @model_validator(mode="after")
     def _relations_hold(self) -> LighthouseConfig:

@@ -23,16 +23,12 @@ from queue import Full, Queue
 
 from procguard.errors import StateError
 from procguard.system.files import is_at_path, is_stream, open_for_appending, own_descriptor
+from procguard.system.log_escaping import printable as printable  # noqa: PLC0414 - re-exported
 
 LINES_WAITING_MAX = 10_000
 LOG_FILE_MODE = 0o600
 LAST_LINES_S = 1.0
 """How long the process stays for the lines that are not written yet."""
-
-
-def printable(text: str) -> str:
-    """The text with everything that would move a cursor or end a line shown as an escape."""
-    return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
 class TextLines(logging.Formatter):

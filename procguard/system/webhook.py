@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import html
 import json
 import logging
 import threading
@@ -48,7 +49,10 @@ class Webhook:
         """Events that were not queued because too many were pending."""
 
     def send(self, event: Mapping[str, Any]) -> None:
-        """Queue an event for delivery."""
+        """Queue an event for delivery. Its ``text`` is escaped for Slack, and copied to ``plain_text``."""
+        if isinstance(text := event.get("text"), str):
+            # Slack reads <...> as a mention or a link even if formatting is off.
+            event = {**event, "text": html.escape(text, quote=False), "mrkdwn": False, "plain_text": text}
         if self._slots.acquire(blocking=False):
             self._thread.call(partial(self._deliver, json.dumps(event, default=str).encode()))
             return

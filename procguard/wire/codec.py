@@ -39,6 +39,17 @@ def _as_built_in(value: Any) -> Any:
     raise TypeError(f"cannot serialize {value!r} in a message")
 
 
+def _without_surrogates(value: Any) -> Any:
+    """Replace each lone surrogate with one character, so that strings stay within their length limits."""
+    if isinstance(value, str):
+        return value.encode(errors="replace").decode()
+    if isinstance(value, tuple | list):
+        return [_without_surrogates(item) for item in value]
+    if isinstance(value, dict):
+        return {_without_surrogates(key): _without_surrogates(item) for key, item in value.items()}
+    return value
+
+
 _VERSION_AND_KIND = slice(1, 3)
 """Of a frame with fewer than 16 items, whose length is the first byte."""
 
@@ -79,14 +90,21 @@ class Codec(Generic[M]):
             self._add_decoder(self._numbers[kind], kind)
 
     def encode(self, message: M, level: int | None = None) -> bytes:
-        """Encode a message for a peer with capability ``level``. The fields are not validated."""
+        """Encode a message for a peer with capability ``level``. The fields are not validated.
+
+        Lone surrogates, which Python uses for undecodable bytes in arguments and file names, become "?".
+        """
         kind = type(message)
         if level is None:
             level = self._peer_level
         fields = downgrade(message, level) if level < CAPABILITY_LEVEL else message
         if kind in self._ends_with_level and not fields[-1]:
             fields = fields[:-1]  # Level 0 is implied, and older peers decode extra fields slowly.
-        return _pack((self.version, self._numbers[kind], *fields))
+        frame = (self.version, self._numbers[kind], *fields)
+        try:
+            return _pack(frame)
+        except UnicodeEncodeError:
+            return _pack(_without_surrogates(frame))
 
     def decode(self, frame: bytes) -> M:
         """The message in a frame; without what a later version has added to it.

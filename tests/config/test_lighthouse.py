@@ -422,3 +422,8 @@ def test_whatever_the_file_holds_it_is_a_configuration_or_a_clear_error(
         load_lighthouse_config(path, environ={})
     except ConfigError as error:
         assert str(path) in str(error)
+
+
+@pytest.mark.parametrize("level", ["INFO", "Debug", "WARNING", "error"])
+def test_log_level_is_case_insensitive(write_yaml, level):
+    assert load_lighthouse_config(write_yaml(f"log_level: {level}"), None, {}).log_level == level.lower()

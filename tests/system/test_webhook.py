@@ -40,6 +40,14 @@ def server():
         server.shutdown()
 
 
+def test_text_cannot_mention_link_or_format_in_slack(server):
+    text = "bad sample: <!channel> <https://example.com|log> & *more*"
+    server.hook.send({"text": text})
+    until(lambda: server.events, "the event arrives")
+    escaped = "bad sample: &lt;!channel&gt; &lt;https://example.com|log&gt; &amp; *more*"
+    assert server.events == [{"text": escaped, "mrkdwn": False, "plain_text": text}]
+
+
 def test_events_arrive_in_order_after_a_retry(server):
     server.statuses.append(503)
     server.hook.send({"n": 1})

@@ -23,6 +23,7 @@ from procguard.wire.guard_messages import GUARD
 from procguard.wire.listener_messages import LINK
 from procguard.wire.messages import (
     FRAME_BYTES_MAX,
+    Drain,
     Heartbeat,
     Hello,
     Incarnation,
@@ -499,3 +500,10 @@ def test_a_malformed_field_of_a_later_version_is_a_protocol_error(unknown_fields
     frame = encode(Leave(b"t" * 16, Incarnation(1, 1), 5))
     frame = bytes([frame[0] + unknown_fields + 1]) + frame[1:] + b"\x00" * unknown_fields + bad_timestamp
     assert refused(frame).startswith("Leave: ")
+
+
+def test_text_that_is_not_utf8_is_sent_within_its_length_limit():
+    def drain(reason):
+        return Drain("job", "é", Incarnation(1, 2), StopScope.JOB, reason)
+
+    assert decode(encode(drain("caf" + "\udce9" * 4093))) == drain("caf" + "?" * 4093)

@@ -1,0 +1,31 @@
+"""Escapes control characters in log messages, which can quote IDs and errors from peers."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import Any
+
+
+def printable(text: str) -> str:
+    """Return the text with escape sequences in place of characters that move the cursor or end the line."""
+    return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+
+
+def escape_log_messages(*prefixes: str) -> None:
+    """Escape the messages of all loggers whose names start with one of the prefixes.
+
+    A trainer's handlers and formatters belong to the application, and a logger's filters do not apply to its
+    children. This therefore wraps the record factory. Records of other loggers are not changed.
+    """
+    make_record = logging.getLogRecordFactory()
+
+    def make_escaped_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
+        record = make_record(*args, **kwargs)
+        if record.name and record.name.startswith(prefixes):
+            with suppress(Exception):  # the handler reports a message that cannot be formatted
+                if not (message := record.getMessage()).isprintable():
+                    record.msg, record.args = printable(message), ()
+        return record
+
+    logging.setLogRecordFactory(make_escaped_record)
