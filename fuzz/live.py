@@ -2,13 +2,11 @@
 
 Everybody here is a real process: the lighthouse, the trainers with their listeners, and the attackers, who
 reach the ports and know nothing else. First everything at once: hostile frames, strangers in the middle of a
-handshake, connect storms, subscribers that never read. Then time: how soon the survivors of a kill are told,
-with and without a flood of hostile frames, in turns, so that both meet the same machine; the subscribers and
-strangers have left by then. The floor is told in the same turns: as many frames at a bare ROUTER beside the
-lighthouse, which cost the machine and not the lighthouse.
+handshake, connect storms, subscribers that never read. Then trainers are killed during a flood of hostile
+frames.
 
-What is asked of it: the lighthouse lives and keeps its size, the job beside it loses no step, nobody is told
-of the end of one who lives, and a death is told as soon as in peace.
+The lighthouse must stay alive and keep its size, the job beside it must lose no step, and only real failures
+may be reported. ``benchmarks.flood`` measures the speed under the same conditions.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import closing, contextmanager
 from typing import Any
 
 import click
@@ -29,7 +27,7 @@ import psutil
 
 from benchmarks.detection import crash, measure
 from benchmarks.fleet import DEADLINE_S, Fleet, Hand, Hands, Lighthouse, lighthouse_process
-from benchmarks.report import Case, Report, Target, median, new_report, quantile
+from benchmarks.report import Case, Report, Target, new_report
 from procguard.cli import lighthouse_status as status
 from procguard.env import parse_address
 from procguard.wire.snapshot_messages import Snapshot
@@ -43,10 +41,9 @@ STEPS_PROVING_LIFE = 5
 POLL_S = 0.05
 RSS_POLL_S = 0.2
 ROUNDS = 4
-"""Of quiet and flood in turns."""
+"""Batches in which the unfinished and dropped connections alternate."""
 FLOOD_S_MAX = 300.0
 RSS_GROWTH_MIB_MAX = 64
-LATER_MS_MAX = 10
 OWN_ERROR = "errors of the lighthouse itself"
 
 
@@ -225,41 +222,22 @@ def notice_port(lighthouse: Lighthouse) -> int:
     return int(other)
 
 
-def report_times(report: Report, attack: Attack, kills: int, members: int, rate: int) -> None:
-    """Kills in quiet and under the flood, in turns."""
-    quiet: list[float] = []
-    beside: list[float] = []
-    flooded: list[float] = []
-    rates_beside: list[float] = []
-    rates: list[float] = []
-    lost = 0
-    rounds = min(ROUNDS, kills)
+@contextmanager
+def attack_on_a_job(seed: int) -> Iterator[Attack]:
+    """Start a lighthouse on this machine, a job that trains with it, and the attackers."""
+    os.environ["PROCGUARD_JOB_ID"] = DETECTION_JOB_ID
+    with lighthouse_process() as lighthouse, Hands() as hired, closing(BesideJob(lighthouse.address)) as job:
+        yield Attack(lighthouse, hired, job, seed)
+
+
+def report_kills(report: Report, attack: Attack, kills: int, members: int, rate: int) -> None:
+    """Kill members during a flood. Raises if a survivor is not notified."""
     attack.prepare()
-    with ExitStack() as stack:
-        fleet = Fleet(attack.lighthouse.address, members)
-        stack.callback(fleet.close)
-        for _ in range(rounds):
-            quiet += measure(fleet, crash, -(-kills // rounds))[0]
-            with attack.flood(rate, elsewhere=True) as told:
-                beside += measure(fleet, crash, -(-kills // rounds))[0]
-            rates_beside.append(told[0]["sent"] / told[0]["seconds"])
-            with attack.flood(rate) as told:
-                flooded += measure(fleet, crash, -(-kills // rounds))[0]
-            rates.append(told[0]["sent"] / told[0]["seconds"])
-            lost += told[0]["lost"]
+    with closing(Fleet(attack.lighthouse.address, members)) as fleet:
+        with attack.flood(rate):
+            times_ms = measure(fleet, crash, kills)[0]
         false_notices = fleet.false_notices
-    report.cases.append(Case.of("crash, quiet", members, quiet))
-    report.cases.append(Case.of("floor: crash, the flood at a bare ROUTER", members, beside))
-    report.cases.append(Case.of("crash, under the flood", members, flooded))
-    report.cases.append(Case.of("floor: the flood at a bare ROUTER", members, rates_beside, "", "frames/s"))
-    note = f"{rate} a second wanted; {lost} were not taken by a full connection"
-    report.cases.append(Case.of("the flood", members, rates, note, "frames/s"))
-    later = quantile(flooded, 0.99) - quantile(quiet, 0.99)
-    report.targets.append(Target.at_most("p99 under the flood, later than in quiet, ms", LATER_MS_MAX, later))
-    floor = quantile(flooded, 0.99) - quantile(beside, 0.99)
-    report.targets.append(Target.at_most("p99 the same, later than at the floor, ms", LATER_MS_MAX, floor))
-    report.targets.append(Target.at_most("p50 the same", LATER_MS_MAX, median(flooded) - median(quiet)))
-    report.targets.append(Target.at_least("frames/s of the flood", rate * 0.9, median(rates)))
+    report.cases.append(Case.of("crash, under the flood", members, times_ms))
     report.targets.append(Target.at_most("notices for measured members that were alive", 0, false_notices))
 
 
@@ -283,9 +261,7 @@ def report_harm(report: Report, attack: Attack, size: Size, frames: int) -> None
 @click.option("--strangers", default=2_000, show_default=True, help="Connections that end in a handshake.")
 @click.option("--storm", default=10_000, show_default=True, help="Connections that are dropped at once.")
 @click.option("--subscribers", default=1_000, show_default=True, help="That never read.")
-@click.option(
-    "--kills", default=40, show_default=True, help="In quiet, and as many under the flood; 0: none."
-)
+@click.option("--kills", default=40, show_default=True, help="Kills during the flood. 0 skips it.")
 @click.option("--members", default=4, show_default=True, help="Among whom kills are told.")
 @click.option("--rate", default=50_000, show_default=True, help="Frames a second of the flood.")
 @click.option("--seed", default=1, show_default=True, help="Of all that is hostile.")
@@ -303,23 +279,15 @@ def main(
     as_json: bool,
 ) -> None:
     """Attack a lighthouse; exit code 1 if a target is missed."""
-    os.environ["PROCGUARD_JOB_ID"] = DETECTION_JOB_ID
     report = new_report("fuzz.live")
-    with ExitStack() as stack:
-        lighthouse = stack.enter_context(lighthouse_process())
-        hired = stack.enter_context(Hands())
-        job = BesideJob(lighthouse.address)
-        stack.callback(job.close)
-        attack = Attack(lighthouse, hired, job, seed)
-        size = Size(lighthouse.process)
-        stack.callback(size.close)
+    with attack_on_a_job(seed) as attack, closing(Size(attack.lighthouse.process)) as size:
         started = time.monotonic()
         attack.everything(frames, strangers, storm, subscribers)
         seconds = [time.monotonic() - started]
         report.cases.append(Case.of("everything at once", TRAINERS, seconds, "", "s"))
         if kills:
-            report_times(report, attack, kills, members, rate)
-        job.goes_on()
+            report_kills(report, attack, kills, members, rate)
+        attack.job.goes_on()
         report_harm(report, attack, size, frames)
     report.show(as_json)
     raise SystemExit(not all(target.met for target in report.targets))

@@ -34,6 +34,7 @@ SUITE = (
     Benchmark("quorum", 1.5, ("--rounds 20",)),
     Benchmark("ingest", 3.7, ("--keys --rounds 5 --beats 200000 --turns 3 --windows 2",)),
     Benchmark("scale", 1.2, ("--windows 2 --deaths 30",)),
+    Benchmark("flood", 3),
     Benchmark("heal", 2),
     Benchmark("train_loops", 1.2, ("--variant workers --variant torchft --kills 5",)),
     Benchmark("vs_supervisors", 3.5, ("--kills 20 --window 30",)),

@@ -16,12 +16,6 @@ from fuzz import zmtp
 REPOSITORY = Path(__file__).parent.parent.parent
 DEADLINE_S = 120
 SMALL = ("--frames=6000", "--strangers=100", "--storm=200", "--subscribers=50")
-TIMES = (
-    "p99 under the flood, later than in quiet, ms",
-    "p99 the same, later than at the floor, ms",
-    "p50 the same",
-    "frames/s of the flood",
-)
 
 
 def test_a_small_attack_does_no_harm() -> None:
@@ -31,11 +25,9 @@ def test_a_small_attack_does_no_harm() -> None:
     )
     assert ran.stdout, ran.stderr
     report = json.loads(ran.stdout)
-    targets = {target["name"]: target for target in report["targets"]}
-    assert set(TIMES) < set(targets)
-    missed = [target for name, target in targets.items() if name not in TIMES and not target["met"]]
-    assert not missed
-    assert {case["name"] for case in report["cases"]} >= {"crash, quiet", "crash, under the flood"}
+    assert [target for target in report["targets"] if not target["met"]] == []
+    assert ran.returncode == 0
+    assert "crash, under the flood" in {case["name"] for case in report["cases"]}
 
 
 def test_what_strangers_say_is_mostly_no_handshake() -> None:

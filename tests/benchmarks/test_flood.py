@@ -1,0 +1,14 @@
+"""The flood benchmark, at a small size."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.benchmarks.running import cases, report_of
+
+
+@pytest.mark.chaos  # tests/fuzz/test_live.py already runs the same processes
+def test_rate_target_is_reported():
+    report = report_of("flood", "--kills=1", "--members=2", "--rate=2000")
+    assert {("the flood", 2, "frames/s"), ("crash, under the flood", 2, "ms")} <= cases(report)
+    assert {target["name"]: target["target"] for target in report["targets"]}["frames/s of the flood"] == 1800
