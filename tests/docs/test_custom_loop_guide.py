@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import re
-import subprocess
-import sys
+import time
+from contextlib import closing
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 from tests.docs.pages import code_blocks
-from tests.lighthouse.running import REPOSITORY, Lighthouse
+from tests.lighthouse.running import Lighthouse
+from tests.nursery import Child, Nursery
 
 if find_spec("torch") is None:
     pytest.skip("PyTorch is not installed: pip install 'procguard[torch]'", allow_module_level=True)
@@ -20,41 +20,34 @@ if find_spec("torch") is None:
 DEADLINE_S = 120
 
 
-def test_replicas_agree_and_a_restart_restores_their_weights(tmp_path: Path) -> None:
+@pytest.fixture
+def nursery():
+    with closing(Nursery("tests.script_nursery", "torch._dynamo", "sklearn.datasets", environ={})) as nursery:
+        yield nursery
+
+
+def test_replicas_agree_and_a_restart_restores_their_weights(nursery: Nursery, tmp_path: Path) -> None:
     script = code_blocks("docs/guides/custom-loop.md", "python")[0]
     script, count = re.subn(r"(?m)^(STEPS, .*) = .*$", r"\1 = 20, 2, 10", script)
     assert count == 1, "what makes it short"
     (tmp_path / "train.py").write_text(script)
     with Lighthouse("--port=0", "--min-replicas=2").listening() as running:
-        first, second = last_lines(tmp_path, running.port, "0", "1")
+        first, second = last_lines(nursery, tmp_path, running.port, "0", "1")
     assert first == second
-    assert first.startswith("weights ")
     assert (tmp_path / "checkpoint.pt").exists()
     with Lighthouse("--port=0").listening() as running:
-        assert last_lines(tmp_path, running.port, "0") == [first]
+        assert last_lines(nursery, tmp_path, running.port, "0") == [first]
 
 
-def last_lines(folder: Path, port: int, *groups: str) -> list[str]:
-    environ = {
-        **os.environ,
-        "PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{port}",
-        "PYTHONPATH": str(REPOSITORY),
-        "OMP_NUM_THREADS": "1",
-    }
-    replicas = [
-        subprocess.Popen(
-            [sys.executable, "train.py"],
-            cwd=folder,
-            env={**environ, "REPLICA_GROUP_ID": group},
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        for group in groups
-    ]
-    try:
-        outputs = [replica.communicate(timeout=DEADLINE_S)[0] for replica in replicas]
-    finally:
-        for replica in replicas:
-            replica.kill()
-    assert [replica.returncode for replica in replicas] == [0] * len(groups)
-    return [output.splitlines()[-1] for output in outputs]
+def last_lines(nursery: Nursery, folder: Path, port: int, *groups: str) -> list[str]:
+    replicas = [Child(folder / f"{len(groups)}-{group}.log") for group in groups]
+    for group, replica in zip(groups, replicas, strict=True):
+        environ = {"PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{port}", "REPLICA_GROUP_ID": group}
+        nursery.start(replica, [str(folder), "train.py"], environ)
+    deadline = time.monotonic() + DEADLINE_S
+    while any(replica.code is None for replica in replicas):
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+    outputs = [replica.log.read_text() for replica in replicas]
+    assert [replica.code for replica in replicas] == [0] * len(groups), outputs
+    return [re.findall(r"(?m)^weights .*", output)[-1] for output in outputs]

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from functools import cache
+from pathlib import Path
 
 import pytest
 
@@ -11,11 +12,33 @@ from tests.adapters.torch.jobs import Job
 from tests.nursery import Nursery
 
 
+@cache
+def shared_nursery():
+    return Nursery("tests.adapters.torch.programs", environ={"OMP_NUM_THREADS": "1"})
+
+
+def close_nursery():
+    if shared_nursery.cache_info().currsize:
+        shared_nursery().close()
+        shared_nursery.cache_clear()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_runtest_teardown(nextitem):
+    """Keep the nursery for this directory only, because other tests inspect their child processes."""
+    if nextitem is None or nextitem.path.parent != Path(__file__).parent:
+        close_nursery()
+
+
+def pytest_unconfigure():
+    close_nursery()  # after an interrupted run
+
+
 @pytest.fixture(scope="module")
 def cluster():
     patient = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
-    nursery = Nursery("tests.adapters.torch.programs", environ={"OMP_NUM_THREADS": "1"})
-    with closing(nursery), lighthouse(*patient) as address:
+    nursery = shared_nursery()
+    with lighthouse(*patient) as address:
         yield nursery, address
 
 

@@ -1,0 +1,25 @@
+"""Forks training scripts: ``python -m tests.script_nursery MODULE...`` preloads the modules.
+
+A child's ``args`` are its working directory, the script, and the script's arguments. See ``tests.nursery``.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import sys
+from importlib import import_module
+
+from tests.nursery import serve
+
+
+def main(args):
+    directory, *sys.argv = args
+    os.chdir(directory)
+    runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+if __name__ == "__main__":
+    for name in sys.argv[1:]:
+        import_module(name)
+    serve(main)
