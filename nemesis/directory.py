@@ -1,0 +1,88 @@
+"""The files through which the injector and the workers of one run communicate."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Literal, TypeVar
+
+import msgspec
+
+from nemesis.plan import Plan
+from nemesis.record import Event
+
+T = TypeVar("T")
+Point = Literal["data", "compute", "vote", "serve", "load"]
+Action = Literal[
+    "kill", "hang", "hang_gil", "raise", "raise_with_thread", "oom", "report", "nan", "nan_weight", "wrong"
+]
+
+
+class Order(msgspec.Struct):
+    """Makes a rank misbehave when it next reaches a point of the training script."""
+
+    action: Action
+    from_step: int = 0
+    delay_s: float = 0.0
+    """Applies to ``kill``. The rank continues in the meantime."""
+    repeat: bool = False
+
+
+class Directory:
+    """One run's directory, which is kept if the run fails."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.plan = path / "plan.json"
+        self.record = path / "record.json"
+        self.journal = path / "journal.jsonl"
+        self.console = path / "console.log"
+        self.status = path / "status.log"
+        self.log = path / "nemesis.log"
+        self.last_step = path / "last_step.json"
+        self.hang_lock = path / "hang.lock"
+        self._events: list[Event] = []
+        self._offset = 0
+
+    def order(self, replica: int, rank: int, point: Point) -> Path:
+        """Return the path of a rank's order."""
+        return self.path / f"order.{replica}.{rank}.{point}"
+
+    def cancel_orders(self) -> None:
+        """Remove all pending and repeating orders."""
+        for path in self.path.glob("order.*"):
+            path.unlink(missing_ok=True)
+
+    def read_plan(self) -> Plan:
+        """Return the plan of this run."""
+        return msgspec.json.decode(self.plan.read_bytes(), type=Plan)
+
+    def append(self, event: Event) -> None:
+        """Add to the journal with a single write, so that concurrent lines do not mix."""
+        with self.journal.open("ab", buffering=0) as journal:
+            journal.write(msgspec.json.encode(event) + b"\n")
+
+    def events(self) -> list[Event]:
+        """Return the journal so far."""
+        with self.journal.open("rb") as journal:
+            journal.seek(self._offset)
+            data = journal.read()
+        complete = data[: data.rfind(b"\n") + 1]
+        self._offset += len(complete)
+        self._events += [msgspec.json.decode(line, type=Event) for line in complete.splitlines()]
+        return self._events
+
+
+def publish(path: Path, value: object) -> None:
+    """Write JSON atomically."""
+    partial = path.with_name(f".{path.name}.{os.getpid()}")
+    partial.write_bytes(msgspec.json.encode(value))
+    partial.replace(path)
+
+
+def read(path: Path, kind: type[T]) -> T | None:
+    """Return the published value, or None if there is none."""
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=kind)
+    except FileNotFoundError:
+        return None

@@ -1,0 +1,61 @@
+"""The whole launch ends, and the job is launched again from its checkpoint."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Literal
+
+from nemesis import processes
+from nemesis.faults.registry import fault
+from nemesis.job import Abandoned, Job
+from nemesis.layout import Layout
+from nemesis.plan import Feature
+
+
+def _is_unsharded(layout: Layout) -> bool:
+    """The manual's ``torch.save`` recipe does not cover FSDP2."""
+    return not layout.fsdp
+
+
+@contextmanager
+def relaunch(job: Job, cause: Literal["killed", "stopped"]) -> Iterator[None]:
+    """The body ends the launch. Only ``killed`` allows the next one to lose steps."""
+    job.wait(lambda: job.events("checkpoint", since=0.0), "the first checkpoint")
+    job.episode.relaunched = True
+    if cause == "killed":
+        job.episode.killed.update(job.replicas)
+    job.cluster.expect_exit(cause)
+    with job.unable_to_commit():
+        yield
+        job.wait_for_exit()
+        job.cluster.launch()
+        job.recover()
+
+
+@fault(restarts=3, fits=_is_unsharded, needs=[Feature.CHECKPOINTS])
+def launcher(job: Job) -> None:
+    """SIGKILL ``procguard-run`` on every node, and launch again."""
+    with relaunch(job, "killed"):
+        processes.send(signal.SIGKILL, job.cluster.launchers().values())
+
+
+@fault(
+    restarts=3,
+    fits=_is_unsharded,
+    needs=[Feature.CHECKPOINTS, Feature.STOP_SIGNALS],
+    avoids=[Feature.LOADER_WORKER],  # the manual recommends SIGUSR1 with them
+)
+def preempt(job: Job) -> None:
+    """SIGTERM ``procguard-run`` on every node, and launch again. No step may be lost."""
+    with relaunch(job, "stopped"):
+        processes.send(signal.SIGTERM, job.cluster.launchers().values())
+
+
+@fault(restarts=3, fits=_is_unsharded, needs=[Feature.CHECKPOINTS])
+def drain_job(job: Job) -> None:
+    """Stop the job with ``procguard drain --whole-job``, and launch again. No step may be lost."""
+    with relaunch(job, "stopped"):
+        if not job.cluster.procguard("drain", str(job.victim()), "--whole-job", "--no-wait"):
+            raise Abandoned("procguard drain failed")

@@ -1,0 +1,62 @@
+"""Agents and lighthouses that are terminated. Each must be replaced."""
+
+from __future__ import annotations
+
+import signal
+
+from nemesis import processes
+from nemesis.faults.registry import fault
+from nemesis.job import Abandoned, Job
+
+AGENT = "procguard.agent"
+
+
+@fault(restarts=1)
+def agent(job: Job) -> None:
+    """SIGKILL a replica's agent."""
+    job.expect_blame(_terminate_agent(job, signal.SIGKILL))
+
+
+@fault(restarts=1)
+def agent_term(job: Job) -> None:
+    """SIGTERM a replica's agent, as ``kill PID`` does."""
+    _terminate_agent(job, signal.SIGTERM)
+
+
+def _terminate_agent(job: Job, number: int) -> int:
+    replica = job.victim()
+    if not (agents := sorted(processes.find(AGENT, replica))):
+        raise Abandoned(f"replica {replica} has no process that runs {AGENT}")
+    job.episode.killed.add(replica)
+    processes.send(number, [job.random.choice(agents)])
+    job.wait_for_restart(replica)
+    return replica
+
+
+@fault()
+def lighthouse(job: Job) -> None:
+    """SIGKILL the lighthouse."""
+    _terminate_lighthouse(job, signal.SIGKILL)
+
+
+@fault()
+def lighthouse_term(job: Job) -> None:
+    """SIGTERM the lighthouse, as ``kill PID`` does."""
+    _terminate_lighthouse(job, signal.SIGTERM)
+
+
+@fault(restarts=1)
+def lighthouse_and_rank(job: Job) -> None:
+    """SIGKILL the lighthouse and a rank together."""
+    job.kill(job.victim())
+    _terminate_lighthouse(job, signal.SIGKILL)
+
+
+def _terminate_lighthouse(job: Job, number: int) -> None:
+    if not (old := job.cluster.lighthouse()):
+        raise Abandoned("no lighthouse process was found")
+    processes.send(number, old)
+    if job.layout.separate:
+        job.cluster.start_lighthouse()
+    job.wait(lambda: job.cluster.lighthouse() - old, "the lighthouse to be replaced", poll_s=0.5)
+    job.wait(job.status, "the new lighthouse to answer")

@@ -1,0 +1,40 @@
+"""Everything that defines one run. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+
+from nemesis.layout import Layout
+
+
+class Feature(Enum):
+    """A part of the training script that is enabled only for the faults that need it."""
+
+    BALLAST = "ballast"
+    """Additional state, so that healing takes long enough to be interrupted."""
+    CHECKPOINTS = "checkpoints"
+    LOADER_WORKER = "loader worker"
+    STOP_SIGNALS = "stop signals"
+
+
+@dataclass(frozen=True)
+class Settings:
+    """Options that all seeds share. The limits are the injector's own; ProcGuard keeps its defaults."""
+
+    script: str = "prepared"
+    run_args: tuple[str, ...] = ()
+    pace_s: float = 0.3
+    max_stall_s: float = 15.0
+    timeout_s: float = 180.0
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The faults hit one job in this order. The seed also selects their victims and timing."""
+
+    seed: int
+    layout: Layout
+    faults: tuple[str, ...]
+    features: frozenset[Feature] = frozenset()
+    settings: Settings = Settings()

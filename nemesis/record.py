@@ -1,0 +1,75 @@
+"""What the workers and the injector observed in one run. Times are ``time.monotonic()``. Pure."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import Struct
+
+Kind = Literal["start", "ready", "obeyed", "commit", "checkpoint", "final"]
+Weights = list[tuple[int, list[float | None]]]
+"""A rank's parameters, as offsets into the flattened model and values. JSON turns NaN into None."""
+
+
+class Event(Struct, omit_defaults=True):
+    """One line of the journal that all workers append to."""
+
+    kind: Kind
+    time: float
+    replica: int
+    rank: int
+    pid: int
+    step: int = 0
+    began: float = 0.0
+    """When the worker began the committed step, before it requested a quorum."""
+    members: int = 0
+    weights: Weights = []
+    corrupted: list[int] = []
+    """The first sample of each micro-batch whose gradients were falsified in the committed step."""
+
+
+class Episode(Struct):
+    """One fault, from its injection until the job has recovered."""
+
+    fault: str
+    began: float
+    holders: set[int] = set()
+    """The replicas that had the job's state when the fault began."""
+    killed: set[int] = set()
+    """The replicas in which the fault itself terminated a process."""
+    relaunched: bool = False
+    """The fault ended the launch and started another, which cannot know what the first had committed."""
+    console_offset: int = 0
+    ended: float | None = None
+    undetected: str = ""
+    """What was observed of a fault that the manual lists as undetected."""
+
+    @property
+    def destroys_state(self) -> bool:
+        """Whether the fault killed every replica that had the state."""
+        return self.holders <= self.killed
+
+
+class Exit(Struct):
+    """The exit of one node's ``procguard-run``."""
+
+    node: int
+    code: int
+    time: float
+    cause: Literal["killed", "stopped"] | None = None
+    """What the injector did to it."""
+
+
+class Record(Struct):
+    """The injector's side of a run."""
+
+    episodes: list[Episode] = []
+    exits: list[Exit] = []
+    pauses: list[tuple[float, float]] = []
+    """Periods in which a fault made it impossible to commit."""
+    disabled: set[int] = set()
+    """The replicas that a permanent fault keeps from training."""
+    last_step: int | None = None
+    problems: list[str] = []
+    """Violations that were found while the job ran."""
+    cpu_s: float = 0.0

@@ -1,0 +1,93 @@
+"""Judges a finished run's directory, and describes the result."""
+
+from __future__ import annotations
+
+import shlex
+from functools import cache
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from nemesis import oracle
+from nemesis.directory import Directory, read
+from nemesis.plan import Plan, Settings
+from nemesis.record import Record
+
+if TYPE_CHECKING:
+    from nemesis.reference import Reference
+
+
+class Result(Struct):
+    """One seed's entry in the ``--json`` output. ``logs`` is None if they were removed."""
+
+    seed: int
+    layout: str
+    faults: tuple[str, ...]
+    violations: list[str]
+    undetected: list[str]
+    commits: int
+    last_step: int | None
+    exit_codes: list[int]
+    seconds: float
+    cpu_seconds: float
+    reproduce: str
+    logs: str | None
+
+    def __str__(self) -> str:
+        outcome = "FAIL" if self.violations else "ok  "
+        lines = [
+            f"{outcome} seed {self.seed}, {self.layout}: {' '.join(self.faults)} "
+            f"({self.commits} commits, {self.seconds:.0f} s, {self.cpu_seconds:.0f} s of CPU)",
+            *(f"     undetected, as documented: {note}" for note in self.undetected),
+            *(f"     {violation}" for violation in self.violations),
+        ]
+        lines += [f"     logs: {self.logs}"] if self.logs else []
+        lines += [f"     reproduce: {self.reproduce}"] if self.violations else []
+        return "\n".join(lines)
+
+
+def command_for(plan: Plan) -> str:
+    """Return the command that repeats a plan, even after faults have been added to the schedule."""
+    words = [f"--seed={plan.seed}", f"--layout={plan.layout}", f"--faults={','.join(plan.faults)}"]
+    settings, defaults = plan.settings, Settings()
+    options = {
+        "script": (settings.script, defaults.script),
+        "run-args": (shlex.join(settings.run_args), ""),
+        "pace": (settings.pace_s, defaults.pace_s),
+        "max-stall": (settings.max_stall_s, defaults.max_stall_s),
+        "timeout": (settings.timeout_s, defaults.timeout_s),
+    }
+    words += [f"--{name}={value}" for name, (value, default) in options.items() if value != default]
+    return f"python -m nemesis {shlex.join(words)}"
+
+
+def judge(directory: Directory, exit_code: int, seconds: float) -> Result:
+    """``exit_code`` is that of the process that ran the seed."""
+    plan, record = directory.read_plan(), read(directory.record, Record) or Record()
+    commits = [event for event in directory.events() if event.kind == "commit"]
+    reference = _reference(frozenset((each.step, sample) for each in commits for sample in each.corrupted))
+    run = oracle.Run(plan, record, directory.events(), directory.console.read_bytes(), reference.weights)
+    violations = oracle.violations(run) if record.episodes else []
+    if exit_code:
+        violations.append(f"the injector itself exited with {exit_code}; see {directory.log.name}")
+    return Result(
+        seed=plan.seed,
+        layout=str(plan.layout),
+        faults=plan.faults,
+        violations=violations,
+        undetected=[f"{each.fault}: {each.undetected}" for each in record.episodes if each.undetected],
+        commits=len(commits),
+        last_step=record.last_step,
+        exit_codes=[each.code for each in record.exits],
+        seconds=round(seconds, 1),
+        cpu_seconds=round(record.cpu_s, 1),
+        reproduce=command_for(plan),
+        logs=str(directory.path),
+    )
+
+
+@cache
+def _reference(corrupted: frozenset[tuple[int, int]]) -> Reference:
+    from nemesis.reference import Reference  # imports PyTorch
+
+    return Reference(corrupted)

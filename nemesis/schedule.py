@@ -1,0 +1,93 @@
+"""Turns a seed into a plan. Pure.
+
+Faults are dealt to blocks of 20 seeds, so that every block contains every fault. A seed's plan does not
+depend on which other seeds run.
+"""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+from collections.abc import Sequence
+from functools import cache
+
+from nemesis.faults import FAULTS, Fault, Position
+from nemesis.layout import LAYOUTS, Layout
+from nemesis.plan import Plan, Settings
+
+BLOCK = 20
+FAULTS_PER_SEED = 5
+
+
+def make_plan(
+    seed: int, settings: Settings, layout: Layout | None = None, names: Sequence[str] | None = None
+) -> Plan:
+    """Return the seed's plan, with the given layout or faults instead of its own. Raises ``ValueError``."""
+    block, index = divmod(seed - 1, BLOCK)
+    if names is None:
+        layout, faults = _deal(block, layout)[index]
+    else:
+        if unknown := [name for name in names if name not in FAULTS]:
+            raise ValueError(f"Unknown faults: {', '.join(unknown)}. Use --list to see all faults.")
+        faults = [FAULTS[name] for name in names]
+        start = index % len(LAYOUTS)
+        choices = [layout] if layout else [*LAYOUTS[start:], *LAYOUTS[:start]]
+        layout = next((each for each in choices if all(fault.fits(each) for fault in faults)), choices[0])
+        if problem := conflict(layout, faults):
+            raise ValueError(problem)
+    features = frozenset(feature for fault in faults for feature in fault.needs)
+    return Plan(seed, layout, tuple(fault.name for fault in faults), features, settings)
+
+
+def conflict(layout: Layout, faults: Sequence[Fault]) -> str | None:
+    """Return why these faults cannot hit one job in this order, if they cannot."""
+    for index, fault in enumerate(faults):
+        if not fault.fits(layout):
+            return f"{fault.name} does not apply to the layout {layout}. Use --list to see where it does."
+        if {Position.FIRST: 0, Position.LAST: len(faults) - 1}.get(fault.position, index) != index:
+            return f"{fault.name} must be the {fault.position.name.lower()} fault. Reorder --faults."
+        for other in faults:
+            if fault.avoids & other.needs:
+                return f"{fault.name} and {other.name} need different training options. Run them separately."
+    return None
+
+
+@cache
+def _deal(block: int, only: Layout | None) -> list[tuple[Layout, list[Fault]]]:
+    generator = random.Random(block)
+    hands: list[tuple[Layout, list[Fault]]] = [(only or LAYOUTS[i % len(LAYOUTS)], []) for i in range(BLOCK)]
+    # Each fault occurs once, the most restricted ones first. Then faults that cost little fill the hands.
+    for fault in sorted(FAULTS.values(), key=lambda each: (sum(map(each.fits, LAYOUTS)), -each.restarts)):
+        if choices := [hand for hand in hands if _accepts(*hand, fault)]:
+            generator.shuffle(choices)
+            min(choices, key=lambda hand: _cost(hand[0], [*hand[1], fault]))[1].append(fault)
+    uses: Counter[str] = Counter()
+    for layout, faults in hands:
+        while len(faults) < FAULTS_PER_SEED:
+            cheap = [
+                each for each in FAULTS.values() if each.restarts <= 1 and _accepts(layout, faults, each)
+            ]
+            weights = [_weight(layout, each) / (1 + uses[each.name]) for each in cheap]
+            faults.extend(generator.choices(cheap, weights))
+            uses[faults[-1].name] += 1
+        generator.shuffle(faults)
+        faults.sort(key=lambda fault: fault.position)
+    return hands
+
+
+def _accepts(layout: Layout, faults: list[Fault], fault: Fault) -> bool:
+    return fault not in faults and not conflict(
+        layout, sorted([*faults, fault], key=lambda each: each.position)
+    )
+
+
+def _cost(layout: Layout, faults: list[Fault]) -> int:
+    """Estimate the effort in units of one process start."""
+    return sum(1 + fault.restarts * layout.ranks + fault.is_slow for fault in faults)
+
+
+def _weight(layout: Layout, fault: Fault) -> float:
+    """Prefer node faults where they apply, because few layouts have nodes. Avoid other slow faults."""
+    if not fault.fits(Layout(layout.replicas, layout.ranks, layout.fsdp)):
+        return 8.0
+    return 0.1 if fault.is_slow else 1.0

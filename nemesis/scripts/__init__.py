@@ -1,0 +1,5 @@
+"""The training scripts that ``--script`` selects by module name.
+
+A script takes the run's directory as its argument, trains ``nemesis.problem`` until ``Worker.last_step()``,
+honors the plan's features, logs the events of ``nemesis.record``, and calls ``Worker.obey()`` at each point.
+"""

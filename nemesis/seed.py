@@ -1,0 +1,65 @@
+"""Runs one plan against a real job: ``python -m nemesis.seed DIRECTORY``.
+
+Each seed has a process of its own, whose descendants are exactly the job's processes.
+"""
+
+from __future__ import annotations
+
+import signal
+import sys
+import time
+from contextlib import ExitStack
+from pathlib import Path
+
+from nemesis import processes, status
+from nemesis.directory import Directory, publish
+from nemesis.faults import FAULTS, Position
+from nemesis.job import Abandoned, Job
+
+
+def _run(job: Job) -> None:
+    faults = [FAULTS[name] for name in job.plan.faults]
+    first = faults.pop(0) if faults and faults[0].position is Position.FIRST else None
+    job.begin(first.name if first else "start")
+    if job.layout.separate:
+        job.cluster.start_lighthouse()
+    job.cluster.launch()
+    if first:
+        first.inject(job)
+    job.recover()
+    for fault in faults:
+        job.sleep(job.random.uniform(0, 2 * job.plan.settings.pace_s))  # any moment of a step
+        job.episode.ended = time.monotonic()
+        job.begin(fault.name)
+        fault.inject(job)
+        if job.record.last_step is None:
+            job.recover()
+    if job.record.last_step is None:
+        stalled = status.stalled_jobs(job.status())
+        job.check(not stalled, f"status shows {stalled} as stalled, although the job trains")
+        job.episode.ended = time.monotonic()
+        job.begin("end")
+        job.schedule_end()
+    job.wait_for_exit()
+
+
+def main(directory: Directory) -> None:
+    """Run the directory's plan, remove all processes and namespaces, and publish the record."""
+    processes.adopt_orphans()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    with ExitStack() as stack:
+        job = Job(directory, stack)
+        try:
+            _run(job)
+        except Abandoned as error:
+            job.check(False, str(error))
+            job.log(f"running: {', '.join(map(processes.describe, sorted(processes.find())))}")
+            job.cluster.procguard("status")
+        finally:
+            signal.signal(signal.SIGTERM, signal.SIG_IGN)
+            job.record.cpu_s = processes.kill_all()
+            publish(directory.record, job.record)
+
+
+if __name__ == "__main__":
+    main(Directory(Path(sys.argv[1])))

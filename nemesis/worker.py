@@ -1,0 +1,80 @@
+"""A training script's link to the injector: it writes the journal and carries out orders."""
+
+from __future__ import annotations
+
+import ctypes
+import fcntl
+import math
+import os
+import signal
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from nemesis.directory import Action, Directory, Order, Point, read
+from nemesis.record import Event, Kind, Weights
+
+
+class Worker:
+    """One rank's view of the run in the directory ``path``."""
+
+    def __init__(self, path: str) -> None:
+        self.directory = Directory(Path(path))
+        self.plan = self.directory.read_plan()
+        self.replica, self.rank = int(os.environ["REPLICA_GROUP_ID"]), int(os.environ["RANK"])
+        self.log("start")
+
+    def log(self, kind: Kind, step: int = 0, **fields: Any) -> None:
+        """Append an event to the journal."""
+        now, pid = time.monotonic(), os.getpid()
+        self.directory.append(Event(kind, now, self.replica, self.rank, pid, step, **fields))
+
+    def last_step(self) -> int:
+        """Return the step to train to. The injector sets it after its last fault."""
+        return read(self.directory.last_step, int) or sys.maxsize
+
+    def weights(self, model: torch.nn.Module) -> Weights:
+        """Return this rank's parameters, without a collective. FSDP2 splits them along dimension 0."""
+        pieces, offset = [], 0
+        for parameter in model.parameters():
+            local, start = parameter.detach(), offset
+            if self.plan.layout.fsdp:
+                rows = math.ceil(len(parameter) / self.plan.layout.ranks)
+                local, start = local.to_local(), offset + self.rank * rows * math.prod(parameter.shape[1:])
+            pieces.append((start, local.flatten().tolist()))
+            offset += parameter.numel()
+        return pieces
+
+    def obey(self, point: Point, step: int = 0) -> Action | None:
+        """Carry out the order for ``point``, if any. The script handles the actions that need its state."""
+        path = self.directory.order(self.replica, self.rank, point)
+        order = read(path, Order)
+        if order is None or step < order.from_step:
+            return None
+        if not order.repeat:
+            path.unlink(missing_ok=True)
+        self.log("obeyed", step)
+        match order.action:
+            case "kill" if order.delay_s:
+                threading.Timer(order.delay_s, signal.raise_signal, [signal.SIGKILL]).start()
+            case "kill":
+                signal.raise_signal(signal.SIGKILL)
+            case "hang" | "hang_gil":
+                self._hang(ctypes.PyDLL(None) if order.action == "hang_gil" else ctypes.CDLL(None))
+            case "raise" | "raise_with_thread":
+                if order.action == "raise_with_thread":
+                    threading.Thread(target=threading.Event().wait, daemon=False).start()
+                raise ValueError("injected fault")
+            case "oom":
+                torch.empty(2**55)
+        return order.action
+
+    def _hang(self, libc: ctypes.CDLL) -> None:
+        """Block until the injector releases its lock. Calls through ``PyDLL`` keep the GIL."""
+        with self.directory.hang_lock.open() as lock:
+            while libc.flock(lock.fileno(), fcntl.LOCK_SH):
+                pass  # interrupted by a signal

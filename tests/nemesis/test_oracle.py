@@ -1,0 +1,190 @@
+"""The oracle accepts correct histories and rejects each kind of violation."""
+
+from __future__ import annotations
+
+import pytest
+
+from nemesis import oracle
+from nemesis.layout import Layout
+from nemesis.plan import Plan
+from nemesis.record import Episode, Event, Exit, Record
+
+
+def reference(step):
+    return [step * 0.5, -step * 0.25]
+
+
+class History:
+    """Builds the journal of two single-rank replicas on two nodes, which have trained for 20 steps."""
+
+    def __init__(self):
+        self.now, self.journal, self.console = 0.0, [], b""
+        self.record = Record(episodes=[Episode("start", 0.0, {0, 1})])
+        self.log("start", 0, 1)
+        self.train(1, 20)
+
+    def tick(self):
+        self.now += 0.1
+        return self.now
+
+    def log(self, kind, *replicas, step=0, **fields):
+        for replica in replicas:
+            weights = [(0, reference(step))]
+            self.journal.append(Event(kind, self.tick(), replica, 0, 1, step, weights=weights, **fields))
+
+    def train(self, first, last, replicas=(0, 1)):
+        for step in range(first, last + 1):
+            self.log("commit", *replicas, step=step, began=self.tick(), members=len(replicas))
+
+    def fault(self, killed=(), restarted=(), **fields):
+        self.record.episodes[-1].ended = self.tick()
+        offset = len(self.console)
+        self.record.episodes.append(
+            Episode("x", self.tick(), {0, 1}, set(killed), console_offset=offset, **fields)
+        )
+        self.log("start", *{*killed, *restarted})
+
+    def exit(self, node, code, cause=None):
+        self.record.exits.append(Exit(node, code, self.tick(), cause))
+
+    def finish(self, step=20):
+        self.record.last_step = step
+        self.log("final", 0, 1, step=step)
+
+    def violations(self):
+        plan = Plan(1, Layout(2, 1, nodes=2), ())
+        return oracle.violations(oracle.Run(plan, self.record, self.journal, self.console, reference))
+
+
+@pytest.fixture
+def history():
+    return History()
+
+
+def test_crash_and_recovery_pass(history):
+    history.fault(killed=[1])
+    history.train(21, 25, [0])
+    history.train(26, 30)
+    history.finish(30)
+    history.exit(0, 0)
+    history.exit(1, 0)
+    assert history.violations() == []
+
+
+@pytest.mark.parametrize("weights", [[(0, [3.5, -1.75 + 1e-7])], [(0, [None, -1.75])], [(1, [3.5])], []])
+def test_one_wrong_weight_in_one_commit_fails(history, weights):
+    next(event for event in history.journal if event.step == 7).weights = weights
+    [violation] = history.violations()
+    assert "step 7" in violation
+
+
+def test_shard_is_compared_at_its_offset(history):
+    history.journal[-1].weights = [(1, reference(20)[1:])]
+    assert history.violations() == []
+
+
+@pytest.mark.parametrize("resumed", [0, 18, 19])
+def test_going_back_fails_if_a_holder_was_spared(history, resumed):
+    history.fault(killed=[1])
+    history.console += f"{20 - resumed} steps were lost\n".encode()
+    history.train(resumed + 1, 25)
+    [violation] = history.violations()
+    assert f"from step 20 to step {resumed}" in violation
+
+
+def test_step_that_only_one_member_committed_may_be_repeated(history):
+    history.log("commit", 1, step=21, began=history.tick(), members=2)
+    history.fault(killed=[1])
+    history.train(21, 25, [0])
+    assert history.violations() == []
+
+
+def test_commit_logged_late_by_a_suspended_rank_passes(history):
+    began = history.tick()
+    history.log("commit", 0, step=21, began=began, members=2)
+    history.train(22, 30, [0])
+    history.log("commit", 1, step=21, began=began, members=2)
+    history.train(31, 32)
+    assert history.violations() == []
+
+
+@pytest.mark.parametrize(
+    ("line", "is_reported"),
+    [
+        ("[replica 0] 20 steps were lost: all replicas failed", True),
+        ("Lost 19 steps.", True),
+        ("", False),
+        ("starting again from step 0 after 20 steps", False),
+        ("5 steps were lost", False),
+        ("2026-12-20 10:20:20 [replica 20] lost 10.77.0.20:20", False),
+        ("##### the injector lost 20 steps", False),
+    ],
+)
+def test_loss_of_every_copy_must_be_reported(history, line, is_reported):
+    history.console += b"20 steps were lost in an earlier fault\n"
+    history.fault(killed=[0, 1])
+    history.console += line.encode()
+    history.train(1, 5)
+    assert len(history.violations()) == (0 if is_reported else 1)
+
+
+@pytest.mark.parametrize(("resumed", "count"), [(10, 0), (0, 1)])
+def test_relaunch_must_resume_from_the_checkpoint(history, resumed, count):
+    history.log("checkpoint", 0, step=10)
+    history.fault(killed=[0, 1], relaunched=True)
+    history.train(resumed + 1, 25)
+    assert len(history.violations()) == count
+
+
+@pytest.mark.parametrize(("restarted", "count"), [([0], 0), ([0, 1], 1)])
+def test_restarting_all_live_holders_fails_even_without_lost_steps(history, restarted, count):
+    history.fault(restarted=restarted)
+    history.train(21, 25)
+    assert len(history.violations()) == count
+
+
+@pytest.mark.parametrize(("excused_s", "count"), [(0, 1), (10, 1), (29, 0)])
+def test_stall_counts_only_while_commits_are_possible(history, excused_s, count):
+    history.record.pauses.append((history.now, history.now + excused_s))
+    history.now += 30
+    history.train(21, 22)
+    assert len(history.violations()) == count
+
+
+@pytest.mark.parametrize(
+    ("has_finished", "cause", "code", "count"),
+    [
+        (True, None, 0, 0),
+        (True, None, 1, 1),
+        (False, None, 0, 1),
+        (False, None, 1, 1),
+        (False, "stopped", 143, 0),
+        (False, "stopped", 0, 1),
+        (False, "killed", -9, 0),
+    ],
+)
+def test_exit_code_must_match_the_outcome(history, has_finished, cause, code, count):
+    if has_finished:
+        history.finish()
+    history.exit(1, code, cause)
+    assert len(history.violations()) == count
+
+
+@pytest.mark.parametrize(("code", "count"), [(1, 0), (0, 1)])
+def test_node_of_a_disabled_replica_may_fail_early_but_not_succeed(history, code, count):
+    history.record.disabled.add(1)
+    history.exit(1, code)
+    assert len(history.violations()) == count
+
+
+def test_job_must_end_at_its_last_step(history):
+    history.record.last_step = 25
+    assert len(history.violations()) == 1
+    history.finish(19)
+    assert len(history.violations()) == 1
+
+
+def test_older_checkpoint_must_not_replace_the_final_one(history):
+    history.log("checkpoint", 0, step=20)
+    history.log("checkpoint", 1, step=10)
+    assert len(history.violations()) == 1

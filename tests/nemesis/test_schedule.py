@@ -1,0 +1,83 @@
+"""Seeds become valid, repeatable plans that together cover all faults and layouts."""
+
+from __future__ import annotations
+
+import shlex
+
+import pytest
+
+from nemesis.__main__ import main
+from nemesis.faults import FAULTS
+from nemesis.layout import LAYOUTS, Layout
+from nemesis.plan import Feature, Settings
+from nemesis.results import command_for
+from nemesis.schedule import conflict, make_plan
+
+
+@pytest.mark.parametrize("first", [1, 21, 41])
+def test_twenty_seeds_cover_every_fault_and_layout(first):
+    plans = [make_plan(seed, Settings()) for seed in range(first, first + 20)]
+    assert {name for plan in plans for name in plan.faults} == set(FAULTS)
+    assert {(plan.layout.ranks, plan.layout.fsdp) for plan in plans} == {
+        (ranks, fsdp) for ranks in (1, 2) for fsdp in (False, True)
+    }
+    assert {plan.layout.nodes for plan in plans} == {1, 2, 4}
+    for plan in plans:
+        assert len(set(plan.faults)) >= 5
+        assert conflict(plan.layout, [FAULTS[name] for name in plan.faults]) is None
+
+
+def test_one_layout_gets_every_fault_that_applies_to_it():
+    layout = Layout.parse("2x2-fsdp")
+    plans = [make_plan(seed, Settings(), layout) for seed in range(1, 21)]
+    assert {plan.layout for plan in plans} == {layout}
+    assert {name for plan in plans for name in plan.faults} == {
+        n for n, f in FAULTS.items() if f.fits(layout)
+    }
+
+
+def test_chosen_faults_select_a_layout_and_features():
+    plan = make_plan(1, Settings(), names=["lighthouse_cut", "preempt"])
+    assert plan.layout.separate
+    assert plan.features == {Feature.CHECKPOINTS, Feature.STOP_SIGNALS}
+
+
+@pytest.mark.parametrize("seed", [1, 8, 20])
+def test_printed_command_selects_the_same_plan(seed, capsys):
+    plan = make_plan(seed, Settings(run_args=("--warm-restart",), pace_s=0.1))
+    words = shlex.split(command_for(plan))[3:]
+    assert {"--run-args=--warm-restart", "--pace=0.1"} <= set(words)
+    assert main([*words, "--dry-run"]) == 0
+    assert capsys.readouterr().out == f"seed {seed}, {plan.layout}: {' '.join(plan.faults)}\n"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        ("--faults kill,typo", "typo"),
+        ("--faults kill_last,kill", "kill_last"),
+        ("--faults kill,kill_first", "kill_first"),
+        ("--faults term,preempt", "preempt"),
+        ("--faults node --layout 2x1", "node"),
+        ("--layout two", "two"),
+        ("--layout 2x1-4n", "2x1-4n"),
+        ("--layout 3x1-2n", "3x1-2n"),
+        ("--layout 2x1-separate", "2x1-separate"),
+        ("--jobs 0", "got 0"),
+    ],
+)
+def test_invalid_options_are_rejected(arguments, named, capsys):
+    with pytest.raises(SystemExit) as raised:
+        main([*arguments.split(), "--dry-run"])
+    assert raised.value.code == 2
+    assert named in capsys.readouterr().err.splitlines()[-1]
+
+
+@pytest.mark.parametrize("layout", LAYOUTS, ids=str)
+def test_layout_matches_the_launchers_placement(layout):
+    from procguard.agent.replicas.layout import shares
+
+    assert Layout.parse(str(layout)) == layout
+    for node in range(layout.nodes):
+        placed = {share.replica for share in shares(layout.replicas, layout.nodes, node, (), 1)}
+        assert layout.replicas_on(node) == placed
