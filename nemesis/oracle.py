@@ -32,6 +32,10 @@ class Run:
         """Return the events of these kinds, oldest first."""
         return sorted((event for event in self.journal if event.kind in kinds), key=lambda event: event.time)
 
+    def closing_events(self, *kinds: Kind) -> list[Event]:
+        """Return the events of the last episode. Earlier steps may have been rolled back."""
+        return [event for event in self.events(*kinds) if event.time >= self.record.episodes[-1].began]
+
     def episode_at(self, time: float) -> Episode:
         """Return the episode that had begun last."""
         return [episode for episode in self.record.episodes if episode.began <= time][-1]
@@ -140,7 +144,7 @@ def check_result(run: Run) -> Iterator[str]:
     if last is not None:
         if finished_at(run) is None:
             yield f"end: no replica finished at step {last}"
-        if beyond := [event.step for event in run.events("commit", "final") if event.step > last]:
+        if beyond := [event.step for event in run.closing_events("commit", "final") if event.step > last]:
             yield f"end: the job trained to step {max(beyond)} instead of {last}"
     saved = [event.step for event in run.events("checkpoint")]
     if saved and saved[-1] < max(saved):
@@ -149,9 +153,8 @@ def check_result(run: Run) -> Iterator[str]:
 
 def check_exits(run: Run) -> Iterator[str]:
     """``procguard-run`` exits with 0 once training has finished, with 143 if stopped, and not otherwise."""
-    trained_at = min(
-        (e.time for e in run.events("commit") if e.step == run.record.last_step), default=math.inf
-    )
+    last = (event.time for event in run.closing_events("commit") if event.step == run.record.last_step)
+    trained_at = min(last, default=math.inf)
     for each in run.record.exits:
         what = f"{run.episode_at(each.time).fault}: node {each.node} exited with {each.code}"
         if each.cause == "killed":

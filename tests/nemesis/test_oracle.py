@@ -188,3 +188,16 @@ def test_older_checkpoint_must_not_replace_the_final_one(history):
     history.log("checkpoint", 0, step=20)
     history.log("checkpoint", 1, step=10)
     assert len(history.violations()) == 1
+
+
+def test_job_may_finish_below_a_step_that_was_lost(history):
+    history.fault(killed=[0, 1])
+    history.console += b"20 steps were lost\n"
+    history.train(1, 3)
+    history.fault()
+    history.exit(0, 0)
+    history.train(4, 9)
+    history.finish(9)
+    history.exit(1, 0)
+    [violation] = history.violations()
+    assert "node 0" in violation
