@@ -14,7 +14,17 @@ from nemesis.record import Event
 T = TypeVar("T")
 Point = Literal["data", "compute", "vote", "serve", "load"]
 Action = Literal[
-    "kill", "hang", "hang_gil", "raise", "raise_with_thread", "oom", "report", "nan", "nan_weight", "wrong"
+    "kill",
+    "hang",
+    "hang_gil",
+    "raise",
+    "raise_with_thread",
+    "oom",
+    "report",
+    "nan",
+    "nan_weight",
+    "wrong",
+    "stop_job",
 ]
 
 

@@ -8,8 +8,9 @@ from contextlib import contextmanager
 from typing import Literal
 
 from nemesis import processes
+from nemesis.directory import Order
 from nemesis.faults.registry import fault
-from nemesis.job import Abandoned, Job
+from nemesis.job import Job
 from nemesis.layout import Layout
 from nemesis.plan import Feature
 
@@ -54,8 +55,7 @@ def preempt(job: Job) -> None:
 
 
 @fault(restarts=3, fits=_is_unsharded, needs=[Feature.CHECKPOINTS])
-def drain_job(job: Job) -> None:
-    """Stop the job with ``procguard drain --whole-job``, and launch again. No step may be lost."""
+def stop_job(job: Job) -> None:
+    """One rank calls ``request_stop("job")``, and the job is launched again. No step may be lost."""
     with relaunch(job, "stopped"):
-        if not job.cluster.procguard("drain", str(job.victim()), "--whole-job", "--no-wait"):
-            raise Abandoned("procguard drain failed")
+        job.inject("compute", Order("stop_job"))

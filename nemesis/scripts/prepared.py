@@ -102,6 +102,8 @@ class Trainer:
         batches = self.loader.micro_batches()
         time.sleep(worker.plan.settings.pace_s)
         action = worker.obey("compute", manager.current_step())
+        if action == "stop_job":
+            manager.request_stop("job")
         if action == "nan_weight":
             with torch.no_grad():
                 self.module[0].bias.fill_(math.nan)
