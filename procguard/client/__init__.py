@@ -8,6 +8,8 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from procguard.system.log_escaping import escape_log_messages
+
 if TYPE_CHECKING:
     from procguard.client.manager import Manager, WorldSizeMode
     from procguard.client.progress import beat, pause_progress, pause_steps, report_progress, report_step
@@ -25,6 +27,8 @@ __all__ = [
 ]
 
 _MODULES = {"Heart": "worker.heartbeat", "Manager": "manager", "WorldSizeMode": "manager"}
+
+escape_log_messages("procguard.client.", "procguard.adapters.")
 
 
 def __getattr__(name: str) -> Any:

@@ -70,7 +70,7 @@ def _setting(key: str, text: str) -> Callable[[Callable[..., Any]], Callable[...
     return click.option(
         "--" + _with_hyphens(key),
         key,
-        type=click.Choice(choices) if choices else kind,
+        type=click.Choice(choices, case_sensitive=key != "log_level") if choices else kind,
         is_flag=kind is bool,
         default=None,
         help=f"{text}  [default: {default}]" if default else text,

@@ -1,0 +1,53 @@
+"""IDs and reasons stay text on their way through a real lighthouse."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+
+from tests.lighthouse.running import DEADLINE_S, REPOSITORY, Lighthouse
+
+TRAINER = """
+import logging, os, numpy
+from procguard.adapters.collective import RingProcessGroup
+from procguard.client import Manager
+
+logging.basicConfig(level=logging.INFO)
+manager = Manager(RingProcessGroup(), lambda state: None, dict, min_replica_size=1)
+together = 0
+while not manager.should_stop():
+    manager.start_quorum()
+    manager.allreduce(numpy.ones(1)).wait()
+    if manager.should_commit() and manager.num_participants() == 2:
+        together += 1
+        if os.environ["REPLICA_ID"] != "survivor" and together == 3:
+            os._exit(1)
+    elif together and manager.num_participants() == 1:
+        manager.request_stop(reason=os.fsdecode(b"caf\\xe9"))
+manager.shutdown()
+"""
+
+
+def test_trainer_escapes_a_peers_id_and_stops_for_a_reason_that_is_not_utf8():
+    with Lighthouse("--port=0", "--log-level=INFO").listening() as lighthouse:
+        environ = {**os.environ, "PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{lighthouse.port}"}
+        peer, survivor = (
+            subprocess.Popen(
+                [sys.executable, "-c", TRAINER],
+                cwd=REPOSITORY,
+                env={**environ, "REPLICA_ID": name},
+                stderr=stderr,
+                text=True,
+            )
+            for name, stderr in (("peer\x1b[2J", subprocess.DEVNULL), ("survivor", subprocess.PIPE))
+        )
+        with peer, survivor:
+            try:
+                log = survivor.communicate(timeout=DEADLINE_S)[1]
+            finally:
+                peer.kill()
+                survivor.kill()
+    assert survivor.returncode == 0, log
+    assert "peer\\x1b[2J" in log and "\x1b" not in log
+    assert "caf?" in log
