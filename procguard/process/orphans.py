@@ -9,7 +9,8 @@ A process can leave its group, its session and its parent, but not its ancestry:
 - and what descends from either.
 
 A trainer's listener process is left alone, though it carries the token: it is about to tell the lighthouse of
-the death, and ends by itself. What shows none of the three (its own session, its environment overwritten, its
+the death, and ends by itself. So is ``torch_shm_manager``, which removes shared memory.
+What shows none of the three (its own session, its environment overwritten, its
 ancestors gone) is left alone too: it may as well be the program's own child.
 
 The program has children of its own, whose exit status belongs to it: nothing here waits for "any child".
@@ -28,6 +29,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
+from procguard.process.cleaners import is_torch_manager
 from procguard.process.records import KEY_LENGTH
 from procguard.system.proc import ProcStat, all_pids, children_of, find_stat, read_entry
 from procguard.wire.guard_messages import LISTENER, START_VARIABLE
@@ -174,7 +176,7 @@ class OrphanFinder:
         found: dict[str, list[ProcessId]] = {search.key: [] for search in searches}
         for pid, stat in candidates:
             key = owners.key_of(pid, stat)
-            if key and not stat.ended:
+            if key and not stat.ended and not is_torch_manager(pid):
                 found[key].append(ProcessId(pid, stat.start_ticks))
         return found
 

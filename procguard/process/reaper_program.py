@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import select
 import signal
 import sys
@@ -31,6 +32,11 @@ POLL_INTERVAL_MS = 50
 ROUND_PAUSE_S = 0.02
 ROUNDS_MAX = 500
 """Ten seconds. What even then has not died is in a system call that nothing ends."""
+TRACKER = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;")
+TORCH_MANAGER = re.compile(rb"[^\0]*/torch_shm_manager\0")
+"""The command lines of processes that remove shared memory. See ``procguard.process.cleaners``."""
+CLEANER_ROUNDS = 250
+"""They are spared for five seconds."""
 
 
 def main(guard: int, start_ticks: int) -> None:
@@ -38,8 +44,9 @@ def main(guard: int, start_ticks: int) -> None:
     for number in SENT_TO_ALL:
         signal.signal(number, signal.SIG_IGN)
     tokens = await_end(guard, start_ticks)
-    for _ in range(ROUNDS_MAX):
-        if not tokens or not kill_all(tokens):
+    groups: set[int] = set()
+    for count in range(ROUNDS_MAX):
+        if not tokens or not kill_all(tokens, groups, spares_cleaners=count < CLEANER_ROUNDS):
             return
         time.sleep(ROUND_PAUSE_S)
 
@@ -72,8 +79,8 @@ def await_end(guard: int, start_ticks: int) -> set[str]:
             return set(tokens.values())
 
 
-def kill_all(tokens: set[str]) -> bool:
-    """One round; whether anything was there to be killed."""
+def kill_all(tokens: set[str], groups: set[int], *, spares_cleaners: bool) -> bool:
+    """Run one round, and return whether it found a process. ``groups`` collects those that they lead."""
     me, found = os.getpid(), False
     for name in os.listdir("/proc"):
         if not name.isdigit() or int(name) == me:
@@ -82,15 +89,23 @@ def kill_all(tokens: set[str]) -> bool:
         with contextlib.suppress(OSError, ValueError):  # gone meanwhile, or another user's
             pidfd = pidfd_open(pid)
             try:
-                if carries(pid, tokens):
+                if (os.getpgid(pid) in groups and start_ticks_of(pid) >= 0) or carries(pid, tokens):
                     found = True
                     if os.getsid(pid) == pid:
-                        os.killpg(pid, signal.SIGKILL)
-                    kill(pid, pidfd)
+                        groups.add(pid)
+                    if not (spares_cleaners and is_cleaner(pid)):
+                        kill(pid, pidfd)
             finally:
                 if pidfd is not None:
                     os.close(pidfd)
     return found
+
+
+def is_cleaner(pid: int) -> bool:
+    """Whether the process removes shared memory once the others have exited."""
+    with open(f"/proc/{pid}/cmdline", "rb") as file:
+        command = file.read()
+    return bool(TRACKER.search(command) or TORCH_MANAGER.match(command))
 
 
 def carries(pid: int, tokens: set[str]) -> bool:

@@ -17,6 +17,7 @@ import subprocess
 from collections.abc import Callable, Mapping, Sequence
 
 from procguard.errors import UsageError
+from procguard.process.cleaners import is_resource_tracker
 from procguard.system import proc
 from procguard.system.fork_lock import fork_lock
 from procguard.system.kernel_calls import pidfd_open, pidfd_wait
@@ -116,14 +117,24 @@ class MainProcess:
         return False
 
     def kill_group(self) -> None:
-        """SIGKILL to the process and, where that can only be its own, to its process group."""
+        """SIGKILL to the process and, where that can only be its own, to its process group.
+
+        A resource tracker in that group is spared, and is then handled as an orphan.
+        """
         proc.send_signal(self.pidfd, signal.SIGKILL)
         if not self._is_child:
             return
         with contextlib.suppress(OSError):
             # Not reaped by anybody, so the group's number is still its own.
             pidfd_wait(self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            os.killpg(self.pid, signal.SIGKILL)
+            members = [pid for pid in proc.all_pids() if self.leads(pid)]
+            others = [pid for pid in members if not is_resource_tracker(pid)]
+            if others == members:
+                os.killpg(self.pid, signal.SIGKILL)
+                return
+            for pid in others:
+                with contextlib.suppress(OSError):
+                    os.kill(pid, signal.SIGKILL)
 
     def close(self) -> None:
         """Reap it and close its pidfd."""

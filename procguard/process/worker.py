@@ -22,6 +22,7 @@ from pathlib import Path
 from procguard.config.worker import WorkerConfig, error_file_of
 from procguard.errors import UsageError
 from procguard.process import lifecycle
+from procguard.process.cleaners import is_resource_tracker
 from procguard.process.events import (
     WorkerEnded,
     WorkerEvent,
@@ -49,6 +50,8 @@ _log = logging.getLogger(__name__)
 
 ORPHAN_SEARCH_INTERVAL_S = 0.05
 """Between two searches, as long as some of the orphans found live."""
+TRACKER_GRACE_S = 3.0
+"""How long a resource tracker outlives SIGKILL of the other orphans. Less than ``lifecycle.KILL_WAIT_S``."""
 TAIL_BYTES = 64 << 10
 """Of stderr, where the termination message is looked for."""
 NOWHERE = Path(os.devnull)
@@ -109,6 +112,8 @@ class Worker:
         self.environment: Mapping[str, str] = {}
         self.output: Output | None = None
         self._orphans: dict[ProcessId, int] = {}
+        self._trackers: set[ProcessId] = set()
+        self._kill_trackers_at = inf
         self._killing = False
         self._orphan_count = 0
         self._group_signaled = False
@@ -234,13 +239,26 @@ class Worker:
                 self._orphans[orphan] = pidfd
                 self._orphan_count += 1
                 self._context.loop.add_reader(pidfd, partial(self._orphan_ended, orphan))
-                if not (kill or (self._group_signaled and self._process and self._process.leads(orphan.pid))):
+                if is_resource_tracker(orphan.pid):
+                    self._trackers.add(orphan)
+                elif not (
+                    kill or (self._group_signaled and self._process and self._process.leads(orphan.pid))
+                ):
                     proc.send_signal(pidfd, self.stop_signal)
                     proc.send_signal(pidfd, signals.SIGCONT)
         if kill:
-            for pidfd in self._orphans.values():
-                proc.send_signal(pidfd, signals.SIGKILL)
+            self._kill_orphans()
         self._step(lifecycle.OrphansFound(len(self._orphans)))
+
+    def _kill_orphans(self) -> None:
+        """Resource trackers get time to remove shared memory, which they do once the others have exited."""
+        now = self._context.clock()
+        if self._trackers and self._kill_trackers_at == inf:
+            self._kill_trackers_at = now + TRACKER_GRACE_S
+            self._context.loop.call_at((self, "trackers"), self._kill_trackers_at, self._kill_orphans)
+        for orphan, pidfd in self._orphans.items():
+            if orphan not in self._trackers or now >= self._kill_trackers_at:
+                proc.send_signal(pidfd, signals.SIGKILL)
 
     def _orphan_ended(self, orphan: ProcessId) -> None:
         pidfd = self._orphans.pop(orphan)
@@ -417,6 +435,9 @@ class Worker:
             if self._pid_file:
                 self._pid_file.remove(self._process.pid)
             self._process.close()
+        self._orphan_count -= len(self._trackers)
+        self._trackers, self._kill_trackers_at = set(), inf
+        self._context.loop.call_at((self, "trackers"), inf, self._kill_orphans)
         if self._orphan_count:
             daemon = self.lifecycle.last_exit is not None and self.lifecycle.last_exit.kind is ExitKind.CLEAN
             remedy = " (a worker must run in the foreground)" if daemon else ""
