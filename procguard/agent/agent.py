@@ -226,7 +226,11 @@ class LocalElasticAgent:
         stack.callback(self._events.close)
         interval_s = min(REPORT_INTERVAL_S, self._steps.interval_s)
         self._hook = WorkerHook(
-            stack, diagnose=self._diagnoses, log_imports=self._is_warm, interval_s=interval_s
+            stack,
+            diagnose=self._diagnoses,
+            log_imports=self._is_warm,
+            hosts_store=self._on_agent_death == "kill",
+            interval_s=interval_s,
         )
         share = getattr(self._rendezvous, "share", None)
         self._investigator = Investigator(
@@ -452,6 +456,7 @@ class LocalElasticAgent:
         match effect:
             case core.Join():
                 self._say_at = time.monotonic() + WAITING_S
+                self._hook.end_round()
                 self._calls.join()
             case core.StartWorkers():
                 self._start(effect.round)

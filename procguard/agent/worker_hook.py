@@ -7,17 +7,19 @@ import logging
 import os
 import socket
 from collections.abc import Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 from procguard.agent import hook
 from procguard.agent.hook import channel
+from procguard.agent.store_host import StoreHost
 
 _log = logging.getLogger(__name__)
 
 STARTUP = str(Path(hook.__file__).with_name("startup"))
+STORE = "store.sock"
 
 
 class WorkerHook:
@@ -26,24 +28,35 @@ class WorkerHook:
     Args:
         diagnose: Whether workers report collectives, stacks and exceptions.
         log_imports: Whether workers record their imports for a standby.
+        hosts_store: Whether this process serves torch's default store in place of rank 0. Needs the hook.
         interval_s: How often workers check their collectives for progress.
     """
 
-    def __init__(self, stack: ExitStack, *, diagnose: bool, log_imports: bool, interval_s: float) -> None:
+    def __init__(
+        self, stack: ExitStack, *, diagnose: bool, log_imports: bool, hosts_store: bool, interval_s: float
+    ) -> None:
         self.diagnoses = diagnose
         self._settings = {"diagnose": diagnose, "log_imports": log_imports, "interval_s": interval_s}
         self._directory: Path | None = None
+        self._store: StoreHost | None = None
         if diagnose or log_imports:
             try:
                 directory = TemporaryDirectory(prefix="procguard_hook_", ignore_cleanup_errors=True)
                 self._directory = Path(stack.enter_context(directory))
+                if hosts_store:
+                    self._store = stack.enter_context(closing(StoreHost(self._directory / STORE)))
             except OSError as error:
                 _log.warning("Hang diagnosis and warm restarts are unavailable: %s", error)
 
     def begin_round(self) -> None:
         """Delete the files of the previous workers."""
-        for path in self._directory.glob("*") if self._directory else ():
+        for path in self._directory.glob("[0-9]*") if self._directory else ():
             path.unlink(missing_ok=True)
+
+    def end_round(self) -> None:
+        """Close the store of the previous workers."""
+        if self._store:
+            self._store.end_round()
 
     def environment(self, local_rank: int, inherited: Mapping[str, str], pipe: str) -> dict[str, str]:
         """Return the variables that load the hook. ``pipe`` receives its progress reports."""
@@ -54,6 +67,7 @@ class WorkerHook:
             "path": STARTUP,
             "prefix": f"{self._directory}/{local_rank}",
             "pipe": pipe,
+            "store": f"{self._directory}/{STORE}" if self._store else "",
         }
         paths = [STARTUP, *([inherited["PYTHONPATH"]] if inherited.get("PYTHONPATH") else [])]
         return {hook.VARIABLE: json.dumps(settings), "PYTHONPATH": os.pathsep.join(paths)}

@@ -2,8 +2,8 @@
 
 ``startup/sitecustomize.py`` imports this package under a private name, because the worker's interpreter may
 not have ProcGuard installed. These modules therefore use only the standard library and relative imports.
-``monitor`` reports collectives and stacks. ``import_log``, ``preload`` and ``standby`` implement warm
-restarts.
+``monitor`` reports collectives and stacks. ``default_store`` and ``store_program`` move torch's store out of
+rank 0. ``import_log``, ``preload`` and ``standby`` implement warm restarts.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from contextlib import suppress
 from typing import Any
 
 VARIABLE = "PROCGUARD_HOOK"
@@ -32,6 +33,11 @@ def install() -> None:
         monitor.Monitor(settings).start()
     except Exception as error:  # noqa: BLE001 - the script must run even if it cannot be monitored
         print(f"procguard-run: hang diagnosis is unavailable in this worker: {error!r}", file=sys.stderr)
+    if settings["store"] and os.environ.get("WORLD_SIZE", "1") != "1":
+        with suppress(KeyError, ValueError):  # a wrapper script removed MASTER_PORT
+            from . import default_store
+
+            default_store.DefaultStore(settings).install()
 
 
 def take_settings() -> dict[str, Any]:

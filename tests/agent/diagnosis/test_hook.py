@@ -19,7 +19,7 @@ print(json.dumps([sitecustomize.MINE, os.environ["PYTHONPATH"], hidden, threadin
 """
 
 
-@pytest.mark.parametrize(("setting", "modes"), [("on", [0o700]), ("off", [])])
+@pytest.mark.parametrize(("setting", "modes"), [("on", [0o700] * 2), ("off", [])])
 def test_hook_is_private_and_invisible_to_the_script(run, tmp_path, setting, modes):
     (tmp_path / "own").mkdir()
     (tmp_path / "own/sitecustomize.py").write_text("MINE = 7")

@@ -1,0 +1,112 @@
+"""Moves torch's default store from rank 0 to the agent, so that it outlives rank 0 as it does under torchrun.
+
+The agent takes the port only when torch is about to serve the store on it. Other programs can therefore use
+``MASTER_PORT`` themselves, and the other ranks and nodes need not know which process serves the store.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import socket
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from . import channel
+
+C10D = "torch.distributed.distributed_c10d"
+STORE_PARAMETERS = (
+    "host_name",
+    "port",
+    "world_size",
+    "is_master",
+    "timeout",
+    "wait_for_workers",
+    "multi_tenant",
+    "master_listen_fd",
+    "use_libuv",
+)
+
+
+class DefaultStore:
+    """A meta path finder that patches ``torch.distributed`` once it is imported."""
+
+    def __init__(self, settings: dict[str, Any]) -> None:
+        self._agent, self._prefix = settings["store"], settings["prefix"]
+        self._port = int(os.environ["MASTER_PORT"])
+        self._is_searching = False
+
+    def install(self) -> None:
+        if C10D in sys.modules:
+            self._patch(sys.modules[C10D])
+        else:
+            sys.meta_path.insert(0, self)
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> Any:
+        if name != C10D or self._is_searching:
+            return None
+        self._is_searching = True
+        try:
+            spec: Any = importlib.util.find_spec(name)
+        finally:
+            self._is_searching = False
+        if spec is not None and getattr(spec.loader, "name", None) == name:  # a loader of this module alone
+            execute = spec.loader.exec_module
+
+            def execute_and_patch(module: Any) -> None:
+                del spec.loader.exec_module
+                execute(module)
+                self._patch(module)
+
+            spec.loader.exec_module = execute_and_patch
+        return spec
+
+    def _patch(self, c10d: Any) -> None:
+        store_class = getattr(sys.modules.get("torch._C._distributed_c10d"), "TCPStore", None)
+        if store_class is None or not hasattr(c10d, "rendezvous"):
+            return
+        initialize, rendezvous = store_class.__init__, c10d.rendezvous
+
+        def initialize_as_client(store: Any, *args: Any, **kwargs: Any) -> None:
+            given = {**dict(zip(STORE_PARAMETERS, args)), **kwargs}  # noqa: B905 - workers may run Python 3.9
+            is_default = given.get("port") == self._port and given.get("master_listen_fd") is None
+            if is_default and given.get("is_master") and given.get("multi_tenant") and self._hand_over(given):
+                args, kwargs = (), {**given, "is_master": False}
+            initialize(store, *args, **kwargs)
+
+        def rendezvous_with_new_keys(*args: Any, **kwargs: Any) -> Iterator[Any]:
+            for store, rank, world_size in rendezvous(*args, **kwargs):
+                count = self._count_use(world_size) if getattr(store, "port", None) == self._port else 0
+                yield c10d.PrefixStore(f"procguard/{count}", store) if count else store, rank, world_size
+
+        store_class.__init__, c10d.rendezvous = initialize_as_client, rendezvous_with_new_keys
+
+    def _hand_over(self, arguments: dict[str, Any]) -> bool:
+        """Ask the agent to serve the store. Returns False if this process has to."""
+        with suppress(OSError), socket.socket(socket.AF_UNIX) as agent:
+            with channel.short_path(self._agent) as address:
+                agent.connect(address)
+            request = {
+                "python": sys.executable,
+                "environment": dict(os.environ),
+                "network": os.readlink("/proc/self/ns/net"),
+                "path": [path for path in sys.path if isinstance(path, str)],
+                "port": self._port,
+                "use_libuv": bool(arguments.get("use_libuv", True)),
+            }
+            channel.send(agent, request)
+            return bool(channel.receive(agent))
+        return False
+
+    def _count_use(self, world_size: int) -> int:
+        """Return how often this worker has called ``init_process_group`` before, in any of its processes.
+
+        The store still holds the keys of those calls, including addresses at which no rank listens anymore.
+        """
+        with suppress(OSError), open(f"{self._prefix}.uses-{world_size}", "ab") as uses:
+            count = uses.tell()
+            uses.write(b".")
+            return count
+        return 0

@@ -1,0 +1,47 @@
+"""Serves the workers' default store. The agent runs this file with the interpreter of rank 0.
+
+Stdin is a socket to the agent, with one JSON value per line. A request opens the store, and null closes it.
+The answer is an error message, or an empty string. The program exits with the agent.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import sys
+from typing import Any
+
+SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
+"""As in ``procguard.system.signals``."""
+
+
+def open_store(request: dict[str, Any]) -> Any:
+    sys.path[:] = request["path"]
+    from torch.distributed import TCPStore
+
+    options = {"is_master": True, "wait_for_workers": False, "use_libuv": request["use_libuv"]}
+    return TCPStore("127.0.0.1", request["port"], **options)
+
+
+def main() -> None:
+    for number in SENT_TO_ALL:
+        signal.signal(number, signal.SIG_IGN)
+    agent = socket.socket(fileno=0)
+    stores: dict[int, Any] = {}
+    for line in agent.makefile():
+        request, problem = json.loads(line), ""
+        try:
+            if request is None:
+                stores.clear()
+            elif request["port"] not in stores:
+                stores[request["port"]] = open_store(request)
+        except Exception as error:  # noqa: BLE001 - rank 0 then serves the store itself
+            problem = repr(error)
+        agent.sendall(f"{json.dumps(problem)}\n".encode())
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,85 @@
+"""What must outlive a worker, as under torchrun: the default store, and the cleanup of its shared memory."""
+
+from __future__ import annotations
+
+import secrets
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.guard.processes import until
+from tests.lighthouse.running import free_ports
+
+SEGMENT = """\
+import os, signal, sys, time
+from multiprocessing import shared_memory
+memory = shared_memory.SharedMemory(sys.argv[1], create=True, size=4096)
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+if os.fork() == 0:  # like a DataLoader worker, it keeps the tracker's pipe open
+    time.sleep(999)
+tracker = sys.modules["multiprocessing.resource_tracker"]._resource_tracker._pid
+while b"resource_tracker" not in open(f"/proc/{tracker}/cmdline", "rb").read():
+    time.sleep(0.01)
+print("created", flush=True)
+if sys.argv[2] == "crash":
+    os.kill(os.getpid(), signal.SIGKILL)
+time.sleep(999)
+"""
+STORE = """\
+import os, time
+import torch, torch.distributed as dist
+rank = int(os.environ["RANK"])
+for _ in range(2):
+    time.sleep(0.3 * rank)  # rank 0 would read the address that rank 1 had in the previous group
+    dist.init_process_group("gloo")
+    store = dist.distributed_c10d._get_default_store()
+    assert store.add(f"uses of rank {rank}", 1) == 1
+    pids = [torch.tensor([0]), torch.tensor([0])]
+    dist.all_gather(pids, torch.tensor([os.getpid()]))
+    dist.destroy_process_group()
+if rank == 1:
+    while os.path.exists(f"/proc/{int(pids[0])}"):
+        time.sleep(0.05)
+    print("the store answers", store.add("uses of rank 0", 0), flush=True)
+    os._exit(os.environ["TORCHELASTIC_RESTART_COUNT"] == "0")
+"""
+
+
+@pytest.fixture
+def segment():
+    path = Path("/dev/shm", f"procguard_test_{secrets.token_hex(8)}")
+    yield path
+    path.unlink(missing_ok=True)
+
+
+def test_each_restart_can_create_the_shared_memory_of_a_killed_worker_again(run, segment):
+    job = run(SEGMENT, "--max-restarts=2", arguments=(segment.name, "crash"))
+    assert job.communicate(timeout=60)[0].count("created") == 3
+    assert not segment.exists()
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_shared_memory_is_removed_when_the_launcher_kills_its_workers_or_is_killed(run, segment, number):
+    job = run(SEGMENT, "--shutdown-timeout=0.2", arguments=(segment.name, "wait"))
+    assert job.stdout.readline() == "created\n"
+    job.send_signal(number)
+    job.communicate(timeout=60)
+    until(lambda: not segment.exists(), "the segment is removed")
+
+
+def test_the_default_store_outlives_rank_0_and_is_empty_for_each_new_group(run):
+    pytest.importorskip("torch")
+    options = "--nproc-per-node=2", "--max-restarts=1", f"--master-port={free_ports()}"
+    job = run(STORE, *options, GLOO_SOCKET_IFNAME="lo")
+    output, errors = job.communicate(timeout=120)
+    assert (job.returncode, output) == (0, "the store answers 1\n" * 2), errors
+
+
+def test_a_program_without_a_store_can_listen_on_the_master_port(run):
+    script = """\
+import os, socket
+if os.environ["RANK"] == "0":
+    socket.create_server(("127.0.0.1", int(os.environ["MASTER_PORT"]))).close()
+"""
+    assert run(script, "--nproc-per-node=2").wait(60) == 0
