@@ -31,6 +31,7 @@ PURE = {
     "agent.diagnosis.root_cause",
     "agent.replicas.core",
     "agent.replicas.layout",
+    "agent.warm.packages",
     "agent.warm.plan",
     "agent.endpoints",
     "agent.environment",

@@ -1,4 +1,4 @@
-"""Records which modules a worker imports, in which order, and with which environment variables."""
+"""Records which modules a worker imports, in which order, and with which environment and search path."""
 
 from __future__ import annotations
 
@@ -12,28 +12,43 @@ STARTUP_MODULES = ("sitecustomize", "usercustomize")
 """These run in each worker, after the fork."""
 GENERATED = "_remote_module_"
 """Prefix of the modules that torch writes to a temporary directory during its own import."""
+SEARCH_PATH = "=sys.path"
+"""Stands for ``sys.path`` among the changed variables. No variable can have this name."""
+SEEDED = "=random.seed"
+"""Set among them once the script may have seeded ``random``, so that an import's draws affect its results."""
+UNUSED_STATE = 0x80000000, 624
+"""The first word and the position of a Mersenne Twister that has just been seeded."""
 
 
 class ImportLog:
     """A meta path finder that only observes."""
 
     def __init__(self) -> None:
-        self.count = 0
         self._initial = dict(os.environ)
         self._seen = self._raw_environment().copy()
+        self._path = sys.path[:]
+        self._random = __import__("random")  # not at the top, because most workers have no import log
+        self._random_state, self._is_seeded = self._random.getstate(), False
         self._changes: list[dict[str, str | None]] = [{}]
         self._names: dict[str, int] = {}
         """The index into ``_changes`` for each module, in import order."""
         sys.meta_path.insert(0, self)
 
-    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
-        if self._raw_environment() != self._seen:
-            self._seen = self._raw_environment().copy()
+    def find_spec(self, name: str, paths: object = None, target: object = None) -> None:
+        if self._notice_seed() or self._raw_environment() != self._seen or sys.path != self._path:
+            self._seen, self._path = self._raw_environment().copy(), sys.path[:]
             current = {os.fsdecode(key): os.fsdecode(value) for key, value in self._seen.items()}
-            self._changes.append(differences(self._initial, current))
+            path = "\0".join(each for each in self._path if isinstance(each, str))
+            self._changes.append({**differences(self._initial, current), SEARCH_PATH: path})
+            if self._is_seeded:
+                self._changes[-1][SEEDED] = "1"
         self._names.pop(name, None)  # an earlier lookup only checked whether the module exists
         self._names[name] = len(self._changes) - 1
-        self.count += 1
+
+    @property
+    def count(self) -> int:
+        """The number of modules that were imported. A search for a missing one does not count."""
+        return sum(name in sys.modules for name in self._names.copy())
 
     def report(self) -> dict[str, Any]:
         """Return the installed modules with their files and environments, and the user's own packages."""
@@ -47,10 +62,28 @@ class ImportLog:
         command = getattr(sys, "orig_argv", [])
         return {"modules": modules, "changes": self._changes[:], "own": sorted(own), "command": command}
 
+    def _notice_seed(self) -> bool:
+        """Return True once, if anything but a package that draws at import has changed the generator."""
+        if self._is_seeded or (state := self._random.getstate()) == self._random_state:
+            return False
+        self._random_state = state
+        self._is_seeded = (state[1][0], state[1][-1]) == UNUSED_STATE or not _is_importing_package()
+        return self._is_seeded
+
     @staticmethod
     def _raw_environment() -> dict[bytes, bytes]:
         """Comparing the undecoded variables is fast enough to do for every import."""
         return getattr(os.environ, "_data", {})
+
+
+def _is_importing_package() -> bool:
+    frame: Any = sys._getframe()
+    while frame is not None:
+        is_import = frame.f_code.co_name == "<module>" and frame.f_globals.get("__name__") != "__main__"
+        if is_import and is_installed(frame.f_code.co_filename):
+            return True
+        frame = frame.f_back
+    return False
 
 
 def differences(before: dict[str, str], after: dict[str, str]) -> dict[str, str | None]:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
 
 _INSTALLED = re.compile(r"/(site|dist)-packages/|/lib(64)?/python3\.\d+t?/|^<frozen ")
+_PACKAGE = re.compile(r".*?/(?:site|dist)-packages/([^/.]+)")
 _PROCGUARD = __file__.rpartition("/agent/hook/")[0] + "/"
 """torch imports ProcGuard's rendezvous plugin, so even an editable install must count as installed."""
 
@@ -12,3 +15,9 @@ _PROCGUARD = __file__.rpartition("/agent/hook/")[0] + "/"
 def is_installed(path: str) -> bool:
     """Whether a file belongs to the standard library, ProcGuard, or a package that is not editable."""
     return path.startswith(_PROCGUARD) or bool(_INSTALLED.search(path))
+
+
+def unlisted_package(path: str, patterns: Iterable[str]) -> str:
+    """Return the installed package that contains a file, unless it matches a pattern such as ``torch*``."""
+    match = _PACKAGE.match(path)
+    return match[1] if match and not any(fnmatchcase(match[1], each) for each in patterns) else ""

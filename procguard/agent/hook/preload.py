@@ -1,7 +1,9 @@
 """Imports modules in the standby, and finds those that are unsafe to share between workers.
 
-A module is unsafe if its import reads a variable that differs between workers, initializes CUDA, leaves a
-thread or an open file behind, or imports the user's code. So is every module that imports an unsafe one.
+The plan contains only packages that are listed as safe. As a second check, a module is unsafe if its import
+reads a variable that differs between workers, initializes CUDA, leaves a thread, an open file or a temporary
+file behind, has other ``side_effects``, or imports the user's code or an unlisted package. So is every
+module that imports an unsafe one.
 An import cannot be undone, so the agent replaces a standby that found any with one that skips them.
 """
 
@@ -14,13 +16,19 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import takewhile
 from typing import Any
 
-from .import_log import differences, file_of, is_user_code
+from .import_log import SEARCH_PATH, SEEDED, differences, file_of, is_user_code
+from .locations import unlisted_package
+from .side_effects import SideEffects, importable
 
 FORK_SAFE_THREADS = ("jemalloc_bg_thd",)
 CUDA_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
 """Makes ``torch.cuda.is_available()`` answer without initializing the driver."""
+CODE_GENERATOR = "torch.distributed.nn.jit.instantiator"
+"""In older versions of torch, it creates a directory for generated modules, which workers can share."""
+STANDARD_LIBRARY = getattr(sys, "stdlib_module_names", ())
 
 
 class Preloader:
@@ -35,6 +43,16 @@ class Preloader:
         self.versions: dict[str, tuple[int, int] | None] = {}
         self.generators: list[Any] = []
         """``random.Random`` objects that imports seeded from the operating system."""
+        self.directories: list[str] = []
+        """Temporary directories that each worker must find, although an earlier one may have removed them."""
+        self._temporary: dict[str, str] = {}
+        """The module that created each other temporary file or directory."""
+        self._packages: list[str] = []
+        self._searched_paths: set[str] = set()
+        self._searched_names: set[str] = set()
+        self._found: set[str] = set()
+        self._changed = ""
+        self._unchecked: list[str] = []
         self._stack: list[str] = []
         self._importers: dict[str, set[str]] = {}
         self._unsafe: dict[str, str] = {}
@@ -42,11 +60,12 @@ class Preloader:
         self._creators = dict.fromkeys(_resources(), "")
         self._copier: tuple[int, int] | None = None
         """The frame and instruction that last listed the environment, as ``dict(os.environ)`` does."""
-        self._is_active = False
+        self._is_active = self._may_draw = False
 
     def load(self, plan: dict[str, Any]) -> dict[str, str]:
         """Import the planned modules. Returns the unsafe ones, each with a reason."""
-        self._own = set(plan["own"])
+        self._changed = self.changed_module()  # since the previous plan
+        self._own, self._packages = set(plan["own"]), plan["packages"]
         with self._observing():
             for name, _, index in plan["modules"]:
                 if name not in sys.modules:
@@ -58,12 +77,33 @@ class Preloader:
             for name in self.readers.get(key, ()):
                 self._unsafe.setdefault(name, f"{name} reads {key} at import")
         self._check_resources()
+        for path, name in self._temporary.items():
+            if os.path.lexists(path):
+                self._unsafe.setdefault(name, f"{name} creates a temporary file or directory at import")
+        self._found = self._importable()
         for file in set(map(file_of, list(sys.modules))) - {""} - self.versions.keys():
             self.versions[file] = version_of(file)
         return self._with_importers()
 
+    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
+        """Record searches for top-level modules, including those for optional packages."""
+        if path is None:
+            self._searched_names.add(name)
+
+    def changed_module(self) -> str:
+        """Return a file for which a search during the imports would now have a different result, if any."""
+        return self._changed or min(self._found ^ self._importable(), default="")
+
+    def _importable(self) -> set[str]:
+        return importable(self._searched_paths, self._searched_names)
+
     def _import(self, name: str, changes: dict[str, str | None]) -> None:
-        """Import a module with the variables that the script had set when it imported it."""
+        """Import a module with the variables and the search path that the script had when it imported it."""
+        changes, own_path = dict(changes), sys.path[:]
+        given, self._may_draw = changes.pop(SEARCH_PATH, None), not changes.pop(SEEDED, None)
+        path = list(dict.fromkeys([*(given.split("\0") if given else ()), *own_path]))
+        sys.path[:] = path
+        self._searched_paths.update(path)
         set_environment({**self.environment, **self.changes, **changes, CUDA_CHECK: "1"})
         before = dict(os.environ)
         try:
@@ -71,6 +111,12 @@ class Preloader:
         except BaseException as error:  # noqa: BLE001 - an import can raise anything, including SystemExit
             self._unsafe.setdefault(name, f"{name} cannot be imported in the standby ({error!r})")
         self.changes.update(differences(before, dict(os.environ)))
+        prepended = list(takewhile(lambda each: each not in path, sys.path))
+        sys.path[:] = [
+            *prepended,
+            *own_path,
+            *(each for each in sys.path[len(prepended) :] if each not in path),
+        ]
 
     def _with_importers(self) -> dict[str, str]:
         unsafe, pending = dict(self._unsafe), list(self._unsafe)
@@ -87,6 +133,15 @@ class Preloader:
     def _note_import(self, name: str) -> None:
         if self._stack:
             self._importers.setdefault(name, set()).add(self._stack[-1])
+
+    def _note_side_effects(self) -> None:
+        """Any of the current package's modules that were loaded since the last check may be the cause."""
+        loaded, self._unchecked = self._unchecked, []
+        if (effect := self._side_effects.take(may_draw=self._may_draw)) and self._stack:
+            package = self._stack[-1].partition(".")[0]
+            for name in (*loaded, self._stack[-1]):
+                if name.partition(".")[0] == package:
+                    self._unsafe.setdefault(name, f"{package} {effect} at import")
 
     def _note_resources(self) -> None:
         current = self._stack[-1] if self._stack else ""
@@ -108,13 +163,21 @@ class Preloader:
     @contextmanager
     def _observing(self) -> Iterator[None]:
         import random
+        import tempfile
 
+        self._side_effects = SideEffects()
         with ExitStack() as self._patches:
+            sys.meta_path.insert(0, self)
+            self._patches.callback(sys.meta_path.remove, self)
+            self._patch(tempfile, "mkdtemp", self._make_temporary)
+            self._patch(tempfile, "_mkstemp_inner", self._make_temporary)
             self._patch(sys.modules["importlib._bootstrap"], "_find_and_load", self._find_and_load)
             self._patch(builtins, "__import__", self._import_statement)
             self._patch(type(os.environ), "__getitem__", self._read_variable)
             self._patch(type(os.environ), "keys", self._list_variables)
             self._patch(random.Random, "seed", self._seed)
+            self._patch(random, "seed", self._seed_globally)
+            self._patch(random, "setstate", self._seed_globally)
             self._block_cuda()
             self._is_active = True
             try:
@@ -141,12 +204,23 @@ class Preloader:
             return original(name, *args)
         self._importers.setdefault(name.rpartition(".")[0], set()).add(name)
         self._note_resources()
+        # Side effects are slow to check, so that happens only when an import enters or leaves a package.
+        package, importer = name.partition(".")[0], self._stack[-1] if self._stack else ""
+        is_entry = not importer or package not in (importer.partition(".")[0], *STANDARD_LIBRARY)
+        if is_entry:
+            self._note_side_effects()
         self._stack.append(name)
         try:
             return original(name, *args)
         finally:
             if name in self._own or is_user_code(name):
                 self._reject_current("is your own code, but an installed package imports it")
+            elif importer and (unlisted := unlisted_package(file_of(name), self._packages)):
+                reason = f"{importer} imports {unlisted}, which is not known to be safe"
+                self._unsafe.setdefault(name, reason)
+            self._unchecked.append(name)
+            if is_entry:
+                self._note_side_effects()
             if name == "torch.cuda":
                 self._block_cuda()
             self._note_resources()
@@ -184,6 +258,18 @@ class Preloader:
         if self._stack and not is_copy and isinstance(key, (str, bytes)):
             self.readers.setdefault(os.fsdecode(key), []).append(self._stack[-1])
         return original(environ, key)
+
+    def _make_temporary(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        made = original(*args, **kwargs)
+        if self._stack and self._stack[-1] == CODE_GENERATOR:
+            self.directories.append(made)
+        elif self._stack:
+            self._temporary[made[1] if isinstance(made, tuple) else made] = self._stack[-1]
+        return made
+
+    def _seed_globally(self, original: Any, *args: Any, **kwargs: Any) -> Any:
+        self._reject_current("seeds the global generator of random at import")
+        return original(*args, **kwargs)
 
     def _seed(self, original: Any, generator: Any, a: Any = None, *args: Any, **kwargs: Any) -> Any:
         self.generators = [each for each in self.generators if each is not generator]

@@ -75,6 +75,8 @@ class Standby:
         for file, version in self._preloader.versions.items():
             if version_of(file) != version:
                 return f"{file} changed on disk"
+        if file := self._preloader.changed_module():
+            return f"{file} was added or removed"
         return "an imported package initialized CUDA" if _is_cuda_initialized() else ""
 
     def _fork(self) -> bool:
@@ -103,6 +105,8 @@ class Standby:
             os.dup2(fd, target)
             os.close(fd)
         _reopen_streams()
+        for directory in self._preloader.directories:
+            os.makedirs(directory, 0o700, exist_ok=True)
         sys.argv[1:] = request["command"][len(request["command"]) - len(sys.argv) + 1 :]
         self._reseed()
 

@@ -7,6 +7,8 @@ from itertools import pairwise
 from typing import Any
 
 from procguard.agent.environment import ERROR_FILE
+from procguard.agent.hook.locations import unlisted_package
+from procguard.agent.warm.packages import SAFE_PACKAGES
 from procguard.wire.guard_messages import START_VARIABLE
 
 PER_ATTEMPT = ("MASTER_PORT", "TORCHELASTIC_RESTART_COUNT", ERROR_FILE, START_VARIABLE)
@@ -20,11 +22,15 @@ class Plan:
 
     Args:
         command: The workers' command. The package that it runs with ``-m`` counts as the user's code.
+        packages: Patterns for the packages to preload in addition to the standard library and the safe ones.
     """
 
-    def __init__(self, command: Sequence[str]) -> None:
+    def __init__(self, command: Sequence[str], packages: Sequence[str] = ()) -> None:
         self.unsafe: dict[str, str] = {}
         """Modules that each worker must import itself, with the reason."""
+        self.unlisted: dict[str, None] = {}
+        """The installed packages that the workers import, but that are not known to be safe."""
+        self._packages = [*SAFE_PACKAGES, *packages]
         self._modules: dict[str, tuple[str, Changes]] = {}
         self._own: set[str] = set()
         self._volatile = set(PER_ATTEMPT)
@@ -40,7 +46,12 @@ class Plan:
         for report in reports:
             self._own.update(report["own"])
             for name, file, index in report["modules"]:
-                self._modules.setdefault(name, (file, report["changes"][index]))
+                if name in self._modules:
+                    continue
+                if package := unlisted_package(file, self._packages):
+                    self.unlisted[package] = None
+                else:
+                    self._modules[name] = file, report["changes"][index]
         self._volatile |= _differing([set(environment.items()) for environment in environments])
         self._volatile |= _differing(
             [{item for changes in report["changes"] for item in changes.items()} for report in reports]
@@ -61,6 +72,7 @@ class Plan:
         return {
             "modules": modules,
             "changes": changes,
+            "packages": self._packages,
             "own": sorted(self._own),
             "volatile": sorted(self._volatile),
         }

@@ -28,6 +28,8 @@ from procguard.system.fork_lock import fork_lock
 _log = logging.getLogger(__name__)
 
 POLL_S = 1.0
+POLLS_MAX = 60
+"""Workers that never stop importing are asked for their imports after this many polls."""
 ANSWER_TIMEOUT_S = 2.0
 IMPORT_TIMEOUT_S = 1800.0
 FORK_TIMEOUT_S = 10.0
@@ -111,10 +113,13 @@ class Standby:
 
     Args:
         record: Writes an event, given its name and fields.
+        packages: Patterns for the packages to preload in addition to those that are known to be safe.
     """
 
-    def __init__(self, worker_hook: WorkerHook, record: Callable[..., None]) -> None:
-        self._hook, self._record = worker_hook, record
+    def __init__(
+        self, worker_hook: WorkerHook, record: Callable[..., None], packages: Sequence[str] = ()
+    ) -> None:
+        self._hook, self._record, self._packages = worker_hook, record, packages
         self._starts: Sequence[WorkerStart] = ()
         self._plan: Plan | None = None
         self._process: StandbyProcess | None = None
@@ -179,11 +184,13 @@ class Standby:
 
     def _run(self) -> None:
         previous = learned = None
+        polls = 0
         while not self._closed.wait(POLL_S):
             starts = self._starts
             counts = self._ask_all(starts, "import count")
-            if counts and counts == previous and counts != learned:  # the imports have paused
-                learned = counts
+            polls = polls + 1 if counts and counts != learned else 0
+            if polls and (counts == previous or polls >= POLLS_MAX):  # the imports have paused
+                learned, polls = counts, 0
                 self._learn(starts)
             previous = counts
             if (process := self._process) and process.has_exited:
@@ -218,8 +225,16 @@ class Standby:
         ):
             self._problem = f"the workers run {commands[0][0]} rather than Python itself"
             return
-        self._plan = self._plan or Plan(commands[0])
+        self._is_stale |= self._plan is None
+        self._plan = self._plan or Plan(commands[0], self._packages)
+        known = len(self._plan.unlisted)
         self._is_stale |= self._plan.add(reports, [start.environment for start in starts])
+        if unlisted := list(self._plan.unlisted)[known:]:
+            _log.warning(
+                "--warm-restart: these packages are not known to be safe, and will be imported at every "
+                "restart: %s",
+                ",".join(unlisted),
+            )
 
     def _preload(self, plan: Plan, start: WorkerStart) -> None:
         self._record("standby importing")

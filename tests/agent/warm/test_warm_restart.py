@@ -50,12 +50,12 @@ sys.exit(7)
 
 @pytest.fixture
 def job(run, tmp_path):
-    (tmp_path / "site-packages/torch").mkdir(parents=True)
+    (tmp_path / "lib/python3.11/torch").mkdir(parents=True)
     for name, text in PACKAGES.items():
-        (tmp_path / f"site-packages/{name}.py").write_text(f"import os; PID = os.getpid()\n{text}")
+        (tmp_path / f"lib/python3.11/{name}.py").write_text(f"import os; PID = os.getpid()\n{text}")
     (tmp_path / "mine.py").write_text("VERSION = 1")
     options = ("--warm-restart", "--nproc-per-node=2", "--max-restarts=3", "--log-dir=logs")
-    path = f"{tmp_path}/site-packages:{tmp_path}:{REPOSITORY}"
+    path = f"{tmp_path}/lib/python3.11:{tmp_path}:{REPOSITORY}"
     return run(SCRIPT, *options, arguments=("${local_rank}",), PYTHONPATH=path)
 
 
@@ -96,7 +96,7 @@ def test_warm_workers_equal_cold_ones_and_an_unusable_standby_starts_cold(job, t
         f"cuda-{state['pid']}" for state in cold + warm
     }
 
-    with (tmp_path / "site-packages/plain.py").open("a") as file:
+    with (tmp_path / "lib/python3.11/plain.py").open("a") as file:
         file.write("\n# upgraded")
     os.kill(warm[0]["pid"], signal.SIGKILL)
     upgraded = states(tmp_path, 2)
@@ -123,6 +123,66 @@ def test_killed_agent_takes_the_standby_and_warm_workers_with_it(job, tmp_path):
     job.kill()
     pids = [pid, *(state[key] for state in warm for key in ("pid", "child"))]
     until(lambda: all(map(is_gone, pids)), "all processes exit")
+
+
+SIDE_EFFECTS = {
+    "early_drawer": "import random; ID = random.random(); import colorsys",
+    "seeder": "import random; random.seed(7)",
+    "late_drawer": "import random; ID = random.random()",
+    "locker": "import multiprocessing; LOCK = multiprocessing.Lock()",
+    "scratch": "import tempfile; DIRECTORY = tempfile.TemporaryDirectory()",
+    "chatty": "import logging; logging.info('imported')",
+    "unlisted": "",
+    "host": "import unlisted",
+    "optional": "import importlib.util as u; FOUND = [bool(u.find_spec(n)) for n in ('near', 'late')]",
+    "numpy": "",
+}
+OBSERVER = f"""\
+import json, logging, os, random, sys, time
+logging.basicConfig(filename="train.log", level=logging.INFO)
+import {", ".join(SIDE_EFFECTS)}
+state = dict(
+    pid=os.getpid(), own=scratch.DIRECTORY.name, split=random.random(), found=optional.FOUND, path=sys.path,
+    preloaded=[name for name, m in sys.modules.items() if vars(m).get("PID", 0) not in (0, os.getpid())],
+    is_unlocked=locker.LOCK.acquire(False),
+)
+logging.info("trained")
+with open(f"{{os.getpid()}}.partial", "w") as file:
+    json.dump(state, file)
+os.rename(file.name, "state-{{TORCHELASTIC_RESTART_COUNT}}-{{RANK}}".format(**os.environ))
+while True:  # as Accelerate does in every step
+    try:
+        import missing_kernels
+    except ImportError:
+        time.sleep(0.05)
+"""
+
+
+@pytest.mark.parametrize("is_listed", [False])
+def test_imports_with_side_effects_run_in_each_worker(run, tmp_path, is_listed):
+    (tmp_path / "site-packages").mkdir()
+    for name, text in SIDE_EFFECTS.items():
+        (tmp_path / f"site-packages/{name}.py").write_text(f"import os; PID = os.getpid()\n{text}")
+    (tmp_path / "near.py").touch()
+    option = f"--preload={','.join(SIDE_EFFECTS.keys() - {'unlisted'})}" if is_listed else "--warm-restart"
+    options = (option, "--nproc-per-node=2", "--max-restarts=2", "--log-dir=logs")
+    job = run(OBSERVER, *options, PYTHONPATH=f"{tmp_path}/site-packages:{REPOSITORY}")
+    cold = states(tmp_path, 0)
+    standby(tmp_path)
+    os.kill(cold[0]["pid"], signal.SIGKILL)
+    warm = states(tmp_path, 1)
+    for state in warm:
+        assert state["preloaded"] == ["early_drawer", "optional"] * is_listed + ["numpy"]
+        for key in ("split", "found", "path", "is_unlocked"):
+            assert state[key] == cold[0][key]
+    assert len({state["own"] for state in cold + warm}) == 4
+    assert (tmp_path / "train.log").read_text().count("trained") == 4
+
+    (tmp_path / "late.py").touch()
+    os.kill(warm[0]["pid"], signal.SIGKILL)
+    assert states(tmp_path, 2)[0]["found"] == [True, True]
+    job.terminate()
+    assert "unlisted" in job.communicate()[1]
 
 
 def test_plan_skips_the_main_package_and_finds_variables_that_differ():

@@ -1,0 +1,75 @@
+"""Detects process-wide state that an import has changed, and that forked workers would share or lose."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from typing import Any
+
+
+class SideEffects:
+    """Compares the process with its state at the previous call."""
+
+    def __init__(self) -> None:
+        self._generators, self._logging, self._mappings = _generator_states(), _root_logger(), _mappings()
+
+    def take(self, *, may_draw: bool) -> str:
+        """Describe what has changed since the last call, or return an empty string.
+
+        Args:
+            may_draw: Ignore the generator of ``random``. Common libraries draw identifiers from it at import.
+        """
+        generators, logging, mappings = self._generators, self._logging, self._mappings
+        self._generators, self._logging, self._mappings = _generator_states(), _root_logger(), _mappings()
+        for name, state in generators.items():
+            if self._generators.get(name, state) != state and not (may_draw and name == "random"):
+                return f"seeds or uses the global generator of {name}"
+        if self._logging != logging:
+            return "configures the root logger"
+        return "creates a lock or memory that processes share" if self._mappings - mappings else ""
+
+
+def _loaded(name: str) -> Any:
+    """Return a module if its import has finished."""
+    module = sys.modules.get(name)
+    return None if getattr(getattr(module, "__spec__", None), "_initializing", False) else module
+
+
+def _generator_states() -> dict[str, object]:
+    states = {}
+    if random := _loaded("random"):
+        states["random"] = random.getstate()
+    if numpy_random := _loaded("numpy.random"):
+        _, keys, *position = numpy_random.get_state()
+        states["NumPy"] = keys.tobytes(), position
+    if generator := getattr(_loaded("torch"), "default_generator", None):
+        states["PyTorch"] = generator.get_state().tolist()
+    return states
+
+
+def _root_logger() -> object:
+    """Return the root logger's configuration, or None if it has the default one."""
+    logging = _loaded("logging")
+    if logging is None or (logging.root.level, logging.root.handlers) == (logging.WARNING, []):
+        return None
+    return logging.root.level, logging.root.handlers[:]
+
+
+def _mappings() -> set[bytes]:
+    """Return the writable shared mappings, which include the semaphores of ``multiprocessing``."""
+    with open("/proc/self/maps", "rb") as file:
+        content = file.read()
+    return {line for line in content.splitlines() if b" rw-s " in line} if b" rw-s " in content else set()
+
+
+def importable(paths: set[str], names: set[str]) -> set[str]:
+    """Return the files and directories in ``paths`` that an import of one of these names would consider."""
+    found = set()
+    for path in paths:
+        with suppress(OSError):
+            for entry in os.listdir(path or "."):
+                name, dot, _ = entry.partition(".")
+                if name in names and (not dot or entry.endswith((".py", ".pyc", ".so"))):
+                    found.add(os.path.join(path, entry))
+    return found
