@@ -1,6 +1,7 @@
 """Reports this process's progress to its supervisors: the lighthouse, the guard and ``procguard-run``.
 
-Every public progress call goes through ``Supervisors``.
+Every public progress call goes through ``Supervisors`` and resets every timer that is running. A timer only
+starts with a call that was made for its supervisor, because the program may call the others less often.
 """
 
 from __future__ import annotations
@@ -41,7 +42,9 @@ def report_progress(step: int | None = None) -> None:
     Raises:
         ConfigError: ``PROCGUARD_GUARD`` or ``PROCGUARD_WORKER_ID`` is invalid.
     """
-    _supervisors(os.getpid()).report(step)
+    supervisors = _supervisors(os.getpid())
+    # A guard that started procguard-run must not expect heartbeats while that restarts its workers.
+    supervisors.report(step, starts_agent=True, starts_guard=not supervisors.agent.is_present)
 
 
 def pause_progress(why: str = "") -> AbstractContextManager[None]:
@@ -50,8 +53,8 @@ def pause_progress(why: str = "") -> AbstractContextManager[None]:
 
 
 def report_step(step: int) -> None:
-    """Equivalent to ``report_progress(step)``."""
-    report_progress(step)
+    """Like ``report_progress(step)``, but does not start the guard's ``heartbeat_timeout``."""
+    _supervisors(os.getpid()).report(step, starts_agent=True)
 
 
 def pause_steps() -> AbstractContextManager[None]:
@@ -60,9 +63,12 @@ def pause_steps() -> AbstractContextManager[None]:
 
 
 def beat() -> bool:
-    """Like ``report_progress()``, but returns whether a guard is configured."""
+    """Like ``report_progress()``, but does not start ``procguard-run --progress-timeout``.
+
+    Returns whether a guard is configured.
+    """
     has_guard: bool = _heartbeat().keep_alive(may_begin=True)
-    report_progress()
+    _supervisors(os.getpid()).report(None)
     return has_guard
 
 
@@ -84,19 +90,30 @@ class Supervisors:
         except ConfigError:  # raised again by the first heartbeat, if the program sends any
             self._has_guard = True
         self._pauses: set[object] = set()
+        """Their holders. This object holds one from the last Manager's shutdown to the next step."""
+        self.is_idle = False
+        """No Manager is left, and nothing has been reported since."""
         self._thread: threading.Thread | None = None
 
-    def report(self, step: int | None, only: ManagerProgress | None = None) -> None:
+    def report(
+        self,
+        step: int | None,
+        only: ManagerProgress | None = None,
+        *,
+        starts_agent: bool = False,
+        starts_guard: bool = False,
+    ) -> None:
         for manager in self._managers(only):
             manager.phases.progressed()
-        self.set_paused(self, False)
+        self.is_idle = False
+        if starts_agent:
+            self.set_paused(self, False)
         if step is None:
-            self.agent.progress()
+            self.agent.progress(may_begin=starts_agent)
         else:
             self.agent.step(step)
         if self._has_guard:
-            # A guard that started procguard-run must not expect heartbeats while that restarts its workers.
-            _heartbeat().keep_alive(may_begin=not self.agent.is_present)
+            _heartbeat().keep_alive(may_begin=starts_guard)
 
     @contextmanager
     def pause(self, why: str, only: ManagerProgress | None = None) -> Iterator[None]:
@@ -138,7 +155,8 @@ class Supervisors:
     def tick(self) -> None:
         """Send the guard a heartbeat if the program has progressed, paused or is waiting for peers."""
         has_progressed, self.has_progressed = self.has_progressed, False
-        if has_progressed or self._pauses or any(each.phase is Phase.COLLECTIVE for each in self._managers()):
+        is_paused = bool(self._pauses if self.is_idle else self._pauses - {self})
+        if has_progressed or is_paused or any(each.phase is Phase.COLLECTIVE for each in self._managers()):
             _heartbeat().keep_alive(may_begin=False)
 
 
@@ -173,7 +191,8 @@ class ManagerProgress:
 
     def close(self) -> None:
         """After the last Manager, expect no progress until the next report."""
-        self._supervisors.set_paused(self._supervisors, self._supervisors.managers == {self._key})
+        self._supervisors.is_idle = self._supervisors.managers == {self._key}
+        self._supervisors.set_paused(self._supervisors, self._supervisors.is_idle)
         self._supervisors.remove(self._key)
 
 

@@ -31,7 +31,8 @@ class StepReports:
         self.is_present = bool(self._path)
         self._clock = clock
         self._pipe: int | None = None
-        self._told_at = self._progress_at = -inf
+        self._told_at = -inf
+        self._progress_at = {False: -inf, True: -inf}
         self.is_paused = False
 
     def step(self, number: int) -> None:
@@ -40,11 +41,16 @@ class StepReports:
             self._told_at = now
             self._tell(b'"step":%d' % number)
 
-    def progress(self) -> None:
-        """Report progress within a step. Older agents read the line as a repeat of the pause state."""
-        if self._path and (now := self._clock()) - self._progress_at >= INTERVAL_S:
-            self._progress_at = now
-            self._tell(b'"progress":1,"paused":%d' % self.is_paused)
+    def progress(self, *, may_begin: bool = True) -> None:
+        """Report progress within a step.
+
+        Args:
+            may_begin: start the agent's timer if it is not running. Otherwise this only repeats the pause
+                state, which resets the timer.
+        """
+        if self._path and (now := self._clock()) - self._progress_at[may_begin] >= INTERVAL_S:
+            self._progress_at[may_begin] = now
+            self._tell(b'%s"paused":%d' % (b'"progress":1,' if may_begin else b"", self.is_paused))
 
     def pause(self, is_paused: bool) -> None:
         """From now on there are no steps, for a good reason; or there are again."""

@@ -11,6 +11,8 @@ import threading
 import pytest
 
 from procguard.adapters import ZMQCommunicationAdapter
+from procguard.agent.watch.step_watch import StepWatch
+from procguard.agent.watch.steps import StepReport, parse
 from procguard.client import Heart, beat, pause_progress, pause_steps, progress, report_progress, report_step
 from procguard.client.worker import heartbeat
 from procguard.wire.messages import Phase
@@ -89,13 +91,39 @@ def test_a_report_reaches_the_lighthouse_and_the_agent(agent, report):
     assert stage.membership.status["progress"] == 1
     (line,) = agent()
     assert line["pid"] == os.getpid()
-    assert line.get("step") == 7 if report is REPORTS["report_step"] else line["progress"]
+    assert line.get("step") == (7 if report is REPORTS["report_step"] else None)
 
 
-@each_report
-def test_a_report_reaches_the_guard(guard, report):
-    report(Stage().replica)
-    assert eventually(lambda: guard.heard == ["a"])
+@pytest.mark.parametrize("name", REPORTS)
+def test_every_report_resets_the_agents_timer_and_only_some_start_it(agent, name):
+    now = [0.0]
+    watch = StepWatch(60.0, 0, lambda: now[0])
+
+    def after(seconds):
+        now[0] += seconds
+        return watch.look() and watch.look()
+
+    REPORTS[name](Stage().replica)
+    (report,) = [parse(json.dumps(line).encode()) for line in agent()]
+    watch.hear(report)
+    assert bool(after(61.0).not_restarting) is (name in ("beat", "Manager"))
+    watch.hear(StepReport(report.pid, 1 if report.step is None else report.step - 1, False))
+    now[0] += 40.0
+    watch.hear(report._replace(step=report.step and report.step + 1))
+    assert after(40.0) is None
+    assert not after(21.0).not_restarting
+
+
+@pytest.mark.parametrize("name", REPORTS)
+def test_every_report_resets_the_guards_timer_and_only_some_start_it(guard, beats, name):
+    manager = Stage().replica
+    REPORTS[name](manager)
+    assert bool(beats) is (name in ("report_progress", "beat"))
+    beat()
+    assert eventually(lambda: guard.heard[:1] == ["a"])
+    beats.clear()
+    REPORTS[name](manager)
+    assert beats
 
 
 @each_pause
@@ -186,13 +214,28 @@ def test_a_managers_own_calls_leave_other_managers_alone():
 def test_after_shutdown_detection_is_paused_until_the_next_report(agent):
     Stage().replica.shutdown()
     assert [line["paused"] for line in agent()] == [1]
+    beat()
+    assert [line["paused"] for line in agent()] == [1]
     report_progress(3)
     assert [(line.get("paused"), line.get("step")) for line in agent()] == [(0, None), (None, 3)]
 
 
-def test_beat_starts_the_progress_timeout_of_procguard_run(tmp_path):
+def test_after_shutdown_a_beat_resumes_the_guards_hang_detection(beats):
+    beat()
+    Stage().replica.shutdown()
+    tick()
+    beats.clear()
+    tick()
+    assert len(beats) == 1
+    beat()
+    beats.clear()
+    tick()
+    assert beats == []
+
+
+def test_report_progress_starts_the_progress_timeout_of_procguard_run(tmp_path):
     (tmp_path / "train.py").write_text(
-        "import time\nfrom procguard.client import beat\nbeat()\ntime.sleep(100)"
+        "import time\nfrom procguard.client import report_progress\nreport_progress()\ntime.sleep(100)"
     )
     ran = subprocess.run(
         [sys.executable, "-m", "procguard.agent", "--progress-timeout=0.5", "train.py"],
