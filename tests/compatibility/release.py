@@ -18,7 +18,7 @@ RECORDS = HERE / "releases"
 RELEASES = sorted(path.name for path in RECORDS.iterdir())
 LEGACY = "b3093b4"
 """The only release without wire compatibility."""
-PREVIOUS = "25e89d7"
+OLDER, PREVIOUS = "25e89d7", "cbe6172f"
 
 
 def unpack(release: str, directory: Path) -> Path:

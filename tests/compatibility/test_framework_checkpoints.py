@@ -1,4 +1,4 @@
-"""Lightning and Transformers checkpoints written by release 25e89d7 resume in the middle of an epoch."""
+"""Lightning and Transformers checkpoints written by earlier releases resume in the middle of an epoch."""
 
 from __future__ import annotations
 
@@ -6,17 +6,18 @@ import json
 
 import pytest
 
-from tests.compatibility.release import HERE
+from tests.compatibility.release import HERE, OLDER, PREVIOUS
 
 
 @pytest.mark.filterwarnings("ignore")  # raised by the frameworks
-def test_checkpoints_resume(start, lighthouse, tmp_path, monkeypatch):
+@pytest.mark.parametrize("release", [pytest.param(OLDER, marks=pytest.mark.chaos), PREVIOUS])
+def test_checkpoints_resume(release, start, lighthouse, tmp_path, monkeypatch):
     for name in ("lightning", "transformers"):
         pytest.importorskip(name)
     from tests.compatibility import framework_trainer
 
     lighthouse("current")
-    start("25e89d7", HERE / "framework_trainer.py", 3).finish()
+    start(release, HERE / "framework_trainer.py", 3).finish()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PROCGUARD_JOB_ID", "restored after the test")
     framework_trainer.main(7)

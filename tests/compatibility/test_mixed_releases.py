@@ -8,11 +8,17 @@ import shutil
 
 import pytest
 
-from tests.compatibility.release import HERE, LEGACY, PREVIOUS, REPOSITORY
+from tests.compatibility.release import HERE, LEGACY, OLDER, PREVIOUS, REPOSITORY
 from tests.guard.processes import until
 from tests.lighthouse.running import free_ports
 
 TRAINER = HERE / "trainer.py"
+PAIRS = [
+    (PREVIOUS, "current"),
+    ("current", PREVIOUS),
+    pytest.param(OLDER, "current", marks=pytest.mark.chaos),
+    pytest.param("current", OLDER, marks=pytest.mark.chaos),
+]
 GUARD = """
 import sys, time
 from procguard.adapters import ZMQCommunicationAdapter
@@ -39,7 +45,7 @@ def commits(trainer):
     ]
 
 
-@pytest.mark.parametrize(("before", "after"), [(PREVIOUS, "current"), ("current", PREVIOUS)])
+@pytest.mark.parametrize(("before", "after"), PAIRS)
 def test_replacing_the_lighthouse_loses_no_step(before, after, start, lighthouse, tmp_path):
     port = free_ports()
     first = lighthouse(before, port=port)
@@ -70,9 +76,9 @@ def start_guard_and_worker(start, guard_release, worker_release):
     return guard, start(worker_release, "-c", WORKER, port)
 
 
-@pytest.mark.parametrize("releases", [(PREVIOUS, "current"), ("current", PREVIOUS)], ids="-".join)
-def test_guard_and_worker_exchange_heartbeats_and_commands(releases, start):
-    guard, worker = start_guard_and_worker(start, *releases)
+@pytest.mark.parametrize(("guard_release", "worker_release"), PAIRS)
+def test_guard_and_worker_exchange_heartbeats_and_commands(guard_release, worker_release, start):
+    guard, worker = start_guard_and_worker(start, guard_release, worker_release)
     guard.expect("ok=True, result=42")
     guard.expect("(?s)(heartbeat from w.*){2}")
     assert "mismatch" not in guard.output + worker.output

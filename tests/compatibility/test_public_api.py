@@ -18,6 +18,7 @@ SNAPSHOTS = {release: json.loads((RECORDS / release / "api.json").read_text()) f
 FRAMEWORKS = {
     "torch": "torch",
     "torchelastic": "torch",
+    "accelerate": "accelerate",
     "lightning": "lightning",
     "transformers": "transformers",
 }

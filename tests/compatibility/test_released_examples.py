@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.compatibility.release import LEGACY, PREVIOUS, RELEASES
+from tests.compatibility.release import LEGACY, OLDER, PREVIOUS, RELEASES
 
 DIGITS = "train_digits.py --steps=5", "numpy", "done at step 5"
 DDP = (
@@ -12,15 +12,16 @@ DDP = (
     "torch",
     "done at step 5",
 )
-SLOW = [
-    (LEGACY, *DDP),
-    (PREVIOUS, *DDP),
-    (PREVIOUS, *DIGITS),
-    (PREVIOUS, "slurm/train.py --steps=5", "numpy", "ends after step 5, 0 lost"),
-    (PREVIOUS, "train_with_dataloader.py --steps=5", "torch", "done at step 5"),
-    (PREVIOUS, "train_with_lightning.py --steps=5", "lightning", "max_steps=5"),
-    (PREVIOUS, "train_with_transformers.py --epochs=1", "transformers", "train_loss"),
+EXAMPLES = [
+    DDP,
+    DIGITS,
+    ("slurm/train.py --steps=5", "numpy", "ends after step 5, 0 lost"),
+    ("train_with_dataloader.py --steps=5", "torch", "done at step 5"),
+    ("train_with_lightning.py --steps=5", "lightning", "max_steps=5"),
+    ("train_with_transformers.py --epochs=1", "transformers", "train_loss"),
 ]
+SLOW = [(LEGACY, *DDP), *((release, *example) for release in (OLDER, PREVIOUS) for example in EXAMPLES)]
+SLOW.append((PREVIOUS, "train_with_accelerate.py --epochs=1", "accelerate", "epoch 0: loss"))
 
 
 @pytest.mark.filterwarnings("ignore")  # raised by the frameworks on import
