@@ -277,6 +277,13 @@ class TrainerSettings:
     restart_count: int | None = _variable("TORCHELASTIC_RESTART_COUNT", integer_parser(0))
 
     on_nonfinite: OnNonfinite | None = _variable("PROCGUARD_ON_NONFINITE", parse_on_nonfinite)
+    launch_id: str | None = _variable("PROCGUARD_LAUNCH_ID", parse_name)
+    departure_file: Path | None = _variable("PROCGUARD_DEPARTURE_FILE", parse_path)
+
+    @property
+    def group(self) -> str:
+        """The launcher's name for this replica group, or an empty string."""
+        return self.replica_id or ("" if self.replica_group_id is None else str(self.replica_group_id))
 
     @classmethod
     def read(cls, environ: Mapping[str, str] = os.environ) -> TrainerSettings:

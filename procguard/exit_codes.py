@@ -29,6 +29,8 @@ UNFIT_NODE = 94
 """A worker, or the check of a node, says that this node cannot run it. Another one may."""
 SIGNAL_BASE = 128
 """128 + N: ended by signal N."""
+STOPPED = SIGNAL_BASE + 15
+"""The job stopped on request before it finished. The same code as after SIGTERM."""
 LOST_PEERS = 200
 """The lighthouse, other nodes or another rank of the group did not come, or were lost. Start again."""
 

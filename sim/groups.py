@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from random import Random
 
-from procguard.client.group.client import GroupClient
+from procguard.client.group.client import GroupClient, Member
 from procguard.transport.base import Frame
 from sim.clock import VirtualClock
 from sim.network import MemberEnd, Network, Path
@@ -71,14 +71,19 @@ class GroupEnd:
     """
 
     def __init__(
-        self, name: str, rank: int, places: Places, lookup: Callable[[float], tuple[str, int] | None]
+        self,
+        name: str,
+        rank: int,
+        places: Places,
+        lookup: Callable[[float], tuple[str, int] | None],
+        member: Member,
     ) -> None:
         self._places = places
         self._clock = places._clock
         self._ends: list[MemberEnd] = []
         self._waits: Task | None = None
         self._is_lost = False
-        self.client = GroupClient(name, rank, lookup, self._connect, self._clock, _sleep)
+        self.client = GroupClient(name, rank, lookup, self._connect, self._clock, _sleep, member)
 
     def lost(self, error: Exception) -> None:
         """The group is over."""

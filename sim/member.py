@@ -13,6 +13,7 @@ from math import inf
 from random import Random
 from typing import Any, Protocol, cast
 
+from procguard.client.group.client import VoteWait
 from procguard.client.membership.diagnosis import ATTEMPT_INTERVAL_S, ATTEMPTS, Diagnostics
 from procguard.client.membership.lighthouse_client import LighthouseClient
 from procguard.client.membership.listener_supervisor import FailureObserver
@@ -29,6 +30,7 @@ from procguard.wire.messages import (
     Divergence,
     Hello,
     Incarnation,
+    LeaveReason,
     Notice,
     Participant,
     Phase,
@@ -230,7 +232,9 @@ class SimMembership:
         self._keeper.start_listeners(Joining(process.hello))
         self._client.join(CONNECT_TIMEOUT_S)
         if self.group_world_size > 1:
-            self._group = GroupEnd(self.replica_id, self.group_rank, process.world.places, self._find_group)
+            self._group = GroupEnd(
+                self.replica_id, self.group_rank, process.world.places, self._find_group, self._client
+            )
         self._probed: tuple[str, ...] = ()
         self._diagnostics = Diagnostics(process.hello.token, self._keeper.send, self._probe, self._run_probe)
         self._keeper.diagnose, self._keeper.abort = self._diagnose, self._abort
@@ -275,10 +279,10 @@ class SimMembership:
     def lighthouse_is_away(self) -> bool:
         return self._keeper.lighthouse_is_away
 
-    def vote(self, round: int, commits: bool, timeout_s: float) -> bool:
+    def vote(self, round: int, commits: bool, timeout_s: float, wait: VoteWait | None = None) -> bool:
         if self._group is None:
             return commits
-        return self._group.client.vote(self.incarnation, round, commits, timeout_s)
+        return self._group.client.vote(self.incarnation, round, commits, timeout_s, wait)
 
     def check_group(self) -> None:
         if self._group_loss is not None:
@@ -322,10 +326,13 @@ class SimMembership:
     def report_uncaught(self, error: BaseException) -> None:
         self._keeper.send(UncaughtError(type(error).__name__))
 
-    def leave(self, step: int) -> None:
+    def announce(self, reason: LeaveReason, step: int) -> None:
+        """There is no launcher to tell."""
+
+    def leave(self, step: int, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
         if self._group is not None:
             self._group.close()
-        self._client.leave(step, LEAVE_TIMEOUT_S)
+        self._client.leave(step, LEAVE_TIMEOUT_S, reason)
         self._keeper.close()
         self._client.close()
 
@@ -339,7 +346,9 @@ class SimMembership:
     def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         self._process.sees.line(f"{self._process.label}: told that {incarnation} is over: {cause}")
         self._process.given_up = True
-        if self._group is not None and incarnation == self.incarnation:
+        if self._group is not None and incarnation == self.incarnation and cause.is_suspicion:
+            self._group.client.evicted(incarnation, cause)
+        elif self._group is not None and incarnation == self.incarnation:
             self._group_loss = ReplicaGroupLost(f"replica group {self.replica_id} is over ({cause})")
             self._group.lost(self._group_loss)
         self._observer.incarnation_over(epoch, incarnation, cause)
@@ -365,7 +374,7 @@ class SimMembership:
         return Joined(hello, welcome.notice_port, welcome.seq, welcome.settings, HOST if serves else "")
 
     def _find_group(self, timeout_s: float) -> tuple[str, int] | None:
-        host, _, port = self._client.lookup(timeout_s).rpartition(":")
+        host, _, port = self._client.lookup(timeout_s, lambda: self._keeper.incarnation_over).rpartition(":")
         return (host, int(port)) if host else None
 
     def hang_up(self) -> None:

@@ -112,18 +112,31 @@ def test_the_lighthouse_is_killed_and_started_again(agent: Agent) -> None:
     agent.job.check()
 
 
-def test_a_rank_that_is_stopped_takes_its_group_with_it(agent: Agent) -> None:
-    job, survivors, (rank_0, rank_1) = agent.job, agent.groups["0"], agent.groups["1"]
-    rank_1.strike(signal.SIGSTOP)
-    assert job.told(rank_1, survivors) == {"process stopped (SIGSTOP) (rank 1)"}
-    assert rank_0.exit_code() == LOST_PEERS
+@pytest.mark.parametrize("rank", [0, 1])
+def test_a_group_rejoins_in_place_after_one_rank_was_stopped(agent: Agent, rank: int) -> None:
+    job, survivors, victim = agent.job, agent.groups["0"], agent.groups["1"][rank]
+    victim.strike(signal.SIGSTOP)
+    assert job.told(victim, survivors) == {f"process stopped (SIGSTOP) (rank {rank})"}
     agent.trains("0")
-    rank_1.process.send_signal(signal.SIGCONT)
-    assert rank_1.exit_code() == LOST_PEERS
-    assert "ReplicaGroupLost" in rank_1.log
-    agent.start("1")
+    victim.process.send_signal(signal.SIGCONT)
     agent.trains("0", "1")
     agent.is_watched()
+    job.check()
+
+
+def test_a_pause_of_all_ranks_keeps_the_state(agent: Agent) -> None:
+    job, trainers = agent.job, [*agent.groups["0"], *agent.groups["1"]]
+    for trainer in trainers:
+        trainer.strike(signal.SIGSTOP)
+    job.until(
+        lambda: all(member.state is MemberState.FAILED for member in job.members().values()),
+        "all are evicted",
+    )
+    reached = min(member.step for member in job.members().values())
+    for trainer in trainers:
+        trainer.process.send_signal(signal.SIGCONT)
+    agent.trains("0", "1")
+    assert min(member.step for member in job.members().values()) >= reached > 0
     job.check()
 
 
@@ -133,5 +146,8 @@ def test_without_proactive_recovery_a_group_is_served_by_a_thread(tmp_path: Path
         agent.start("0", "1")
         agent.trains("0", "1")
         agent.groups["1"][1].strike(signal.SIGKILL)
-        assert agent.groups["1"][0].exit_code() == LOST_PEERS
         agent.trains("0")
+        survivor = agent.groups["1"][0]  # no listener saw the exit, so only its replacement proves it
+        agent.start("1")
+        assert survivor.exit_code() == LOST_PEERS
+        agent.trains("0", "1")

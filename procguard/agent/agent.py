@@ -45,7 +45,7 @@ from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.worker_hook import WorkerHook
 from procguard.agent.workers import OnAgentDeath, Workers, WorkerStart, local_rank_of
 from procguard.client.rendezvous.rounds import Round
-from procguard.errors import NodeUnfit, SignalException, UsageError
+from procguard.errors import LighthouseUnreachable, NodeUnfit, SignalException, UsageError
 from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted
 from procguard.process.exits import ExitKind, Stop, StopReason
 from procguard.process.stop_signals import stop_signals
@@ -308,7 +308,9 @@ class LocalElasticAgent:
         self._supervisor.report(self._ends.round.number, self._steps.last_step)
 
     def _finish(self, outcome: Outcome) -> None:
-        self._supervisor.report(self._ends.round.number, self._steps.last_step)
+        is_cut_off = isinstance(self._calls.error, LighthouseUnreachable)
+        has_result = outcome.ending is not Ending.SIGNALLED and not is_cut_off
+        self._supervisor.report(self._ends.round.number, self._steps.last_step, has_result=has_result)
         if outcome.ending is Ending.FAILED:
             is_known_to_all = bool(self._rendezvous and self._rendezvous.called_off())
             self.diagnosis = self._investigator.conclude(wait=is_known_to_all)
@@ -389,9 +391,11 @@ class LocalElasticAgent:
     def _joined(self, event: core.Joined) -> None:
         ranks = {worker.id: worker.global_rank for worker in self._group.workers if worker.id}
         next_ranks = [worker.global_rank for worker in places(event.round, self._spec.local_world_size)]
+        has_stepped = self._steps.last_step is not None
         self._in_vain = self._live.begin_round(event.round.restart_count, ranks, next_ranks)
-        if self._ends.round.number and self._supervisor.has_job_finished:
-            self._in_vain = "not restarting, because another replica has finished the job"
+        if self._ends.round.number and not self._in_vain:
+            has_failed = event.round.restart_count > self.restart_count
+            self._in_vain = self._supervisor.forbids_restart(has_stepped=has_stepped, has_failed=has_failed)
         self._step(core.NotJoined(self._in_vain, Ending.FAILED) if self._in_vain else event)
 
     def _collect_exits(self) -> None:
@@ -517,7 +521,8 @@ class LocalElasticAgent:
         where = f"; logs in {self._folder.path}" if self._folder else ""
         _log.info("Round %d: starting ranks %s%s", round_.number, ranks, where)
         if round_.restart_count > before.restart_count:
-            _log.warning("Starting restart %d of %d", round_.restart_count, self._spec.max_restarts)
+            limit = "" if self._supervisor.limits_restarts else f" of {self._spec.max_restarts}"
+            _log.warning("Starting restart %d%s", round_.restart_count, limit)
         elif before.number:
             _log.warning("Restarting all workers (not counted toward --max-restarts)")
         given = self._calls.worker_environment

@@ -7,19 +7,25 @@ keys.
 
 from __future__ import annotations
 
+import logging
 import sys
+import threading
 import time
 from contextlib import closing, suppress
 
 from procguard.errors import ProtocolError, SignalException, UsageError
-from procguard.process.exits import WorkerState
+from procguard.process.exits import Exit, WorkerState
 from procguard.process.manager import ProcessManager
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.wire.codec import decode, encode
 from procguard.wire.rendezvous_messages import RunEnd
 from procguard.wire.snapshot_messages import MemberState, Snapshot, SnapshotRequest
 
+_log = logging.getLogger(__name__)
+
 NAME = "lighthouse"
+CHECK_S, RETRY_S = 0.2, 2.0
+"""How often its process is checked, and the minimum time between two restarts."""
 START_TIMEOUT_S = 60.0
 LAST_NODES_S = 10.0
 """For the other nodes to hear that the run is over, and to leave."""
@@ -28,16 +34,13 @@ _LIVING = (MemberState.ALIVE, MemberState.SUSPECT)
 
 
 class EmbeddedLighthouse:
-    """Listens on ``bind`` from when it is made until the end of its context.
-
-    With ``outlives_members``, a normal exit from the context waits until all members have left.
+    """Listens on ``bind`` until its context exits or it is closed. It is restarted whenever it exits.
 
     Raises:
         UsageError: it cannot; its own error says why.
     """
 
-    def __init__(self, port: int, bind: str, *, outlives_members: bool = False) -> None:
-        self._is_needed = self._has_members if outlives_members else self._has_running_nodes
+    def __init__(self, port: int, bind: str) -> None:
         self._loopback, self.port = "::1" if ":" in bind else "127.0.0.1", port
         self._manager = ProcessManager()
         command = [sys.executable, "-m", "procguard.lighthouse.cli", "--port", str(port), "--bind"]
@@ -51,6 +54,15 @@ class EmbeddedLighthouse:
         except BaseException:
             self._manager.close()
             raise
+        self._closing = threading.Event()
+        self._keeper = threading.Thread(target=self._keep_running, name="procguard-lighthouse", daemon=True)
+        self._keeper.start()
+
+    def close(self) -> None:
+        """Stop it immediately."""
+        self._closing.set()
+        self._keeper.join()
+        self._manager.close()
 
     def __enter__(self) -> EmbeddedLighthouse:
         return self
@@ -58,20 +70,24 @@ class EmbeddedLighthouse:
     def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
         """End it, once the others have heard that the run is over; at once where node 0 alone is to end."""
         is_told_to_end = kind is not None and issubclass(kind, (SignalException, KeyboardInterrupt))
-        with closing(self._manager):
-            while kind is None and self._is_needed():  # they need it to learn the job's result
+        with closing(self):
+            while kind is None and self._has_running_nodes():  # they need it to learn the job's result
                 time.sleep(10 * LOOK_S)
             until = time.monotonic() + (0.0 if is_told_to_end else LAST_NODES_S)
             while time.monotonic() < until and self._has_members():
                 time.sleep(LOOK_S)
 
-    def keep_running(self) -> bool:
-        """Restart the lighthouse if it was killed. Returns whether it had to."""
-        status = self._manager.get_worker_status(NAME)
-        was_killed = (
-            status.pid is None and status.last_exit is not None and status.last_exit.signal is not None
-        )
-        return was_killed and self._manager.start_worker(NAME)
+    def _keep_running(self) -> None:
+        while not self._closing.wait(CHECK_S):
+            status = self._manager.get_worker_status(NAME)
+            if status.pid is None and status.last_exit is not None:
+                try:
+                    self._manager.start_worker(NAME)
+                except UsageError as error:
+                    _log.warning("Failed to restart the lighthouse: %s", error)
+                else:
+                    _log.warning("Restarted the lighthouse, which %s", _ending(status.last_exit))
+                self._closing.wait(RETRY_S)
 
     def _has_running_nodes(self) -> bool:
         found = self._ask(LAST_NODES_S)
@@ -99,6 +115,10 @@ class EmbeddedLighthouse:
     def _ask(self, timeout_s: float = 10 * LOOK_S) -> Snapshot | None:
         """What it knows; None when it does not answer in time."""
         return _snapshot(self._loopback, self.port, "", timeout_s)
+
+
+def _ending(exit_: Exit) -> str:
+    return f"was killed by {exit_.signal}" if exit_.signal else f"exited with code {exit_.code}"
 
 
 def accepts_nodes(host: str, port: int, job_id: str) -> bool:

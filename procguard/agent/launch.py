@@ -153,7 +153,7 @@ def _run(
         config.logs_specs,
         exit_barrier_timeout=config.exit_barrier_timeout,
         log_line_prefix_template=config.log_line_prefix_template or os.environ.get(PREFIX_VARIABLE),
-        shutdown_timeout=_shutdown_timeout(config, os.environ),
+        shutdown_timeout=shutdown_timeout(config.shutdown_timeout, os.environ),
         restart_timeout=config.restart_timeout,
         run_id=config.run_id or None,
         on_agent_death=config.on_agent_death,
@@ -197,9 +197,10 @@ def _names(text: str) -> list[str]:
     return [name.strip() for name in text.split(",") if name.strip()]
 
 
-def _shutdown_timeout(config: LaunchConfig, environment: Mapping[str, str]) -> float:
-    if config.shutdown_timeout is not None:
-        return config.shutdown_timeout
+def shutdown_timeout(given: float | None, environment: Mapping[str, str]) -> float:
+    """Return the seconds between the stop signal and SIGKILL. Raises ``UsageError``."""
+    if given is not None:
+        return given
     text = environment.get(TIMEOUT_VARIABLE) or SHUTDOWN_TIMEOUT_S
     try:
         return float(text)

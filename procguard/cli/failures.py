@@ -124,7 +124,9 @@ def _print(known: Known, count: int) -> None:
     for job in known.jobs or ():
         click.echo(f"Job {printable(job.job_id)}: {incidents.summary(job)}")
         if job.health:
-            click.echo(f"The job has been {printable(health.headline(job.health))}")
+            click.echo(f"The job has been {printable(health.headline(job.health, job.outcome))}")
+        for line in health.outcome(job.outcome):
+            click.echo(printable(line))
         told = incidents.worth_telling(job.incidents)
         rows = [incidents.row(one, known.at) for one in told[-count:]]
         _print_table(incidents.HEADINGS, rows, incidents.NUMBERS)

@@ -9,15 +9,25 @@ from collections.abc import Iterator
 
 from procguard.cli.incidents import clock, counted, share
 from procguard.system.text import span
-from procguard.wire.snapshot_messages import HealthView, JobView, MemberState, MemberView
+from procguard.wire.outcome_messages import JobOutcome, OutcomeView
+from procguard.wire.snapshot_messages import HealthState, HealthView, JobView, MemberState, MemberView
 
 HEADINGS = ("When", "Event", "Replica", "Step", "Duration", "Reason")
 
 
-def headline(health: HealthView) -> str:
+def headline(health: HealthView, outcome: OutcomeView | None = None) -> str:
     """Return, for example, ``stalled for 12.0 s: waiting for replica b``."""
     reason = f": {health.reason}" if health.reason else ""
-    return f"{health.state.name.lower()} for {span(health.in_state_s)}{reason}"
+    is_stopped = health.state is HealthState.FINISHED and outcome and outcome.outcome is JobOutcome.STOPPED
+    return f"{'stopped' if is_stopped else health.state.name.lower()} for {span(health.in_state_s)}{reason}"
+
+
+def outcome(view: OutcomeView | None) -> Iterator[str]:
+    """Yield one sentence if the job has ended, and one if it ever went back."""
+    if view is not None and view.outcome is not JobOutcome.RUNNING:
+        yield f"Outcome: {view.outcome.name.lower()} at step {view.step}"
+    if view is not None and view.lost_steps:
+        yield f"Lost: {counted(view.lost_steps, 'committed step')}; the last time, the job {view.last_loss}"
 
 
 def progress(health: HealthView) -> str:

@@ -49,6 +49,7 @@ _NUMBERS = (2, 3, 4)
 _TROUBLED_FIRST = (MemberState.SUSPECT, MemberState.FAILED, MemberState.ALIVE, MemberState.LEFT)
 _WAITING = "  Waiting: "
 _HEALTH = "  Health: "
+_LOST = "  Lost: "
 JOB_LINES_MIN = 4
 """What it is called, its quorum, what it waits for, and that there is more."""
 
@@ -99,7 +100,7 @@ def _urgency(member: MemberView) -> tuple[int, bool]:
 def _wrapped(lines: Iterable[str], columns: int) -> Iterator[str]:
     """What a job waits for names the missing at its end, and is not cut as other lines are."""
     for line in lines:
-        if line.startswith((_WAITING, _HEALTH)):
+        if line.startswith((_WAITING, _HEALTH, _LOST)):
             yield from textwrap.wrap(line, max(columns, 20), subsequent_indent="    ", break_on_hyphens=False)
         else:
             yield line
@@ -114,7 +115,8 @@ def _job_lines(job: JobView) -> Iterator[str]:
     if not job.members:
         yield f"Job {job.job_id}: no replicas remain; see `procguard failures`"
         if job.health:
-            yield f"{_HEALTH}{health.headline(job.health)}"
+            yield f"{_HEALTH}{health.headline(job.health, job.outcome)}"
+        yield from (f"  {line}" for line in health.outcome(job.outcome))
         return
     alive = f"{sum(member.state is MemberState.ALIVE for member in job.members)} of {len(job.members)}"
     if job.run:
@@ -125,8 +127,9 @@ def _job_lines(job: JobView) -> Iterator[str]:
         quarantined = f" ({count} quarantined)" if count else ""
         yield f"Job {job.job_id}: {alive} replicas alive{quarantined}, a quorum needs {job.min_replicas}"
         if job.health:
-            yield f"{_HEALTH}{health.headline(job.health)}"
+            yield f"{_HEALTH}{health.headline(job.health, job.outcome)}"
             yield f"  Progress: {health.progress(job.health)}"
+        yield from (f"  {line}" for line in health.outcome(job.outcome))
         yield from _quorum_lines(job)
     yield ""
     rows = [row for member in job.members for row in _member_rows(member)]

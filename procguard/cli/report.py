@@ -107,7 +107,8 @@ def _job(job: JobView, now: float) -> Iterator[str]:
 def _health(job: JobView, now: float) -> Iterator[str]:
     if job.health is None:
         return
-    yield _escaped(f"The job has been {health.headline(job.health)}.")
+    yield _escaped(f"The job has been {health.headline(job.health, job.outcome)}.")
+    yield from (_escaped(f"{line}.") for line in health.outcome(job.outcome))
     if problems := [_item(problem) for problem in health.member_problems(job)]:
         yield "\n".join(problems)
     if job.health.stack and job.health.waited_for:

@@ -27,7 +27,7 @@ from procguard.client.membership.connect import Endpoint, become_member
 from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Identity, Membership
-from procguard.client.options import ManagerOptions, heals_divergence, names_of_keys
+from procguard.client.options import QUORUM_TIMEOUT, ManagerOptions, heals_divergence, names_of_keys
 from procguard.client.step.process_group import ProcessGroup
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.client.step.state_check import StateCheck
@@ -40,9 +40,6 @@ from procguard.errors import UsageError
 __all__ = ["Manager", "WorldSizeMode"]
 
 MINUTE = timedelta(seconds=60)
-QUORUM_TIMEOUT = timedelta(minutes=10)
-"""Longer than torchft's, which ends replicas that are well: others may evaluate or write a checkpoint
-meanwhile, or the lighthouse be started anew."""
 
 
 class Manager(Replica):
@@ -214,13 +211,15 @@ class Manager(Replica):
             options.stop_at, partial(self._request_stop, scope, "the job is approaching its time limit")
         )
 
-    def shutdown(self, wait: bool = True) -> None:
+    def shutdown(self, wait: bool = True, *, finished: bool | None = None) -> None:
         """Leave the job gracefully. The other replicas continue without waiting.
 
         Args:
             wait: first let peers finish healing from this replica.
+            finished: whether training is complete, which determines the job's outcome. By default it is,
+                unless ``should_stop()`` is true or an exception is being handled.
         """
-        super().shutdown(wait)
+        super().shutdown(wait, finished=finished)
         self._stop_signals.close()
         self._stop_timer.cancel()
 
@@ -247,6 +246,8 @@ def join(options: ManagerOptions, advertised: str, observer: FailureObserver) ->
         options.group_rank,
         options.group_world_size,
         options.group_run,
+        options.provenance,
+        options.departure_file,
     )
     endpoint = Endpoint(options.lighthouse, options.where, options.keys)
     timeout_s = options.connect_timeout.total_seconds()

@@ -10,6 +10,7 @@ import os
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
+from pathlib import Path
 from typing import Literal
 
 from procguard.client.step.work import positive
@@ -26,8 +27,11 @@ from procguard.errors import UsageError
 from procguard.system.proc import process_name
 from procguard.transport.zmq.key_files import member_keys
 from procguard.transport.zmq.keys import MemberKeys
+from procguard.wire.messages import Provenance, clipped
 
 DEFAULT_JOB = "default"
+QUORUM_TIMEOUT = timedelta(minutes=10)
+"""Longer than torchft's default, because peers may be evaluating or saving, or the lighthouse restarting."""
 
 
 @dataclass(frozen=True)
@@ -58,6 +62,8 @@ class ManagerOptions:
     stop_at: int | None = None
     """Unix seconds; None: nobody has said when."""
     on_nonfinite: OnNonfinite = "ignore"
+    provenance: Provenance | None = None
+    departure_file: Path | None = None
 
     @classmethod
     def resolve(
@@ -119,7 +125,15 @@ class ManagerOptions:
             proactive=True if proactive is None else proactive,
             hostname=None if hostname is None else _host(hostname),
             keys=member_keys(found.keys, name),
+            provenance=provenance_of(found),
+            departure_file=found.departure_file,
         )
+
+
+def provenance_of(found: TrainerSettings) -> Provenance:
+    """Return what the launcher's environment variables say about this start of the trainer."""
+    attempt = f"{found.run_id}#{found.restart_count or 0} {found.master_port}" if found.run_id else ""
+    return Provenance(found.launch_id or "", found.group, clipped(attempt), bool(found.restart_count))
 
 
 def _lighthouse(

@@ -1,31 +1,80 @@
-"""A trainer that one of our errors ends exits with a status that says whether to start it again.
+"""Makes an uncaught exception end the trainer promptly, with an exit code that says whether to restart it.
 
-Python's own status is 1 for whatever was raised. To schedulers that is a failure of the script, which would
-come again; but a replica whose peers are lost is to be started again.
+Python exits with 1 for any exception. Schedulers take that for a bug in the script, but a replica that has
+lost its peers should be restarted.
+
+Python also waits for non-daemon threads before it exits. Peers would wait for this replica meanwhile, and its
+launcher would never restart it.
 """
 
 from __future__ import annotations
 
+import logging
+import os
 import sys
+import threading
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from types import TracebackType
 from typing import Any
 
 from procguard.exit_codes import FAILED, code_for
 
+_log = logging.getLogger(__name__)
+
+REPORT_AFTER_S = 1.0
+"""If the process has not exited by then, its failure is reported without waiting for the exit."""
+EXIT_AFTER_S = 30.0
+"""How long other threads get to finish, such as one that uploads a checkpoint."""
+
+on_delayed_exit: list[Callable[[BaseException, int], None]] = []
+"""Called with the exception and the exit code."""
 _hook_before: Callable[[type[BaseException], BaseException, TracebackType | None], Any] | None = None
+_crashed = threading.Event()
 
 
 def exit_by_error() -> None:
-    """From now on, until this process ends."""
+    """Install the hook for the rest of this process."""
     global _hook_before
     if _hook_before is None:
         _hook_before, sys.excepthook = sys.excepthook, _tell_and_exit
 
 
+def has_crashed() -> bool:
+    """Return whether the interpreter is exiting because of an uncaught exception."""
+    return _crashed.is_set()
+
+
 def _tell_and_exit(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
     assert _hook_before is not None
     _hook_before(kind, error, traceback)
+    if hasattr(sys, "ps1"):  # an interactive session continues
+        return
     code = code_for(error)
-    if code != FAILED and not hasattr(sys, "ps1"):  # somebody at a prompt goes on
-        raise SystemExit(code)  # which Python takes from a hook, and ends as ever
+    if getattr(sys, "last_value", None) is error and not sys.flags.inspect:  # else a program called the hook
+        with suppress(RuntimeError):  # no thread can be started
+            _watch_exit(error, code)
+    if code != FAILED:
+        raise SystemExit(code)  # Python takes the exit code from a hook that raises this
+
+
+def _watch_exit(error: BaseException, code: int) -> None:
+    # Unlike atexit, this runs before the interpreter joins other threads.
+    threading._register_atexit(_crashed.set)  # type: ignore[attr-defined]
+    threading.Thread(target=_end_process, args=(error, code), name="procguard-exit", daemon=True).start()
+
+
+def _end_process(error: BaseException, code: int) -> None:
+    _crashed.wait()
+    time.sleep(REPORT_AFTER_S)
+    for report in on_delayed_exit:
+        report(error, code)
+    time.sleep(EXIT_AFTER_S - REPORT_AFTER_S)
+    main = threading.main_thread()
+    if names := [each.name for each in threading.enumerate() if not each.daemon and each is not main]:
+        _log.error("Exiting after an uncaught exception without waiting for threads %s", ", ".join(names))
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(OSError, ValueError, AttributeError):
+                stream.flush()
+        os._exit(code)

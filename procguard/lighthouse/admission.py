@@ -32,7 +32,7 @@ class Admission(Enum):
     ADOPT = auto()
     """A member with the incarnation it claims, which an earlier start of the lighthouse gave."""
     SUPERSEDE_AND_JOIN = auto()
-    """The end of the holder, which is suspect, and a new incarnation for another process."""
+    """The end of the holder, which is suspect or lacks this rank, and a new incarnation for the sender."""
     SUPERSEDE_AND_ADOPT = auto()
     """The end of the holder, which is an earlier incarnation of the claimant. The lighthouse knows it from
     the claims of others, or from a Hello that was delayed."""
@@ -75,8 +75,15 @@ def _admit_newcomer(hello: Hello, live: Member | None) -> Admission:
     if _has_its_slot(hello, live):
         return Admission.RESUME
     gathering = bool(live.slots) and not live.has_asked  # a group that has asked for a quorum was complete
-    if gathering and live.group_run == hello.group_run and hello.group_rank not in live.slots:
-        return Admission.JOIN_GROUP
+    is_same_run = live.group_run == hello.group_run
+    if gathering and hello.group_rank not in live.slots:
+        # Ranks that have trained together never combine with a new process. They differ by one round at most.
+        if live.rounds and not hello.rounds and (live.rounds > 1 or not is_same_run):
+            return Admission.SUPERSEDE_AND_JOIN
+        if is_same_run and (live.rounds or hello.rounds <= 1):
+            return Admission.JOIN_GROUP
+    if hello.rounds and live.slots and not is_same_run:
+        return Admission.ID_IN_USE
     return Admission.SUPERSEDE_AND_JOIN if live.state is MemberState.SUSPECT else Admission.ID_IN_USE
 
 

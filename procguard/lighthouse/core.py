@@ -6,8 +6,8 @@ many have asked. Deadlines are checked only when a turn ends, after the inbox wa
 heartbeat is in the inbox has not failed.
 
 The parts: ``join_requests`` lets members in, ``leases`` finds those that are silent, ``member_list`` knows
-them all and ends them, ``quorum.requests`` forms quorums, ``rendezvous`` the rounds of elastic agents, and
-``health`` handles replicas that are alive but prevent commits.
+them all and ends them, ``quorum.requests`` forms quorums, ``rendezvous`` the rounds of elastic agents,
+``health`` handles replicas that are alive but prevent commits, and ``outcome`` records how each job ends.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.join_requests import JoinRequests
 from procguard.lighthouse.leases import Leases
 from procguard.lighthouse.member_list import MemberList
+from procguard.lighthouse.outcome.launchers import Launchers
+from procguard.lighthouse.outcome.launches import Launches
 from procguard.lighthouse.quorum.requests import QuorumRequests
 from procguard.lighthouse.rendezvous.requests import RendezvousRequests
 from procguard.lighthouse.timers import Timer, Timers, return_timeout_s
@@ -42,6 +44,7 @@ from procguard.wire.diagnosis_messages import Diagnosis, Vitals
 from procguard.wire.messages import (
     AnswerWanted,
     Beacon,
+    Blocked,
     Drain,
     Heartbeat,
     Hello,
@@ -53,6 +56,7 @@ from procguard.wire.messages import (
     QuorumRequest,
     Resync,
 )
+from procguard.wire.outcome_messages import LaunchReport
 from procguard.wire.rendezvous_messages import NodeReport, StoreRequest
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
 
@@ -78,7 +82,8 @@ class Core:
         self._outbox = Outbox()
         self.counters = self._outbox.counters
         self._ids = IdSequence(epoch, self._outbox)
-        self.members = MemberList(self._ids, self.timers, self._outbox)
+        launches = Launches(options.settings.join_timeout_s, self._outbox)
+        self.members = MemberList(self._ids, self.timers, self._outbox, launches)
         self._leases = Leases(options.settings, self.members, self.timers, self._outbox)
         self._joins = JoinRequests(options, self.members, self._leases, self._ids, self.timers, self._outbox)
         self._health = HealthMonitor(
@@ -90,6 +95,8 @@ class Core:
         self.rendezvous = RendezvousRequests(
             options.settings, self.members, self._leases, self._ids, self.timers, self._outbox
         )
+        self._leases.postpones = self.rendezvous.postpones_eviction
+        launchers = Launchers(options.settings.join_timeout_s, self.members, self._ids, self._outbox)
         self._started_at = now
         self._handle: dict[type, Callable[[bytes, Any, float], None]] = {
             Hello: self._joins.hello,
@@ -97,6 +104,8 @@ class Core:
             AnswerWanted: self._quorums.repeat_answer,
             Leave: self.members.leave,
             Obituary: self.members.obituary,
+            Blocked: self.members.blocked,
+            LaunchReport: launchers.report,
             Resync: self._resync,
             Diagnosis: self._health.diagnosed,
             Vitals: self._health.vitals,
@@ -194,7 +203,8 @@ class Core:
             return
         member = slot.member
         if member.live:
-            self._outbox.send(peer, LookedUp(member.incarnation, member.group_address))
+            peer_step = member.launch.peer_step(member) if member.launch else 0
+            self._outbox.send(peer, LookedUp(member.incarnation, member.group_address, peer_step))
         else:
             self.members.tell_to_rejoin(peer, slot, member.incarnation)
 

@@ -17,6 +17,7 @@ from procguard.lighthouse.leases import Leases
 from procguard.lighthouse.member_list import MemberList, drop_oldest
 from procguard.lighthouse.members import Job, Member, Slot, Trigger
 from procguard.lighthouse.quorum.standing import StandingQuorum
+from procguard.lighthouse.rendezvous.requests import JOB_PREFIX
 from procguard.lighthouse.timers import Timer, Timers, return_timeout_s
 from procguard.wire.messages import (
     Cause,
@@ -124,6 +125,8 @@ class JoinRequests:
             if job.standing is not None and earlier is not None:
                 job.standing.rejoins(earlier.member.replica_id, earlier.member.incarnation)
             member = self._new_member(hello, now)
+            if not job.job_id.startswith(JOB_PREFIX):
+                self._members.launches.joined(job, member, hello, earlier.member if earlier else None)
         slot = member.slots.get(hello.group_rank) or self._new_slot(member, hello, now)
         self._update(slot, hello, peer)
         self._leases.grant(slot, now)
@@ -141,6 +144,7 @@ class JoinRequests:
         state = MemberState.SUSPECT if awaits_ranks else MemberState.ALIVE
         member = Member(hello.job_id, hello.replica_id, incarnation, state, now)
         member.group_run, member.group_world_size = hello.group_run, hello.group_world_size
+        member.provenance, member.rounds = hello.provenance, hello.rounds
         self._members.add(member)
         return member
 
@@ -233,6 +237,8 @@ class JoinRequests:
 
     def _learn_quorum(self, job: Job, quorum: QuorumClaim, claimant: Member, now: float) -> None:
         """Learn the last quorum before the restart from one of its members."""
+        if not claimant.has_asked and claimant.launch is not None and not claimant.launch.has_trained:
+            claimant.launch.holders[claimant.replica_id] = claimant
         claimant.has_asked = True
         known = job.previous or QuorumClaim(QuorumId(0, 0), ())
         if quorum.quorum_id.epoch >= self._ids.epoch:

@@ -8,6 +8,7 @@ these has a timeout of its own.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 
 from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.member_list import MemberList
@@ -22,6 +23,8 @@ RETURN_S_MAX = 12.0
 """A listener that hears nothing connects afresh every 10 s at the latest."""
 INTERVALS_TOGETHER = 2
 """Members whose last heartbeats are no further apart have fallen silent together."""
+RECHECK_S = 1.0
+"""How often a postponed eviction is reconsidered."""
 
 
 class Leases:
@@ -32,6 +35,8 @@ class Leases:
         self._members = members
         self._timers = timers
         self._outbox = outbox
+        self.postpones: Callable[[Slot, float], bool] = lambda slot, now: False
+        """Returns whether a silent or stopped member must not be evicted yet."""
 
     def grant(self, slot: Slot, now: float) -> None:
         """Give a rank that said Hello a lease."""
@@ -47,6 +52,8 @@ class Leases:
         if member.incarnation != beat.incarnation or member.state > _SUSPECT:
             self._members.tell_to_rejoin(peer, slot, beat.incarnation)
             return
+        if now - slot.heartbeat_at > self._settings.heartbeat_timeout_s:
+            slot.returned_at = now
         slot.heartbeat_at = now
         slot.step = beat.step
         if slot.group_rank == 0 and beat.step != member.step:
@@ -64,7 +71,7 @@ class Leases:
             slot.threaded = beat.threaded
             self._start(slot, now)
         if beat.stopped is not slot.stopped:
-            slot.stopped = beat.stopped
+            slot.stopped, slot.returned_at = beat.stopped, now
             length_s = self._stopped_s(slot)
             self._timers.run_while(beat.stopped, Timer.STOPPED, slot, now, length_s)
         if beat.stops > member.stops:
@@ -88,6 +95,9 @@ class Leases:
     def expire(self, timer: Timer, slot: Slot, now: float) -> None:
         """End the member of a rank that was silent, unconnected, stopped or stalled for too long."""
         text = ""
+        if self.postpones(slot, now):
+            self._postpone(timer, slot, now)
+            return
         if timer in (Timer.LEASE, Timer.GRACE) and self._is_out_of_reach(slot, now):
             self._hold(slot, now)
             return
@@ -103,6 +113,12 @@ class Leases:
             trigger, kind = Trigger.STALLED, CauseKind.STALLED
             text = f"none for {slot.progress_timeout_s:g} s in {slot.phase.name.lower()}"
         self._members.end_rank(slot, trigger, Cause(kind, text=text), now)
+
+    def _postpone(self, timer: Timer, slot: Slot, now: float) -> None:
+        if timer is not Timer.STOPPED:
+            slot.suspect, timer = True, Timer.GRACE
+            slot.member.transition(Trigger.SILENT_TOGETHER, now)
+        self._timers.start(timer, slot, now, RECHECK_S)
 
     # --- a standing quorum out of reach
 

@@ -12,10 +12,12 @@ from typing import Any
 from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.members import Job, Member, Slot, Trigger
+from procguard.lighthouse.outcome.launches import Launches
 from procguard.lighthouse.timers import Timers
 from procguard.wire.messages import (
     NAMED_MAX,
     Ack,
+    Blocked,
     Cause,
     CauseKind,
     Drain,
@@ -23,6 +25,7 @@ from procguard.wire.messages import (
     Incarnation,
     Kill,
     Leave,
+    LeaveReason,
     Notice,
     NoticeBatch,
     Obituary,
@@ -52,9 +55,11 @@ class MemberList:
         by_topic: ranks by the topic that their listener subscribes to.
         changed_jobs: ids of the jobs whose notices and quorum are due, in the order of the changes.
         dead_tokens: processes that were reported dead, with the cause.
+        launches: the record of each job.
     """
 
-    def __init__(self, ids: IdSequence, timers: Timers, outbox: Outbox) -> None:
+    def __init__(self, ids: IdSequence, timers: Timers, outbox: Outbox, launches: Launches) -> None:
+        self.launches = launches
         self.jobs: dict[str, Job] = {}
         self.by_token: dict[bytes, Slot] = {}
         self.by_topic: dict[bytes, Slot] = {}
@@ -106,8 +111,21 @@ class MemberList:
             return
         if slot is not None and slot.member.live and slot.member.incarnation == leave.incarnation:
             slot.step = slot.member.step = leave.step
+            self.launches.departed(slot.member, leave.reason)
             self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=slot.member.stop_reason), now)
+        elif slot is not None and not slot.member.live:  # it was evicted after its last step
+            slot.member.step = max(slot.member.step, leave.step)
+            self.launches.departed(slot.member, leave.reason)
+            self.changed(slot.member.job_id)
         self._outbox.acknowledge(peer, Ack(KIND_OF[Leave], leave.token))
+
+    def blocked(self, peer: bytes, blocked: Blocked, now: float) -> None:
+        """Handle ``Blocked``. The eviction only serves to free other replicas."""
+        slot = self.by_token.get(blocked.token)
+        if slot is None or not slot.member.live or slot.member.incarnation != blocked.incarnation:
+            return
+        if len(self.jobs[slot.member.job_id].live()) > 1:
+            self.end_rank(slot, Trigger.STALLED, Cause(CauseKind.STALLED, text=blocked.text), now)
 
     def obituary(self, peer: bytes, obituary: Obituary, now: float) -> None:
         """Handle ``Obituary``. The token is remembered: a Hello of that process may still be under way."""
@@ -118,6 +136,9 @@ class MemberList:
         trigger = Trigger.LEAVE if cause.kind is CauseKind.LEFT else Trigger.OBITUARY
         for slot in self._named_by(obituary):
             member = slot.member
+            if not member.has_exited:
+                member.step = max(member.step, obituary.step)
+            self.launches.departed(member, LeaveReason.FAILED)
             if member.live:
                 self.end_rank(slot, trigger, cause, now)
             elif (standing := self.jobs[member.job_id].standing) is not None:  # had failed by its silence

@@ -13,7 +13,7 @@ from collections import deque
 from enum import Enum, auto
 from math import inf
 from operator import attrgetter
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from procguard.lighthouse.health.progress import Progress
 from procguard.lighthouse.health.records import JobHealth, MemberHealth
@@ -30,11 +30,15 @@ from procguard.wire.messages import (
     Notice,
     Participant,
     Phase,
+    Provenance,
     Quorum,
     QuorumClaim,
     StopScope,
 )
 from procguard.wire.snapshot_messages import MemberState
+
+if TYPE_CHECKING:
+    from procguard.lighthouse.outcome.launch import Launch
 
 SPEAKERS_REMEMBERED_MAX = 8
 STEPS_OVERDUE = 10
@@ -117,6 +121,7 @@ class Slot:
         "process",
         "progress",
         "progress_timeout_s",
+        "returned_at",
         "step",
         "stopped",
         "suspect",
@@ -144,6 +149,8 @@ class Slot:
         self.progress = 0
         self.step = 0
         self.heartbeat_at = now
+        self.returned_at = -inf
+        """When its heartbeats resumed after a silence, or its process after SIGSTOP."""
         self.compute_us = self.nonfinite_steps = 0
         self.healed_at = -inf
         """When its state transfer last made progress."""
@@ -173,14 +180,20 @@ class Member:
         "group_run",
         "group_world_size",
         "has_asked",
+        "has_exited",
         "health",
         "idle_since",
         "incarnation",
+        "is_condemned",
         "job_id",
+        "launch",
         "longest_step_s",
+        "provenance",
         "replica_id",
         "request",
+        "request_expires_at",
         "request_peer",
+        "rounds",
         "slots",
         "state",
         "state_since",
@@ -238,6 +251,25 @@ class Member:
         self.stop_told_at: int | None = None
         """The step at which all its ranks read so in a quorum, or it did not wait for one."""
         self.health = MemberHealth()
+        self.request_expires_at = inf
+        self.rounds = 0
+        """From its first rank's ``Hello``."""
+        self.provenance: Provenance | None = None
+        self.launch: Launch | None = None
+        self.has_exited = False
+        """A rank has exited or left for certain. A member that merely failed may still hold its state."""
+        self.is_condemned = False
+        """One of its nodes was evicted, so its agents are about to restart it."""
+
+    @property
+    def group(self) -> str:
+        """Its name in the job's record, which stays the same across restarts."""
+        return (self.provenance and self.provenance.group) or self.replica_id
+
+    @property
+    def is_regathering(self) -> bool:
+        """It rejoins in place, and some of its ranks are still missing."""
+        return self.rounds > 0 and not self.has_asked and not self.complete
 
     @property
     def compute_s(self) -> float:
@@ -307,6 +339,8 @@ class Job:
         self.notices = NoticeLog()
         self.incidents = IncidentLog()
         self.health = JobHealth(Progress(stall_timeout_s))
+        self.launch: Launch | None = None
+        """The latest one."""
         self.previous: QuorumClaim | None = None
         """The last quorum."""
         self.claimed = False
@@ -357,8 +391,6 @@ class Job:
     def note_end(self, member: Member, notice: Notice, now: float) -> None:
         """Update the job's health for a member that has failed or left."""
         progress, quarantine = self.health.progress, member.health.quarantine
-        has_finished = notice.left_in_good_order and not member.stops
-        self.health.restarts.ended(member.replica_id, notice.step, has_finished=has_finished)
         if quarantine is not None:
             quarantine.incident.ended_at = now
         elif member.answer is not None and member.answer is self.health.quorum:

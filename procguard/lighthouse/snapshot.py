@@ -69,6 +69,7 @@ def _job(job: Job, run: RunView | None, now: float) -> JobView:
         cost_view(job, now),
         run,
         None if run else health_view(job, now),
+        job.launch.view(now) if job.launch and not run else None,
     )
 
 

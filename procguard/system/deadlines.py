@@ -109,3 +109,18 @@ class Timeouts(Deadlines[K]):
         if key in self._ends:
             del self._lengths[key]
             super().remove(key)
+
+
+class Suspensions:
+    """Finds the time in which a polling loop did not run, so that it can extend its deadline by that much."""
+
+    TURN_S_MAX = 5.0
+    """The loop takes a turn much more often than this while its process runs."""
+
+    def __init__(self, now: float) -> None:
+        self._turned_at = now
+
+    def since_last(self, now: float) -> float:
+        """Record a turn. Returns the length of the suspension before it, or 0."""
+        gap_s, self._turned_at = now - self._turned_at, now
+        return gap_s if gap_s > self.TURN_S_MAX else 0.0

@@ -10,6 +10,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 
 from procguard.guard.control.snapshot import GuardSnapshot, GuardState, WorkerSnapshot
 from procguard.process.exits import WorkerState
+from procguard.wire.outcome_messages import JobOutcome
 from procguard.wire.snapshot_messages import HealthState, JobView, MemberState, Snapshot
 
 
@@ -111,6 +112,7 @@ def _lighthouse_metrics(snapshot: Snapshot | None, has_lighthouse: bool) -> Iter
     yield from (members, size, age, notices)
     yield from _cost_metrics(snapshot.jobs)
     yield from _health_metrics(snapshot.jobs)
+    yield from _outcome_metrics(snapshot.jobs)
     yield from _replica_metrics(snapshot.jobs)
 
 
@@ -151,6 +153,17 @@ def _health_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
             if (value := getattr(job.health, field)) is not None:
                 metric.add_metric([job.job_id], value)
     yield from (states, *metrics.values())
+
+
+def _outcome_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
+    outcomes = _gauge("job_outcome", "1 for the outcome of the job's latest launch.", "job_id", "outcome")
+    lost = _counter("job_rolled_back_steps", "Committed steps that the job had to repeat.", "job_id")
+    for job in jobs:
+        if job.outcome is not None:
+            lost.add_metric([job.job_id], job.outcome.lost_steps)
+            for outcome in JobOutcome:
+                outcomes.add_metric([job.job_id, outcome.name.lower()], float(outcome is job.outcome.outcome))
+    yield from (outcomes, lost)
 
 
 def _replica_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:

@@ -61,6 +61,8 @@ class UncaughtError(NamedTuple):
     """Trainer: an uncaught exception is about to end me."""
 
     text: Text
+    exit_code: UInt63 | None = None
+    """If given, other threads delay the exit, so report the failure now."""
 
 
 class Stop(NamedTuple):

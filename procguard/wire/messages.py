@@ -157,6 +157,11 @@ class Cause(NamedTuple):
     core_dumped: bool = False
     text: Text = ""
 
+    @property
+    def is_suspicion(self) -> bool:
+        """Whether the member's processes may all be alive, so that it can rejoin in place."""
+        return self.kind not in (CauseKind.LEFT, CauseKind.PROCESS_EXIT, CauseKind.PROCESS_REPLACED)
+
     def __str__(self) -> str:
         words = _IN_WORDS[self.kind]
         if self.kind is CauseKind.LEFT and self.signal is not None:
@@ -200,7 +205,21 @@ class Claim(NamedTuple):
     quorum: QuorumClaim | None
 
 
-@optional_fields("capability_level")
+@optional_fields()
+class Provenance(NamedTuple):
+    """What a trainer's launcher has told it about its start. Empty fields are unknown."""
+
+    launch_id: Text = ""
+    group: Text = ""
+    """The launcher's name for the replica group. Unlike a replica ID, it survives restarts."""
+    attempt: Text = ""
+    """Equal on all ranks of one start of the group, and different after a restart."""
+    is_restart: bool = False
+    exited_attempt: Text = ""
+    """The last attempt whose script exited by its own choice, rather than by a signal or an exception."""
+
+
+@optional_fields("capability_level", "provenance", "rounds")
 class Hello(NamedTuple):
     """A process presents itself. Without a claim it joins; with one it goes on where it was.
 
@@ -225,6 +244,9 @@ class Hello(NamedTuple):
     progress_timeout_s: Seconds = 0.0
     """0: off."""
     capability_level: UInt63 = CAPABILITY_LEVEL
+    provenance: Provenance | None = None
+    rounds: UInt63 = 0
+    """The quorum requests that this rank of a group has begun. If not 0, it rejoins in place."""
 
 
 class StopScope(IntEnum):
@@ -334,12 +356,34 @@ class QuorumRequest(NamedTuple):
     participant: Participant
 
 
+class LeaveReason(IntEnum):
+    """Why a replica leaves its job."""
+
+    UNSTATED = 0
+    """It exited with 0 without ``shutdown()``, or runs an earlier release."""
+    FINISHED = 1
+    STOPPED = 2
+    JOB_STOPPED = 3
+    FAILED = 4
+
+
+@optional_fields("reason")
 class Leave(NamedTuple):
     token: Token
     incarnation: Incarnation
     step: UInt63
+    reason: LeaveReason = LeaveReason.UNSTATED
 
 
+class Blocked(NamedTuple):
+    """A rank asks for its replica to be evicted, because its other ranks cannot end a failed step."""
+
+    token: Token
+    incarnation: Incarnation
+    text: Text
+
+
+@optional_fields("step")
 class Obituary(NamedTuple):
     """A statement, from the kernel, that a process has ended. Names it by token or by process."""
 
@@ -347,6 +391,8 @@ class Obituary(NamedTuple):
     token: Annotated[bytes, Meta(max_length=16)]
     process: Process
     cause: Cause
+    step: UInt63 = 0
+    """The steps that it had committed. 0: unknown."""
 
 
 @optional_fields("asked_at")
@@ -458,7 +504,7 @@ class BadBatch(NamedTuple):
     """False if all batches of the step fail, so that the cause may be something else."""
 
 
-@optional_fields()
+@optional_fields("loss")
 class Directive(NamedTuple):
     """The lighthouse's instructions to replicas that send step reports."""
 
@@ -471,9 +517,11 @@ class Directive(NamedTuple):
     """The contributors rotate their batch numbers by this many places."""
     bad_batches: tuple[BadBatch, ...] = ()
     lost_step: UInt63 = 0
-    """If not 0, this quorum starts from step 0 although the job had reached this step."""
+    """If not 0, this quorum starts from an earlier step although the job had reached this one."""
     is_late: bool = False
-    """The job finished at ``lost_step`` without these members, so they must not train."""
+    """The job ended at ``lost_step`` without these members, so they must not train."""
+    loss: Text = ""
+    """Explains either of the two."""
 
 
 @optional_fields("formation", "lease_s", "directive")
@@ -570,11 +618,14 @@ class Excluded(NamedTuple):
     quorum_id: QuorumId
 
 
+@optional_fields("peer_step")
 class LookedUp(NamedTuple):
     """Where rank 0 of that incarnation serves its group; an empty address: it has not said so yet."""
 
     incarnation: Incarnation
     group_address: Text
+    peer_step: UInt63 | None = None
+    """The newest step that another live replica of the job holds. None from an earlier release."""
 
 
 class Ack(NamedTuple):

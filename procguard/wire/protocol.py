@@ -7,6 +7,7 @@ from procguard.wire.messages import (
     Ack,
     AnswerWanted,
     Beacon,
+    Blocked,
     Drain,
     Excluded,
     Heartbeat,
@@ -27,6 +28,7 @@ from procguard.wire.messages import (
     Resync,
     Welcome,
 )
+from procguard.wire.outcome_messages import LaunchReport, LaunchStatus
 from procguard.wire.rendezvous_messages import NodeReport, RoundFormed, RunStatus, StoreAnswer, StoreRequest
 from procguard.wire.snapshot_messages import Snapshot, SnapshotRequest
 
@@ -48,6 +50,8 @@ FromMember = (
     | StoreRequest
     | Diagnosis
     | Vitals
+    | Blocked
+    | LaunchReport
 )
 FromLighthouse = (
     Welcome
@@ -68,6 +72,7 @@ FromLighthouse = (
     | StoreAnswer
     | Diagnose
     | Abort
+    | LaunchStatus
 )
 Message = FromMember | FromLighthouse
 
@@ -87,6 +92,8 @@ KINDS: dict[int, type[Message]] = {
     13: Drain,
     14: Diagnosis,
     15: Vitals,
+    16: Blocked,
+    17: LaunchReport,
     32: Welcome,
     33: Rejected,
     34: Rejoin,
@@ -105,6 +112,7 @@ KINDS: dict[int, type[Message]] = {
     47: StoreAnswer,
     48: Diagnose,
     49: Abort,
+    50: LaunchStatus,
 }  # fmt: skip
 """Numbers on the wire. One is never given a second meaning within a protocol version."""
 

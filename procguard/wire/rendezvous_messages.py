@@ -22,7 +22,16 @@ class RunLimits(NamedTuple):
     """So often the workers may fail, on whichever node; None: nobody counts."""
 
 
-@optional_fields("keep_alive_s")
+@optional_fields()
+class HostedReplica(NamedTuple):
+    """The replica group that a run's workers form."""
+
+    job_id: Name
+    group: Name
+    quorum_timeout_s: Seconds
+
+
+@optional_fields("keep_alive_s", "replica")
 class NodeOffer(NamedTuple):
     """A node as it asks for a place in the next round."""
 
@@ -35,6 +44,7 @@ class NodeOffer(NamedTuple):
     limits: RunLimits
     keep_alive_s: Seconds = 0.0
     """How long a node of this run may be silent before it is evicted; 0: the lighthouse's own timeouts."""
+    replica: HostedReplica | None = None
 
 
 class RoundNode(NamedTuple):

@@ -28,6 +28,7 @@ from procguard.wire.messages import (
     UInt63,
     optional_fields,
 )
+from procguard.wire.outcome_messages import OutcomeView
 from procguard.wire.rendezvous_messages import RunStatus
 
 
@@ -191,7 +192,7 @@ class HealthState(IntEnum):
     """Steps commit, but a replica is missing, quarantined or a straggler."""
     STALLED = 4
     FINISHED = 5
-    """All replicas have left gracefully."""
+    """All replicas have left, because the job finished or was stopped. ``JobView.outcome`` says which."""
 
 
 class ThroughputSample(NamedTuple):
@@ -262,7 +263,7 @@ class HealthView(NamedTuple):
     """Number of quarantines since the lighthouse started."""
 
 
-@optional_fields("divergence", "incidents", "cost", "run", "health")
+@optional_fields("divergence", "incidents", "cost", "run", "health", "outcome")
 class JobView(NamedTuple):
     job_id: Name
     min_replicas: UInt63
@@ -281,6 +282,8 @@ class JobView(NamedTuple):
     """None: its members are replicas."""
     health: HealthView | None = None
     """None for an elastic run, and from a lighthouse of an earlier release."""
+    outcome: OutcomeView | None = None
+    """Of the job's latest launch. None in the same cases."""
 
 
 class Counter(NamedTuple):

@@ -323,7 +323,7 @@ class FakeMembership:
     def may_go_on(self) -> bool:
         return self.hears_lighthouse
 
-    def vote(self, round: int, commits: bool, timeout_s: float) -> bool:
+    def vote(self, round: int, commits: bool, timeout_s: float, wait=None) -> bool:
         if self.group_error is not None:
             raise self.group_error
         self.votes.append((round, commits))
@@ -354,7 +354,14 @@ class FakeMembership:
     def report_uncaught(self, error: BaseException) -> None:
         self.reported.append(error)
 
-    def leave(self, step: int) -> None:
+    def announce(self, reason, step):
+        self.announced = reason, step
+
+    def update_vitals(self, compute_us, nonfinite_steps):
+        self.vitals = compute_us, nonfinite_steps
+
+    def leave(self, step: int, reason=None) -> None:
+        self.leave_reason = reason
         with self._changed:
             self.left_at = step
             self._changed.notify_all()

@@ -44,6 +44,7 @@ from procguard.wire.messages import (
     CauseKind,
     HelloWanted,
     Leave,
+    LeaveReason,
     Notice,
     NoticeBatch,
     Obituary,
@@ -235,11 +236,11 @@ class Scenario:
         trainer = self.trainer(who)
         self.send(trainer.trainer_peer, QuorumRequest(trainer.token, 600.0, participant(trainer)))
 
-    def leave(self, who: str | Trainer, step: int = 0) -> None:
+    def leave(self, who: str | Trainer, step: int = 0, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
         trainer = self.trainer(who)
         trainer.beating = False
         assert trainer.incarnation is not None
-        self.send(trainer.trainer_peer, Leave(trainer.token, trainer.incarnation, step))
+        self.send(trainer.trainer_peer, Leave(trainer.token, trainer.incarnation, step, reason))
 
     def kill(self, *trainers: str | Trainer, cause: Cause = KILLED) -> None:
         """The processes die, and their listeners send the obituaries in one batch."""

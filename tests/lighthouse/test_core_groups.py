@@ -221,10 +221,10 @@ class TestLookup:
         scenario.join("a/1", **RUN)
         rank = scenario.trainer("a/1")
         scenario.send(rank.trainer_peer, Lookup(rank.token))
-        assert scenario.expect(rank, LookedUp) == (rank.incarnation, "")
+        assert scenario.expect(rank, LookedUp) == (rank.incarnation, "", 0)
         scenario.join("a", **(RUN | {"group_address": "host:1"}))
         scenario.send(rank.trainer_peer, Lookup(rank.token))
-        assert scenario.expect(rank, LookedUp) == (rank.incarnation, "host:1")
+        assert scenario.expect(rank, LookedUp) == (rank.incarnation, "host:1", 0)
 
     def test_a_lookup_gives_the_latest_address(self) -> None:
         scenario = Scenario()

@@ -303,15 +303,17 @@ class TestOutOfReach:
         scenario.advance(LEASE_S - 1.0)
         scenario.expect_nothing("c", QuorumFormed)
         scenario.advance(3.0)
-        scenario.expect_quorum("c")
         scenario.expect_notice("a", CauseKind.HEARTBEAT_TIMEOUT)
+        scenario.expect_nothing("c", QuorumFormed)  # they may still return with the newer state
+        scenario.advance(scenario.settings.join_timeout_s)
+        scenario.expect_quorum("c")
 
     def test_a_newcomer_does_not_renew_their_lease(self) -> None:
         scenario = trained("a")
         scenario.silence("a")
         scenario.join("b")
         ask(scenario, "b", step=0)
-        for _ in range(7):
+        for _ in range(7 + 8):  # the lease, and the wait for the newer state
             scenario.advance(LEASE_S / 6)
             hear(scenario, "b")
         scenario.expect_quorum("b")
@@ -322,7 +324,7 @@ class TestOutOfReach:
         scenario.advance(5.0)
         scenario.kill("b", cause=EXITED)
         scenario.join("c")
-        ask(scenario, "c", step=0)
+        ask(scenario, "c", step=scenario.trainer("a").step)  # from a checkpoint
         scenario.advance(3.0)
         scenario.expect_quorum("c")
 

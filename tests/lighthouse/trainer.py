@@ -36,6 +36,7 @@ class Trainer:
         self.group_world_size = 1
         self.group_run = ""
         self.group_address = ""
+        self.provenance = None
         self.token = f"token {number:010d}".encode()
         self.process = Process("host", "boot", 100 + number, 5_000 + number)
         self.trainer_peer = f"trainer {number}".encode()
@@ -73,6 +74,8 @@ class Trainer:
             self.epoch,
             self.min_replicas,
             self.progress_timeout_s,
+            provenance=self.provenance,
+            rounds=self.round if self.group_world_size > 1 else 0,
         )
 
     def heartbeat(self) -> Heartbeat:

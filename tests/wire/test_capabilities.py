@@ -25,7 +25,13 @@ LEVEL_0_MAXIMUM = {
     "MemberState": 3,
 }
 """The highest value of each enum in release 25e89d7. Do not raise these: extend ``ADDED_VALUES``."""
-ONLY_IN_LATER_FIELDS = {"HealthState": 5, "HealthIncidentKind": 2, "Failure": 4}
+ONLY_IN_LATER_FIELDS = {
+    "HealthState": 5,
+    "HealthIncidentKind": 2,
+    "Failure": 4,
+    "JobOutcome": 3,
+    "LeaveReason": 4,
+}
 """Enums that release 25e89d7 never decodes, because it skips the fields and messages that contain them."""
 
 

@@ -17,10 +17,11 @@ from msgspec import Meta
 from fuzz.schema import INT_MAX, is_message
 from procguard.adapters.torchft.messages import MANAGER
 from procguard.errors import ProtocolError
+from procguard.wire import messages as wire
 from procguard.wire.codec import WIRE, Codec, decode, encode
 from procguard.wire.group_messages import GROUP
 from procguard.wire.guard_messages import GUARD
-from procguard.wire.listener_messages import LINK
+from procguard.wire.listener_messages import LINK, UncaughtError
 from procguard.wire.messages import (
     FRAME_BYTES_MAX,
     Drain,
@@ -461,8 +462,14 @@ def test_every_field_has_its_bounds():
             look_at(kind, seen)
     assert not seen & {int, float, str, bytes}
     assert {kind: kind._field_defaults for kind in seen if getattr(kind, "_field_defaults", None)} == {
-        NodeOffer: {"keep_alive_s": 0.0},
-        **{kind: {"capability_level": 0} for kind in (Hello, Welcome, SnapshotRequest)},
+        NodeOffer: {"keep_alive_s": 0.0, "replica": None},
+        Hello: {"capability_level": 0, "provenance": None, "rounds": 0},
+        wire.Leave: {"reason": wire.LeaveReason.UNSTATED},
+        wire.Obituary: {"step": 0},
+        wire.Directive: {"loss": ""},
+        wire.LookedUp: {"peer_step": None},
+        UncaughtError: {"exit_code": None},
+        **{kind: {"capability_level": 0} for kind in (Welcome, SnapshotRequest)},
         Process: {"pid_namespace": 0},
         CostView: {"seconds_settled": None},
         JobView: {
@@ -471,6 +478,7 @@ def test_every_field_has_its_bounds():
             "cost": None,
             "run": None,
             "health": None,
+            "outcome": None,
         },  # all that may be missing in a frame
         Heartbeat: {"stops": StopScope.NONE},
         MemberView: {"stop_reason": "", "compute_s": None, "straggler": None, "quarantine": None},

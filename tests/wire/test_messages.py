@@ -53,6 +53,8 @@ def test_numbers_on_the_wire_are_never_given_away():
         13: "Drain",
         14: "Diagnosis",
         15: "Vitals",
+        16: "Blocked",
+        17: "LaunchReport",
         32: "Welcome",
         33: "Rejected",
         34: "Rejoin",
@@ -71,6 +73,7 @@ def test_numbers_on_the_wire_are_never_given_away():
         47: "StoreAnswer",
         48: "Diagnose",
         49: "Abort",
+        50: "LaunchStatus",
     }
 
 

@@ -100,6 +100,8 @@ class DistributedDataParallel(nn.Module):
         self._ranks_verified = False
         self._reduced_in = 0
         """The last step, as ``steps_begun`` counts them, whose gradients were reduced."""
+        self._begun_in = 0
+        """The last step in which a reduction began."""
         self._gave_frozen = False
         """Frozen layers have got the averages, too, in case that this replica heals and is to train them."""
         self._is_synchronizing = True
@@ -147,6 +149,17 @@ class DistributedDataParallel(nn.Module):
                 "(0 * loss).backward() instead, or pass the plain module to prepare()"
             )
         self._give_up_unfinished()
+        self._finish()
+
+    def end_failed_step(self) -> None:
+        """Run the collectives within the replica that a failed step skipped. Its other ranks wait in them."""
+        if self._local_group is None or self._manager.errored() is None or self.has_reduced():
+            return
+        if self._begun_in != self._manager.steps_begun():
+            self._give_up_unfinished()
+        elif self._reduction is None:
+            return  # it is unknown which of them have run
+        self._backward = NO_BACKWARD
         self._finish()
 
     def step_counted(self) -> None:
@@ -213,6 +226,7 @@ class DistributedDataParallel(nn.Module):
 
     def _new_reduction(self) -> Reduction:
         self._arrange()
+        self._begun_in = self._manager.steps_begun()
         return Reduction(self._manager, self._buckets, self._statistics, self._local_group, self._finite)
 
     def _check_parameters(self) -> None:

@@ -94,6 +94,8 @@ class PreparedOptimizer(Optimizer):
 
     def step(self, closure: Any = None) -> bool:
         """Apply the optimizer and the scheduler if the step commits. Returns whether it did."""
+        if self.manager.is_in_step():
+            self._model.end_failed_step()
         committed = super().step(closure)
         if committed:
             self._last_position = self._position()

@@ -15,7 +15,7 @@ from procguard.client.manager import join
 from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
-from procguard.client.options import DEFAULT_JOB, ManagerOptions
+from procguard.client.options import DEFAULT_JOB, ManagerOptions, provenance_of
 from procguard.env import Address, TrainerSettings, parse_address
 from procguard.errors import UsageError
 from procguard.transport.zmq.key_files import member_keys
@@ -62,7 +62,7 @@ def become_member(
         UsageError: a variable that cannot work.
     """
     endpoint = endpoint_of(group.lighthouse, group.replica_id)
-    proactive = TrainerSettings.read().proactive_recovery
+    found = TrainerSettings.read()
     options = ManagerOptions(
         lighthouse=endpoint.address,
         where=endpoint.where,
@@ -78,9 +78,11 @@ def become_member(
         quorum_retries=0,
         max_retries=None,
         progress_timeout=None,
-        proactive=proactive is not False,
+        proactive=found.proactive_recovery is not False,
         hostname=None,
         keys=endpoint.keys,
+        provenance=provenance_of(found),
+        departure_file=found.departure_file,
     )
     host = local_address_toward(endpoint.address.host, endpoint.address.port, connect_timeout_s)
     return join(options, host, observer)

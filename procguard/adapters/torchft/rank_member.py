@@ -20,13 +20,15 @@ from typing import NamedTuple, Protocol
 from procguard.adapters.torchft.messages import GroupDescription
 from procguard.adapters.torchft.quorum_result import result_of, state_of
 from procguard.adapters.torchft.results import QuorumResult, packed
+from procguard.client.departure import leave_reason
 from procguard.client.group.client import VotesMissing
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
 from procguard.client.step.abort import FencedAbort
 from procguard.client.step.machine import Round, StepMachine, StepOptions, Terms, is_same_formation
+from procguard.client.step.restart import check_restart
 from procguard.errors import QuorumTimeout, ReplicaGroupLost
-from procguard.wire.messages import Participant, Phase, Quorum, Rank
+from procguard.wire.messages import Participant, Phase, Quorum, Rank, StopScope
 
 Join = Callable[[GroupDescription, int, float, FailureObserver], Membership]
 
@@ -177,6 +179,7 @@ class RankMember:
         )
         quorum = membership.quorum(participant, timeout_s, goes_on=this.reuses and not this.broken)
         self._rounds.formed()
+        check_restart(quorum)
         return quorum
 
     def vote(self, step: int, commits: bool, timeout_s: float) -> bool:
@@ -208,7 +211,7 @@ class RankMember:
         membership, self._membership = self._membership, None
         self._entered = None
         if membership is not None:
-            membership.leave(self._origin.step)
+            membership.leave(self._origin.step, leave_reason(None, StopScope.NONE))
 
     def _member(self) -> Membership:
         if self._membership is None:

@@ -1,66 +1,354 @@
-"""Decides when a job of replica groups has finished, and which groups are then obsolete. Pure.
+"""Decides which replica groups run on this node, and the node's exit code. Pure.
 
-A group that restarts after the others have finished has no peer to heal from, so it would train again alone.
-But a successful exit does not always end the job: a drained replica also exits with 0. The job has finished
-when a group has succeeded and no other group trains past that group's last step.
+The lighthouse's record of the job (``lighthouse.outcome``) says whether the job has ended. This state machine
+reports its groups to it and follows the answers. Only if there is no answer does it evaluate the last known
+record itself.
+
+A group that is stopped because the job has ended is *parked*. It starts again if the job continues after all,
+as it does when one replica leaves early, or when the script trains a second time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from math import inf
+from typing import NamedTuple
 
-import msgspec
+from procguard.agent.replicas.budget import RestartBudget
+from procguard.exit_codes import (
+    DO_NOT_RETRY,
+    DONE,
+    FAILED,
+    LOST_PEERS,
+    SIGNAL_BASE,
+    STOPPED,
+    UNFIT_NODE,
+    USAGE,
+)
+from procguard.lighthouse.outcome.launchers import is_idle_restart
+from procguard.lighthouse.outcome.record import STOPS, JobRecord
+from procguard.system.deadlines import Suspensions
+from procguard.wire.outcome_messages import (
+    Departure,
+    GroupReport,
+    JobOutcome,
+    LaunchReport,
+    LaunchStatus,
+    OutcomeView,
+)
 
-SETTLE_S = 3.0
-"""Steps that become known this soon after a success may have been taken together with that group."""
+SILENCE_S, SILENCE_OF_NODES_S = 5.0, 60.0
+"""After this long without an answer, a launcher evaluates the record itself. With several nodes it waits
+longer, because only the lighthouse knows about the others."""
+_RESULTS = (DONE, USAGE, DO_NOT_RETRY, UNFIT_NODE)
 
 
-class GroupStatus(msgspec.Struct, frozen=True):
-    """A group as one of its nodes sees it. ``step`` is the latest one in its current attempt."""
+class Settings(NamedTuple):
+    """This node's part of a launch. See ``LaunchReport``."""
 
-    has_restarted: bool = False
+    job_id: str
+    launch_id: str
+    replicas: int
+    groups: Sequence[str]
+    nodes: int = 1
+    node_rank: int = 0
+    may_be_late: bool = False
+    hosts_lighthouse: bool = False
+    max_restarts: int = 3
+    refills: bool = True
+    stop_timeout_s: float = 35.0
+
+
+class AgentStatus(NamedTuple):
+    """What an agent and its trainers have published."""
+
+    attempt: int = 0
+    """Counted from 1."""
     step: int | None = None
-    exit_code: int | None = None
+    """The newest one in that attempt."""
+    has_result: bool = False
+    """The agent exits because of its workers, so another agent would not help."""
+    departure: Departure | None = None
 
 
-class Completion:
-    """Follows the statuses of all groups, keyed by any unique name."""
+@dataclass(frozen=True, slots=True)
+class StartAgent:
+    group: str
 
-    def __init__(self) -> None:
-        self._succeeded_at: dict[str, float] = {}
-        self._final_steps: dict[str, int | None] = {}
-        """Of the successes that count as the end of the job."""
-        self._groups: dict[str, GroupStatus] = {}
-        self._advanced_at: dict[str, float] = {}
+
+@dataclass(frozen=True, slots=True)
+class StopAgent:
+    """Stop a group without letting it save a checkpoint."""
+
+    group: str
+    force: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Say:
+    text: str
+
+
+@dataclass(frozen=True, slots=True)
+class Exit:
+    code: int
+
+
+Effect = StartAgent | StopAgent | Say | Exit
+
+
+class _State(Enum):
+    PENDING = auto()
+    RUNNING = auto()
+    STOPPING = auto()
+    EXITED = auto()
+    """Its agent has exited, and the consequences are not decided yet."""
+    PARKED = auto()
+    DONE = auto()
+
+
+@dataclass
+class _Group:
+    budget: RestartBudget
+    state: _State = _State.PENDING
+    status: AgentStatus = field(default_factory=AgentStatus)
+    starts: int = 0
+    exit_code: int = 0
+    exit_text: str = ""
+    was_stopped: bool = False
+    kill_at: float = inf
+
+
+class Supervision:
+    """One node's launcher. Pass it what happens, send ``report()`` to the lighthouse, and call ``step``."""
+
+    def __init__(self, settings: Settings, now: float) -> None:
+        self._settings = settings
+        self._groups = {
+            name: _Group(RestartBudget(settings.max_restarts, refills=settings.refills))
+            for name in settings.groups
+        }
+        self._serial = 1
+        self._status: LaunchStatus | None = None
+        self._known: LaunchStatus | None = None
+        """The last answer that had a record."""
+        self._heard_at = now
+        self._suspensions = Suspensions(now)
+        self._is_unsupported = False
+        self._signal: int | None = None
+        self._lost_before = self._lost_shown = 0
+        self.forbids_restarts = False
+        """Whether agents must leave failed workers down, because the job has ended."""
+
+    # --- events
+
+    def observe(self, name: str, status: AgentStatus) -> None:
+        """Record what a group's agent has published."""
+        group = self._groups[name]
+        if group.state in (_State.RUNNING, _State.STOPPING):
+            self._serial += status.departure != group.status.departure
+            group.status = status
+            if status.step is not None:
+                group.budget.stepped()
+
+    def agent_exited(self, name: str, exit_code: int, text: str) -> None:
+        """Record an exit, after the agent's last status. ``exit_code`` is negative for a signal."""
+        group = self._groups[name]
+        group.was_stopped, group.state = group.state is _State.STOPPING, _State.EXITED
+        group.exit_code, group.exit_text = exit_code if exit_code >= 0 else SIGNAL_BASE - exit_code, text
+        self._serial += 1
+
+    def signaled(self, number: int) -> None:
+        """Record a stop signal, which the caller forwards to the agents."""
+        self._signal = self._signal or number
+
+    def receive(self, status: LaunchStatus, now: float) -> None:
+        """Record the lighthouse's answer."""
+        self._heard_at, self._is_unsupported = now, False
+        if self._status is not None and (status.epoch, status.serial) < self._status[:2]:
+            return
+        self._status = status
+        if status.record is not None:
+            if self._known is None:
+                self._lost_before = self._lost_shown = status.record.lost_steps
+            self._known = status
+
+    def lighthouse_is_older(self) -> None:
+        """Record that the lighthouse runs a release that keeps no record."""
+        self._is_unsupported = True
+
+    def report(self) -> LaunchReport:
+        """Return this node's state for the lighthouse."""
+        settings, known = self._settings, self._known
+        return LaunchReport(
+            settings.job_id,
+            settings.launch_id,
+            self._serial,
+            settings.replicas,
+            settings.node_rank,
+            settings.may_be_late,
+            tuple([self._report(name, group) for name, group in self._groups.items()]),
+            known.epoch if known else 0,
+            known.record if known else None,
+        )
 
     @property
-    def has_finished(self) -> bool:
-        """Whether failed groups must stay down."""
-        return bool(self._final_steps)
+    def has_started(self) -> bool:
+        return any(group.starts for group in self._groups.values())
 
-    def step(self, groups: Mapping[str, GroupStatus], now: float) -> list[str]:
-        """Update the statuses. Returns the running groups that should be stopped."""
-        for name, group in groups.items():
-            if group.step is not None and group.step != self._groups.get(name, GroupStatus()).step:
-                self._advanced_at[name] = now
-            if group.exit_code == 0 and name not in self._succeeded_at:
-                self._succeeded_at[name], self._final_steps[name] = now, group.step
-        self._groups.update(groups)
-        for name, final in list(self._final_steps.items()):
-            if final is not None and any(step > final for step in self._steps_since(name).values()):
-                del self._final_steps[name]
-        return [name for name, group in self._groups.items() if self._is_obsolete(name, group)]
+    # --- decisions
 
-    def _steps_since(self, success: str) -> dict[str, int]:
-        since = self._succeeded_at[success] + SETTLE_S
-        steps = {name: group.step for name, group in self._groups.items() if group.step is not None}
-        return {name: step for name, step in steps.items() if self._advanced_at[name] > since}
+    def step(self, now: float) -> list[Effect]:
+        """Return what to do now. Call it several times per second."""
+        self._heard_at += self._suspensions.since_last(now)
+        return list(self._step(now))
 
-    def _is_obsolete(self, name: str, group: GroupStatus) -> bool:
-        """A group in its first attempt is never stopped, nor is one that is saving the final model."""
-        if group.exit_code is not None or not group.has_restarted:
-            return False
-        return any(
-            final is not None and (group.step is None or name in self._steps_since(success))
-            for success, final in self._final_steps.items()
+    def _step(self, now: float) -> Iterator[Effect]:
+        status = self._current_status(now)
+        view = status.record if status else None
+        if view is not None:
+            has_succeeded = any(each.exit_code == DONE for each in view.departures)
+            self.forbids_restarts = has_succeeded if view.outcome is JobOutcome.FINISHED else view.is_final
+            if view.lost_steps > self._lost_shown:
+                yield Say(f"The job lost {view.lost_steps - self._lost_shown} steps: it {view.last_loss}")
+                self._lost_shown = view.lost_steps
+        serial = self._serial
+        for name, group in self._groups.items():
+            yield from self._maintain(name, group, status, now)
+        if all(group.state in (_State.DONE, _State.PARKED) for group in self._groups.values()):
+            if self._signal is not None:
+                yield from self._exit(SIGNAL_BASE + self._signal, view)
+            elif serial == self._serial and (code := self._exit_code(status)) is not None:
+                yield from self._exit(code, view)
+
+    def _current_status(self, now: float) -> LaunchStatus | None:
+        """Return the answer to the current report, or a local one if none will come. Otherwise None."""
+        limit_s = SILENCE_S if self._settings.nodes == 1 else SILENCE_OF_NODES_S
+        if not self._is_unsupported and now - self._heard_at < limit_s:
+            return self._status if self._status and self._status.serial == self._serial else None
+        record, groups = JobRecord(), self.report().groups
+        record.replicas = self._settings.replicas
+        if self._known is not None and self._known.record is not None:
+            record.restore(self._known.record)
+        for group in groups:
+            record.report(group)
+        view = record.view(is_running=any(group.exit_code is None for group in groups))
+        obsolete = tuple([group.group for group in groups if is_idle_restart(view, group)])
+        return LaunchStatus(0, self._serial, view, obsolete)
+
+    def _maintain(
+        self, name: str, group: _Group, status: LaunchStatus | None, now: float
+    ) -> Iterator[Effect]:
+        view = status.record if status else None
+        if group.state is _State.EXITED:
+            yield from self._handle_exit(name, group, view)
+        elif group.state is _State.STOPPING and now >= group.kill_at:
+            group.kill_at = inf
+            yield StopAgent(name, force=True)
+        elif self._signal is not None:
+            if group.state is _State.PENDING:
+                group.state = _State.DONE
+        elif group.state is _State.PENDING:
+            if self._settings.nodes == 1 or self._known is not None or self._is_unsupported:
+                yield self._start(name, group)
+        elif group.state is _State.RUNNING and status is not None and name in status.obsolete:
+            group.state, group.kill_at = _State.STOPPING, now + self._settings.stop_timeout_s
+            yield Say(f"Stopping replica {name}: the job ended before it recovered")
+            yield StopAgent(name)
+        elif group.state is _State.PARKED and view is not None and _continues(view, group):
+            yield Say(f"Restarting replica {name}: the job has continued")
+            yield self._start(name, group)
+
+    def _handle_exit(self, name: str, group: _Group, view: OutcomeView | None) -> Iterator[Effect]:
+        if self._signal is not None or (group.exit_code == DONE and not group.was_stopped):
+            self._settle(group, _State.DONE)
+            return
+        if view is None:
+            view = self._known.record if self._known else None
+            if self._has_result(group) or group.was_stopped:
+                return  # whether it failed or came too late depends on the job's outcome
+        if group.was_stopped or (view is not None and view.is_final) or self.forbids_restarts:
+            self._settle(group, _State.PARKED)
+        elif not self._has_result(group) and group.budget.take():
+            yield Say(f"Restarting the agent of replica {name}: {group.exit_text}")
+            yield self._start(name, group)
+        else:
+            self._settle(group, _State.DONE)
+            yield Say(f"Replica {name} failed with exit code {group.exit_code}")
+
+    def _has_result(self, group: _Group) -> bool:
+        return group.status.has_result or group.exit_code in _RESULTS
+
+    def _start(self, name: str, group: _Group) -> Effect:
+        group.state, group.status, group.starts = _State.RUNNING, AgentStatus(), group.starts + 1
+        group.exit_code, group.was_stopped = DONE, False
+        self._serial += 1
+        return StartAgent(name)
+
+    def _settle(self, group: _Group, state: _State) -> None:
+        group.state = state
+        self._serial += 1
+
+    def _report(self, name: str, group: _Group) -> GroupReport:
+        status, has_ended = group.status, group.state in (_State.DONE, _State.PARKED) and group.starts > 0
+        is_restart = status.attempt > 1 or group.starts > 1
+        return GroupReport(
+            name, is_restart, status.step, status.departure, group.exit_code if has_ended else None
         )
+
+    # --- the exit
+
+    def _exit_code(self, status: LaunchStatus | None) -> int | None:
+        """Return this node's exit code, or None while it depends on other nodes or they need this one."""
+        if status is None or (view := status.record) is None:
+            return None
+        if status.others_run and self._settings.hosts_lighthouse:
+            return None
+        groups = self._groups.values()
+        failure = next(
+            (group.exit_code for group in groups if group.exit_code and not group.was_stopped), None
+        )
+        if view.outcome is JobOutcome.FINISHED:
+            exit_codes = {each.exit_code for each in view.departures}
+            if DONE in exit_codes or (None in exit_codes and not status.epoch):
+                return DONE
+            return None if status.others_run else failure or FAILED
+        if view.is_final:
+            return STOPPED
+        if failure is not None:
+            return failure
+        if any(group.status.departure and group.status.departure.reason in STOPS for group in groups):
+            return STOPPED
+        if status.others_run:
+            return None
+        if view.outcome is JobOutcome.STOPPED:
+            return STOPPED
+        return FAILED if status.epoch or self._settings.nodes == 1 else LOST_PEERS
+
+    def _exit(self, code: int, view: OutcomeView | None) -> Iterator[Effect]:
+        view = view or (self._known.record if self._known else None) or OutcomeView()
+        if view.outcome is JobOutcome.FINISHED:
+            failed = sum(group.exit_code != DONE for group in self._groups.values())
+            if code != DONE and self._signal is None:
+                yield Say(
+                    f"Training finished at step {view.step}, but no replica exited successfully afterward"
+                )
+            elif failed and self._signal is None:
+                yield Say(f"The job finished, but {failed} of the replicas on this node failed")
+        elif view.outcome is JobOutcome.RUNNING and self._signal is None:
+            yield Say(f"The job continues on other nodes, at step {view.step}")
+        elif view.step:
+            how = "was stopped on request" if code == STOPPED or self._signal else "failed"
+            yield Say(f"The job {how} at step {view.step}, before it finished")
+        if lost := view.lost_steps - self._lost_before:
+            yield Say(f"The job lost {lost} steps in total. The last time, it {view.last_loss}")
+        yield Exit(code)
+
+
+def _continues(view: OutcomeView, group: _Group) -> bool:
+    """Return whether the job needs a parked group again."""
+    if view.is_final or view.outcome is JobOutcome.FINISHED:
+        return False
+    return view.outcome is JobOutcome.RUNNING or group.was_stopped

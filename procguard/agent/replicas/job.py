@@ -11,12 +11,16 @@ from procguard.agent.command_line import devices
 from procguard.agent.command_line.option_table import OPTIONS
 from procguard.agent.command_line.options import VARIABLE, CommandLine
 from procguard.agent.environment import VISIBLE_DEVICES
+from procguard.agent.replicas import link
 from procguard.agent.replicas.layout import Share, shares
 from procguard.agent.watch import health_port
+from procguard.client.options import QUORUM_TIMEOUT
 from procguard.env import Address, TrainerSettings, parse_address
 from procguard.errors import UsageError
 
 MAX_RESTARTS = 3
+UNLIMITED_RESTARTS = 1_000_000
+"""The agents' ``--max-restarts`` while their budget refills."""
 OWN_OPTIONS = {
     *("replicas", "nproc_per_node", "max_restarts", "nnodes", "node_rank", "master_addr", "master_port"),
     *("from_slurm", "standalone", "rdzv_backend", "rdzv_endpoint", "rdzv_id"),
@@ -38,6 +42,15 @@ class Job:
     external: Address | None
     host: str
     port: int | None
+    launch_id: str = ""
+    may_be_late: bool = False
+    refills: bool = False
+    """``max_restarts`` only limits consecutive restarts without a step."""
+    quorum_timeout_s: float = QUORUM_TIMEOUT.total_seconds()
+
+    @property
+    def hosts_lighthouse(self) -> bool:
+        return self.external is None and self.node_rank == 0
 
 
 def describe_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
@@ -89,12 +102,17 @@ def describe_job(line: CommandLine, environment: Mapping[str, str]) -> Job:
         external=external,
         host=options["master_addr"] if nodes > 1 else "127.0.0.1",
         port=options["master_port"],
+        launch_id=settings.launch_id or uuid4().hex,
+        may_be_late=nodes > 1 and not settings.launch_id,
+        refills="max_restarts" not in line.given,
+        quorum_timeout_s=(settings.quorum_timeout or QUORUM_TIMEOUT).total_seconds(),
     )
 
 
 def group_command(job: Job, share: Share, line: CommandLine, lighthouse: Address) -> list[str]:
     """Return the arguments of one group's agent."""
-    words = [f"--nproc-per-node={job.workers}", f"--max-restarts={job.max_restarts}"]
+    max_restarts = UNLIMITED_RESTARTS if job.refills else job.max_restarts
+    words = [f"--nproc-per-node={job.workers}", f"--max-restarts={max_restarts}"]
     words.append(f"--rdzv-id={job.job_id}-replica{share.replica}")
     if share.nodes > 1:
         words += [f"--nnodes={share.nodes}", f"--node-rank={share.node_rank}"]
@@ -105,6 +123,9 @@ def group_command(job: Job, share: Share, line: CommandLine, lighthouse: Address
                 words.append(f"--{option.name}={line.written[option.dest].value}")
             elif line.options[option.dest]:
                 words.append(f"--{option.name}")
+    if share.nodes > 1:  # outlast a lighthouse outage for as long as the trainers do
+        conf = {"connect_timeout": job.quorum_timeout_s, **line.options["rdzv_conf"]}
+        words.append("--rdzv-conf=" + ",".join(f"{key}={value}" for key, value in conf.items()))
     return [*words, "--", line.script, *line.arguments]
 
 
@@ -118,6 +139,8 @@ def group_environment(
     variables = {name: "" for name in cleared if name in os.environ} | {
         "PROCGUARD_LIGHTHOUSE": str(lighthouse),
         "PROCGUARD_JOB_ID": job.job_id,
+        "PROCGUARD_LAUNCH_ID": job.launch_id,
+        link.BUDGET_VARIABLE: str(job.max_restarts) if job.refills else "",
         "REPLICA_GROUP_ID": str(share.replica),
         "NUM_REPLICA_GROUPS": str(job.replicas),
     }

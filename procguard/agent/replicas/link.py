@@ -7,51 +7,67 @@ from collections.abc import MutableMapping
 from contextlib import suppress
 from pathlib import Path
 
+from procguard.agent.replicas.budget import RestartBudget
+
 VARIABLE = "PROCGUARD_REPLICA_STATUS"
+BUDGET_VARIABLE = "PROCGUARD_REPLICA_RESTARTS"
+"""Limits consecutive restarts without a step, in place of ``--max-restarts``."""
 FINISHED = "finished"
-"""Exists next to the status files while the job counts as finished."""
+"""Exists next to the status files while the job counts as ended."""
 
 
 class SupervisorLink:
     """One group's status file. Without a path, the agent has no supervisor and nothing happens."""
 
-    def __init__(self, path: Path | None) -> None:
+    def __init__(self, path: Path | None, budget: RestartBudget | None = None) -> None:
         self._path = path
-        self._reported: tuple[int, int | None] | None = None
+        self._budget = budget
+        self._reported: tuple[int, int | None, bool] | None = None
 
     @classmethod
     def take(cls, environment: MutableMapping[str, str]) -> SupervisorLink:
-        """Remove the variable from the environment, so that workers do not inherit it."""
-        path = environment.pop(VARIABLE, "")
-        return cls(Path(path) if path else None)
+        """Remove the variables from the environment, so that workers do not inherit them."""
+        path, limit = environment.pop(VARIABLE, ""), environment.pop(BUDGET_VARIABLE, "")
+        return cls(Path(path) if path else None, RestartBudget(int(limit), refills=True) if limit else None)
 
     @property
     def is_present(self) -> bool:
         return self._path is not None
 
     @property
-    def has_job_finished(self) -> bool:
-        """Whether another group has completed the training."""
-        return self._path is not None and self._path.with_name(FINISHED).exists()
+    def limits_restarts(self) -> bool:
+        return self._budget is not None
 
-    def report(self, attempt: int, step: int | None) -> None:
-        """Publish the group's attempt, counted from 1, and its latest step in that attempt."""
-        if self._path is not None and self._reported != (attempt, step):
-            self._reported = attempt, step
+    def forbids_restart(self, *, has_stepped: bool, has_failed: bool) -> str:
+        """Return why the workers must not be restarted after an attempt, or an empty string."""
+        if self._path is not None and self._path.with_name(FINISHED).exists():
+            return "not restarting, because the job has ended"
+        if self._budget is None:
+            return ""
+        if has_stepped:
+            self._budget.stepped()
+        if has_failed and not self._budget.take():
+            return f"{self._budget.limit} consecutive restarts committed no step (see --max-restarts)"
+        return ""
+
+    def report(self, attempt: int, step: int | None, *, has_result: bool = False) -> None:
+        """Publish the agent's state. See ``core.AgentStatus``."""
+        if self._path is not None and self._reported != (attempt, step, has_result):
+            self._reported = attempt, step, has_result
             with suppress(OSError):
                 partial = self._path.with_suffix(".partial")
                 partial.write_text(json.dumps(self._reported), encoding="utf-8")
                 partial.replace(self._path)
 
     def clear(self) -> None:
-        """Forget the status of an agent that was killed."""
+        """Forget the status of the previous agent."""
         if self._path is not None:
             self._path.unlink(missing_ok=True)
 
-    def read(self) -> tuple[int, int | None]:
+    def read(self) -> tuple[int, int | None, bool]:
         """Return what the agent last published."""
         with suppress(OSError, ValueError):
             if self._path is not None:
-                attempt, step = json.loads(self._path.read_bytes())
-                return attempt, step
-        return 0, None
+                attempt, step, has_result = json.loads(self._path.read_bytes())
+                return attempt, None if step is None else max(0, step), has_result
+        return 0, None, False

@@ -8,45 +8,52 @@ import signal
 import socket
 import sys
 import time
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack, suppress
-from dataclasses import dataclass
+from collections.abc import Mapping
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from tempfile import TemporaryDirectory
-
-import msgspec
+from typing import NamedTuple
 
 from procguard.agent.command_line.options import CommandLine
 from procguard.agent.embedded_lighthouse import EmbeddedLighthouse
 from procguard.agent.failures import exit_code_of
 from procguard.agent.files.console import STDERR_FD, STDOUT_FD
 from procguard.agent.files.tee import Sink, Tee
-from procguard.agent.replicas import link
-from procguard.agent.replicas.core import Completion, GroupStatus
+from procguard.agent.launch import shutdown_timeout
+from procguard.agent.replicas import core, link
+from procguard.agent.replicas.core import AgentStatus, Supervision
 from procguard.agent.replicas.job import Job, describe_job, group_command, group_environment
 from procguard.agent.replicas.layout import Share
 from procguard.agent.replicas.link import SupervisorLink
+from procguard.agent.replicas.reporter import Reporter
 from procguard.agent.watch.health_port import well_meanwhile
-from procguard.client.rendezvous.connect import connect
-from procguard.env import LIGHTHOUSE_PORT, Address
-from procguard.errors import SignalException
-from procguard.exit_codes import DONE, SIGNAL_BASE
+from procguard.client.departure import read_departure
+from procguard.client.membership.lighthouse_client import explain_unreachable
+from procguard.env import LIGHTHOUSE_PORT, Address, TrainerSettings
+from procguard.errors import ConfigError, LighthouseUnreachable
 from procguard.process.events import WorkerEnded, WorkerEvent
 from procguard.process.exits import Stop, StopReason
 from procguard.process.manager import Output, ProcessManager
 from procguard.process.stop_signals import stop_signals
-from procguard.system.signals import signal_name, signal_number
-from procguard.wire.rendezvous_messages import RunLimits
+from procguard.system.logs import printable
+from procguard.system.proc import process_name
+from procguard.system.signals import signal_number
+from procguard.transport.zmq.endpoints import ZmqMemberTransport
+from procguard.transport.zmq.key_files import member_keys
+from procguard.transport.zmq.keys import MemberKeys
 
 _log = logging.getLogger(__name__)
 
-LOOK_INTERVAL_S = 0.25
+LOOK_INTERVAL_S = 0.2
 PORT_ATTEMPTS_MAX = 100
 JOIN_TIMEOUT_S = 600.0
 """How long a node waits for the lighthouse, which node 0 may not have started yet."""
-
-Exchange = Callable[[Mapping[str, GroupStatus]], Mapping[str, GroupStatus]]
+WAITING_LOG_S = 10.0
+LINGER_S = 2.0
+"""How long node 0 keeps its lighthouse for the other nodes to read the job's outcome."""
+AGENT_EXIT_S = 5.0
+"""How much longer than its workers an agent may take to stop."""
 
 
 def run_replicas(line: CommandLine, environment: Mapping[str, str]) -> int:
@@ -54,40 +61,35 @@ def run_replicas(line: CommandLine, environment: Mapping[str, str]) -> int:
     job = describe_job(line, environment)
     with ExitStack() as stack:
         stack.enter_context(well_meanwhile(environment))
-        own, address = None, job.external
-        if address is None:
+        address = job.external
+        if address is None:  # a lighthouse started here has no keys
+            environment = {key: value for key, value in environment.items() if key != "PROCGUARD_KEYS"}
             port = job.port or (_free_port() if job.nodes == 1 else LIGHTHOUSE_PORT)
             address = Address(job.host, port)
-            if job.node_rank == 0:
-                bind = "127.0.0.1" if job.nodes == 1 else "::" if ":" in job.host else "0.0.0.0"
-                own = stack.enter_context(EmbeddedLighthouse(port, bind, outlives_members=job.nodes > 1))
-                _log.warning(
-                    "Started a lighthouse. Inspect it with: procguard status --lighthouse %s", address
-                )
-        if job.external is None:  # a lighthouse started here has no keys
-            environment = {key: value for key, value in environment.items() if key != "PROCGUARD_KEYS"}
-        exchange = _connect_nodes(job, address, environment, stack) if job.nodes > 1 else dict
-        return Supervisor(job, line, address, environment, stack).run(exchange, own)
+        if job.hosts_lighthouse:
+            bind = "127.0.0.1" if job.nodes == 1 else "::" if ":" in job.host else "0.0.0.0"
+            stack.callback(EmbeddedLighthouse(address.port, bind).close)
+            _log.warning("Started a lighthouse. Inspect it with: procguard status --lighthouse %s", address)
+        transport = ZmqMemberTransport(address.host, address.port, _keys(job, environment))
+        reporter = stack.enter_context(closing(Reporter(transport)))
+        code = Supervisor(job, line, address, environment, stack).run(reporter)
+        if job.hosts_lighthouse and job.nodes > 1:
+            time.sleep(LINGER_S)
+        return code
 
 
-@dataclass
-class _Group:
-    share: Share
+class _Group(NamedTuple):
     environment: Mapping[str, str]
     output: Output
     link: SupervisorLink
-    agent_restarts: int = 0
-    exit_code: int | None = None
-    is_obsolete: bool = False
+    departure_file: Path
 
-    @property
-    def status(self) -> GroupStatus:
-        attempt, step = self.link.read()
-        return GroupStatus(attempt > 1 or self.agent_restarts > 0, step, self.exit_code)
+    def status(self) -> AgentStatus:
+        return AgentStatus(*self.link.read(), read_departure(self.departure_file))
 
 
 class Supervisor:
-    """Each agent restarts its own workers. This restarts a killed agent, and ends the job."""
+    """Performs the decisions of ``core``. Each agent restarts its own workers."""
 
     def __init__(
         self,
@@ -97,48 +99,61 @@ class Supervisor:
         environment: Mapping[str, str],
         stack: ExitStack,
     ) -> None:
-        self._job = job
+        self._lighthouse = lighthouse
         self._stopping = _numbers(line.options["signals_to_handle"])
         self._forwarded = _numbers(line.options["forward_signals"])
-        self._signal: int | None = None
+        self._is_stopping = False
         self._inbox: SimpleQueue[WorkerEvent | int] = SimpleQueue()
-        self._completion = Completion()
-        self._failures: list[int] = []
         self._directory = Path(stack.enter_context(TemporaryDirectory(prefix="procguard_replicas_")))
         self._tee = Tee()
         stack.callback(self._tee.close)
         stack.callback(self._tee.end_all)
         self._groups: dict[str, _Group] = {}
         for share in job.shares:
-            name = f"replica-{share.replica}.{share.node_rank}"
-            path = self._directory / f"{share.replica}.json"
-            variables = {**group_environment(job, share, lighthouse, environment), link.VARIABLE: str(path)}
+            path, departure = (self._directory / f"{share.replica}.{kind}" for kind in ("json", "departure"))
+            variables = group_environment(job, share, lighthouse, environment)
+            variables |= {link.VARIABLE: str(path), "PROCGUARD_DEPARTURE_FILE": str(departure)}
             stdout, stderr = (self._prefixed(share, fd, stack) for fd in (STDOUT_FD, STDERR_FD))
-            self._groups[name] = _Group(share, variables, Output(stdout, stderr, True), SupervisorLink(path))
+            output = Output(stdout, stderr, True)
+            self._groups[str(share.replica)] = _Group(variables, output, SupervisorLink(path), departure)
         self._manager = stack.enter_context(ProcessManager())
         self._manager.subscribe(self._inbox.put)
-        for name, group in self._groups.items():
-            command = (
-                sys.executable,
-                "-m",
-                "procguard.agent",
-                *group_command(job, group.share, line, lighthouse),
-            )
-            self._manager.register_worker_config(name, {"command": command, "on_supervisor_death": "kill"})
+        for share in job.shares:
+            command = (sys.executable, "-m", "procguard.agent", *group_command(job, share, line, lighthouse))
+            config = {"command": command, "on_supervisor_death": "kill"}
+            self._manager.register_worker_config(str(share.replica), config)
+        stop_timeout_s = shutdown_timeout(line.options["shutdown_timeout"], environment) + AGENT_EXIT_S
+        settings = core.Settings(
+            job.job_id,
+            job.launch_id,
+            job.replicas,
+            list(self._groups),
+            job.nodes,
+            job.node_rank,
+            job.may_be_late,
+            job.hosts_lighthouse,
+            job.max_restarts,
+            job.refills,
+            stop_timeout_s,
+        )
+        self._began_at = self._logged_at = time.monotonic()
+        self._core = Supervision(settings, self._began_at)
 
-    def run(self, exchange: Exchange, lighthouse: EmbeddedLighthouse | None) -> int:
+    def run(self, reporter: Reporter) -> int:
         """Return the exit code once this node's groups have exited."""
         with stop_signals(self._inbox.put, self._stopping | self._forwarded):
-            for name in self._groups:
-                self._start(name)
             while True:
+                for name, group in self._groups.items():
+                    self._core.observe(name, group.status())
+                reporter.exchange(self._core)
+                for effect in self._core.step(time.monotonic()):
+                    if isinstance(effect, core.Exit):
+                        return effect.code
+                    self._perform(effect)
+                self._publish()
+                self._check_start()
                 with suppress(Empty):
                     self._take(self._inbox.get(timeout=LOOK_INTERVAL_S))
-                if lighthouse and self._signal is None and lighthouse.keep_running():
-                    _log.warning("Restarted the lighthouse, which was killed")
-                self._update(exchange({name: group.status for name, group in self._groups.items()}))
-                if all(group.exit_code is not None for group in self._groups.values()):
-                    return self._result()
 
     def _prefixed(self, share: Share, fd: int, stack: ExitStack) -> int:
         reader, writer = os.pipe()
@@ -147,84 +162,66 @@ class Supervisor:
         self._tee.follow_open(os.fdopen(reader, "rb", buffering=0), f"[replica {share.replica}] ", [Sink(fd)])
         return writer
 
-    def _start(self, name: str) -> None:
-        group = self._groups[name]
-        group.link.clear()
-        self._manager.begin_start(name, 0.0, group.environment, group.output).result()
-
     def _take(self, event: WorkerEvent | int) -> None:
         if isinstance(event, int):
             self._signaled(event)
         elif isinstance(event, WorkerEnded):
-            group, code = self._groups[event.worker_id], exit_code_of(event.exit)
-            may_restart = self._signal is None and not self._completion.has_finished
-            if code < 0 and may_restart and group.agent_restarts < self._job.max_restarts:
-                _log.warning("Restarting the agent of replica %d: %s", group.share.replica, event.exit.text)
-                group.agent_restarts += 1
-                self._start(event.worker_id)
-                return
-            group.exit_code = code if code >= 0 else SIGNAL_BASE - code
-            if code and not group.is_obsolete and self._signal is None:
-                self._failures.append(group.exit_code)
-                _log.warning("Replica %d failed with exit code %d", group.share.replica, group.exit_code)
+            self._core.observe(event.worker_id, self._groups[event.worker_id].status())
+            self._core.agent_exited(event.worker_id, exit_code_of(event.exit), event.exit.text)
 
     def _signaled(self, number: int) -> None:
-        is_second = self._signal is not None and number not in self._forwarded
+        is_second = self._is_stopping and number not in self._forwarded
         if number not in self._forwarded:
-            self._signal = self._signal or number
+            self._is_stopping = True
+            self._core.signaled(number)
         for name in self._groups:
             if is_second:
                 self._manager.begin_stop(name, Stop(StopReason.SHUTDOWN, "a second stop signal"), force=True)
             else:
                 self._manager.kill_worker(name, number)
 
-    def _update(self, statuses: Mapping[str, GroupStatus]) -> None:
-        obsolete = self._completion.step(statuses, time.monotonic())
-        marker = self._directory / link.FINISHED
-        if self._completion.has_finished:
-            marker.touch()
+    def _perform(self, effect: core.StartAgent | core.StopAgent | core.Say) -> None:
+        if isinstance(effect, core.Say):
+            _log.warning("%s", printable(effect.text))
+        elif isinstance(effect, core.StartAgent):
+            group = self._groups[effect.group]
+            group.link.clear()
+            self._manager.begin_start(effect.group, 0.0, group.environment, group.output).result()
+        elif effect.force:
+            self._manager.begin_stop(effect.group, Stop(StopReason.SHUTDOWN, "the job has ended"), force=True)
         else:
-            marker.unlink(missing_ok=True)
-        for name in obsolete:
-            if (group := self._groups.get(name)) and not group.is_obsolete:
-                group.is_obsolete = True
-                _log.warning("Stopping replica %d: the job finished before it recovered", group.share.replica)
-                self._manager.kill_worker(name, signal.SIGHUP)  # SIGTERM may request a checkpoint
+            self._manager.kill_worker(effect.group, signal.SIGHUP)  # SIGTERM may request a checkpoint
 
-    def _result(self) -> int:
-        if self._signal is not None:
-            raise SignalException(f"received {signal_name(self._signal)}", self._signal)
-        if not self._completion.has_finished:
-            # A drained group succeeds on its own node, and the other nodes decide the job's result.
-            return self._failures[0] if self._failures else DONE
-        if self._failures:
-            _log.warning("The job finished, but %d of the replicas on this node failed", len(self._failures))
-        return DONE
+    def _publish(self) -> None:
+        """Tell the agents whether they may restart workers."""
+        with suppress(OSError):
+            self._directory.mkdir(mode=0o700, exist_ok=True)  # temporary files may have been cleaned up
+            if self._core.forbids_restarts:
+                (self._directory / link.FINISHED).touch()
+            else:
+                (self._directory / link.FINISHED).unlink(missing_ok=True)
+
+    def _check_start(self) -> None:
+        """Raises ``LighthouseUnreachable`` if the groups have waited too long for the first answer."""
+        now = time.monotonic()
+        if self._core.has_started or self._is_stopping:
+            return
+        if now - self._began_at > JOIN_TIMEOUT_S:
+            raise LighthouseUnreachable(explain_unreachable(str(self._lighthouse), JOIN_TIMEOUT_S))
+        if now - self._logged_at > WAITING_LOG_S:
+            self._logged_at = now
+            _log.warning("Still waiting for the lighthouse at %s to admit this node", self._lighthouse)
 
 
-def _connect_nodes(
-    job: Job, lighthouse: Address, environment: Mapping[str, str], stack: ExitStack
-) -> Exchange:
-    """Return a function that trades this node's statuses for those of all nodes."""
-    rendezvous = connect(
-        str(lighthouse),
-        f"{job.job_id}-replicas",
-        RunLimits(1, job.nodes, 0.0, None),
-        where_set="--rdzv-endpoint" if job.external else "--master-addr and --master-port",
-        connect_timeout_s=JOIN_TIMEOUT_S,
-        environ=environment,
-    )
-    stack.callback(rendezvous.leave)
-    rendezvous.attend()
-
-    def exchange(own: Mapping[str, GroupStatus]) -> Mapping[str, GroupStatus]:
-        statuses: dict[str, GroupStatus] = {}
-        for note in rendezvous.share("replicas", msgspec.json.encode(own)) or ():
-            with suppress(msgspec.DecodeError):
-                statuses |= msgspec.json.decode(note, type=dict[str, GroupStatus])
-        return {**statuses, **own}
-
-    return exchange
+def _keys(job: Job, environment: Mapping[str, str]) -> MemberKeys | None:
+    """Return this node's key, or that of one of its replicas. Only several nodes depend on having one."""
+    path = TrainerSettings.read(environment).keys
+    for share in job.shares:
+        with suppress(ConfigError):
+            return member_keys(path, str(share.replica))
+    with suppress(*([ConfigError] if job.nodes == 1 else [])):
+        return member_keys(path, process_name(os.getpid()))
+    return None
 
 
 def _numbers(names: str) -> set[int]:

@@ -3,19 +3,24 @@
 The server may be replaced by another at another address at any time (``GroupCore``). So a request that is not
 answered for a while is followed by a look at the lighthouse for where the server is now. One call at a time,
 from any thread; ``lost`` ends it, from any thread too.
+
+That lookup also rejoins the job after an eviction. A rank whose other ranks never come raises, which
+restarts the group. It does so early only if another replica holds a newer state.
 """
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
 from math import inf
-from typing import TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from procguard.client.membership.requests import describe_wait
 from procguard.errors import ProtocolError, QuorumForgone, QuorumTimeout, ReplicaGroupLost, UsageError
+from procguard.system.deadlines import Suspensions
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.wire.group_messages import (
@@ -30,7 +35,9 @@ from procguard.wire.group_messages import (
     Verdict,
     Vote,
 )
-from procguard.wire.messages import Incarnation, Participant
+from procguard.wire.messages import Cause, Incarnation, Participant
+
+_log = logging.getLogger(__name__)
 
 RETRY_FIRST_S = 0.1
 RETRY_LAST_S = 0.25
@@ -43,12 +50,63 @@ RECEIVE_MAX = 100
 
 VERDICT_GRACE_S = 2.0
 """After a rank has left."""
+REJOIN_WAIT_S = 60.0
+"""How long the other ranks get to return after an eviction, while the job continues without this replica."""
+BLOCKED_S = 2.0
+"""After this rank's error, the others get this long plus one step to vote before the replica is evicted."""
+BLOCKED_RESTART_S, BLOCKED_RESTART_STEPS = 10.0, 3
+"""If they have not voted by then either, they wait for this rank in a collective that it has skipped."""
 
 A = TypeVar("A", GroupFormed, Verdict)
 
 
 class VotesMissing(ReplicaGroupLost):
     """Not all ranks have voted in time, and none is known to have ended."""
+
+
+class VoteWait(NamedTuple):
+    """Determines how long a rank waits for the other ranks' votes."""
+
+    limit_s: float = 0.0
+    """Replaces a shorter timeout while no other replica holds a newer state."""
+    error: str = ""
+    """The error that this rank's training loop has reported in the step."""
+    step_s: float = 0.0
+    """The usual step time, or 0 if it is unknown."""
+
+
+class Member(Protocol):
+    """This rank's connection to the lighthouse."""
+
+    @property
+    def incarnation(self) -> Incarnation: ...
+
+    @property
+    def peer_step(self) -> int | None: ...
+
+    def begin_round(self, number: int) -> None: ...
+
+    def report_blocked(self, incarnation: Incarnation, text: str) -> None: ...
+
+
+class _Eviction(NamedTuple):
+    incarnation: Incarnation
+    cause: Cause
+
+
+class _Wait:
+    """The running time of one call, without suspensions of this process."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._began_at = clock()
+        self._suspensions = Suspensions(self._began_at)
+        self.evicted_after_s = inf
+
+    def elapsed_s(self) -> float:
+        now = self._clock()
+        self._began_at += self._suspensions.since_last(now)
+        return now - self._began_at
 
 
 class GroupClient:
@@ -58,6 +116,7 @@ class GroupClient:
         name: of the group, in error messages.
         lookup: asks the lighthouse where the group's server is, for so many seconds; None: nobody knows yet.
         connect: opens a connection to a host and port.
+        member: follows the replica's incarnations. Without it, the replica never rejoins.
     """
 
     def __init__(
@@ -68,7 +127,12 @@ class GroupClient:
         connect: Callable[[str, int], MemberTransport],
         clock: Callable[[], float] = time.monotonic,
         pause: Callable[[float], object] = time.sleep,
+        member: Member | None = None,
     ) -> None:
+        self._member = member
+        self._eviction: _Eviction | None = None
+        """The last one, until the replica has a quorum again."""
+        self._step = 0
         self._name = name
         self._group_rank = group_rank
         self._lookup = lookup
@@ -101,15 +165,27 @@ class GroupClient:
             QuorumForgone: the group is stopping, and has withdrawn its request.
             ReplicaGroupLost: another rank has ended.
         """
-        give_up_at = self._clock() + timeout_s
+        wait = _Wait(self._clock)
         with self._lock:
-            self._waiting = None
+            self._waiting, self._step = None, asks.step
+            if self._member is not None:
+                self._member.begin_round(asks.round)
             known = self._formed if goes_on else None
             stands = Stands(known.quorum.quorum_id, known.quorum.formation) if known else None
 
             def request() -> RankAsks:
-                ttl_s = max(0.0, give_up_at - self._clock())
-                return RankAsks(self._group_rank, ttl_s, epoch, asks, self._last, stands)
+                ttl_s = max(0.0, timeout_s - wait.elapsed_s())
+                if self._member is None or self._member.incarnation == asks.incarnation:
+                    return RankAsks(self._group_rank, ttl_s, epoch, asks, self._last, stands)
+                rejoined = asks._replace(incarnation=self._member.incarnation)
+                return RankAsks(self._group_rank, ttl_s, epoch, rejoined, self._last, None)
+
+            def left_s() -> float:
+                if self._departure is not None:
+                    raise self._departure
+                if self._waiting is None or self._waiting.ranks:
+                    self._check_rejoin(wait)
+                return timeout_s - wait.elapsed_s()
 
             def answers(message: GroupMessage) -> GroupFormed | None:
                 if isinstance(message, GroupForgoes) and message.round == asks.round:
@@ -121,33 +197,78 @@ class GroupClient:
                     return known
                 return message if message.epoch >= epoch else None
 
-            formed = self._formed = self._talk(request, answers, give_up_at, lambda: self._departure)
+            formed = self._formed = self._talk(request, answers, left_s)
         if formed is None:
             raise QuorumTimeout(f"no quorum within {timeout_s + waited_s:g} s: {self._describe_wait()}")
+        if self._eviction is not None and self._member is not None:
+            current = self._member.incarnation
+            is_member = any(each.incarnation == current for each in formed.quorum.participants)
+            if is_member and current > self._eviction.incarnation:
+                self._eviction = None
         return formed
 
-    def vote(self, incarnation: Incarnation, round: int, commits: bool, timeout_s: float) -> bool:
+    def vote(
+        self,
+        incarnation: Incarnation,
+        round: int,
+        commits: bool,
+        timeout_s: float,
+        terms: VoteWait | None = None,
+    ) -> bool:
         """Say whether the step of this round is complete here; whether it counts for the group.
 
         Raises:
             ReplicaGroupLost: another rank has ended; ``VotesMissing``: there was no verdict in time.
         """
-        vote = Vote(self._group_rank, incarnation, round, commits)
+        wait, (limit_s, error, step_s) = _Wait(self._clock), terms or VoteWait()
+        blocked = f"failed with {error}, and the other ranks of the replica did not end the step"
+        is_blocked = False
+
+        def request() -> Vote:
+            nonlocal is_blocked
+            if error and self._member is not None and wait.elapsed_s() > BLOCKED_S + step_s:
+                if not is_blocked:
+                    _log.warning(
+                        "Rank %d %s; they may be waiting for it in a collective", self._group_rank, blocked
+                    )
+                is_blocked = True
+                self._member.report_blocked(incarnation, blocked)
+            return Vote(
+                self._group_rank, self._member.incarnation if self._member else incarnation, round, commits
+            )
 
         def answers(message: GroupMessage) -> Verdict | None:
-            if not isinstance(message, Verdict) or message.incarnation != incarnation:
-                return None
-            return message if message.round == round else None
+            return message if isinstance(message, Verdict) and message.round == round else None
+
+        def left_s() -> float:
+            if self._departure is not None and self._clock() > self._departed_at + VERDICT_GRACE_S:
+                raise self._departure
+            self._check_rejoin(wait)
+            if not self._is_replaceable():
+                return max(timeout_s, limit_s) - wait.elapsed_s()
+            if (
+                is_blocked
+                and step_s
+                and wait.elapsed_s() > BLOCKED_RESTART_S + BLOCKED_RESTART_STEPS * step_s
+            ):
+                raise ReplicaGroupLost(
+                    f"rank {self._group_rank} of replica {self._name} {blocked}; restart all of its ranks"
+                )
+            return timeout_s - wait.elapsed_s()
 
         with self._lock:
-            verdict = self._talk(lambda: vote, answers, self._clock() + timeout_s, self._verdict_is_lost)
+            verdict = self._talk(request, answers, left_s)
             if verdict is None:
                 raise VotesMissing(
-                    f"the ranks of replica {self._name} did not all vote on a step within {timeout_s:g} s: "
-                    "restart the group"
+                    f"the ranks of replica {self._name} did not all vote on a step within "
+                    f"{wait.elapsed_s():.0f} s: restart the group"
                 )
             self._last = verdict
         return verdict.commits
+
+    def evicted(self, incarnation: Incarnation, cause: Cause) -> None:
+        """Record that the lighthouse suspects this replica. The next call rejoins. Thread-safe."""
+        self._eviction = _Eviction(incarnation, cause)
 
     def left(self, error: Exception) -> None:
         """Another rank has left in good order. This error ends every ``quorum``, present and future; a vote
@@ -169,28 +290,42 @@ class GroupClient:
                 self._transport.close()
             self._wakeup.close()
 
-    def _verdict_is_lost(self) -> Exception | None:
-        return self._departure if self._clock() > self._departed_at + VERDICT_GRACE_S else None
+    def _is_replaceable(self) -> bool:
+        """Return whether a restart loses nothing, because another replica is ahead of this one."""
+        return self._member is not None and (self._member.peer_step or 0) > self._step
+
+    def _check_rejoin(self, wait: _Wait) -> None:
+        """Raise if other ranks have not returned after an eviction, and a restart is safe."""
+        if (eviction := self._eviction) is None:
+            return
+        wait.evicted_after_s = min(wait.evicted_after_s, wait.elapsed_s())
+        if wait.elapsed_s() > wait.evicted_after_s + REJOIN_WAIT_S and self._is_replaceable():
+            raise ReplicaGroupLost(
+                f"replica group {self._name} has failed ({eviction.cause}), and some ranks did not return "
+                f"within {REJOIN_WAIT_S:g} s; restart all of its ranks"
+            )
 
     def _talk(
         self,
         request: Callable[[], GroupMessage],
         answers: Callable[[GroupMessage], A | None],
-        give_up_at: float,
-        problem: Callable[[], Exception | None] = lambda: None,
+        left_s: Callable[[], float],
     ) -> A | None:
         """Repeat the request until one of its answers comes or time is over (None). Raises what there is."""
         retry_s, retry_at, unanswered = RETRY_FIRST_S, self._clock(), 0
         while True:
-            if (error := self._loss or problem()) is not None:
-                raise error
+            if self._loss is not None:
+                raise self._loss
             now = self._clock()
+            give_up_at = now + left_s()
             if now >= give_up_at:
                 return None
             if self._transport is None or unanswered >= LOOKUP_AFTER:
                 limit_s = LOOKUP_TIMEOUT_S if self._transport is None else LOOKUP_AGAIN_TIMEOUT_S
                 self._find(min(limit_s, give_up_at - now))
                 unanswered = 0
+            elif self._eviction is not None and now >= retry_at:
+                self._find(min(LOOKUP_AGAIN_TIMEOUT_S, give_up_at - now), reconnect=False)
             if self._transport is None:
                 self._pause(RETRY_FIRST_S)
                 continue
@@ -207,10 +342,10 @@ class GroupClient:
                 if answer is not None:
                     return answer
 
-    def _find(self, timeout_s: float) -> None:
+    def _find(self, timeout_s: float, *, reconnect: bool = True) -> None:
         """Connect to where the server is now, if that is known and not where we are connected."""
         where = self._lookup(timeout_s)
-        if where is None:
+        if where is None or (where == self._where and not reconnect):
             return
         if self._transport is not None:
             self._transport.reconnect()  # drops undelivered requests, for which close() would wait

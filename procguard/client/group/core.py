@@ -13,6 +13,9 @@ nothing; the ranks, which repeat what is not answered, find it and tell it all t
 Once all ranks say that they may go on in their last quorum, which stands, they do, and the lighthouse is not
 asked. A server that has just taken over can say so, too: all name the same quorum.
 
+Rounds and votes continue across an eviction, so that all ranks still reach the same decision on the step in
+progress. Each rank then rejoins the lighthouse, and the next quorum is requested once all have.
+
 A stopping group waits only a few seconds for a quorum. The server then withdraws the request and tells all
 ranks that the round is their last.
 
@@ -79,7 +82,7 @@ class _Asked(NamedTuple):
 
 
 class GroupCore:
-    """One life of one group.
+    """One run of one group.
 
     Args:
         token: of rank 0, for which it speaks.
@@ -88,7 +91,7 @@ class GroupCore:
 
     def __init__(self, token: bytes, incarnation: Incarnation, size: int) -> None:
         self._token = token
-        self._incarnation = incarnation
+        self._first = self._incarnation = incarnation
         self._size = size
         self._asked: dict[int, _Asked] = {}
         self._formed: _Decision | None = None
@@ -104,13 +107,18 @@ class GroupCore:
         self._retry_s = RETRY_FIRST_S
         self._effects: list[Effect] = []
 
+    def rejoined(self, incarnation: Incarnation) -> None:
+        """Speak for rank 0's new incarnation from now on."""
+        if incarnation != self._incarnation:
+            self._incarnation, self._waiting = incarnation, None
+
     def receive_from_rank(self, peer: bytes, message: FromRank, now: float) -> tuple[Effect, ...]:
-        """Take in a message of a rank. One of another incarnation gets no answer: the lighthouse tells it."""
+        """Take in a message of a rank. One from before this server's first incarnation gets no answer."""
         if message.group_rank < self._size:
             if isinstance(message, Vote):
-                if message.incarnation == self._incarnation:
+                if message.incarnation >= self._first:
                     self._vote(peer, message)
-            elif message.participant.incarnation == self._incarnation and len(message.participant.ranks) == 1:
+            elif message.participant.incarnation >= self._first and len(message.participant.ranks) == 1:
                 self._asks(peer, message, now)
         return self._flush()
 
@@ -188,7 +196,8 @@ class GroupCore:
                 return
             if now >= self._withdraw_at:  # a quorum that has already formed still counts
                 ttl_s, whole = 0.0, whole._replace(stops=stops, stop_reason=reason)
-            self._effects.append(Request(QuorumRequest(self._token, max(0.0, ttl_s), whole)))
+            if all(rank.incarnation == self._incarnation for rank in ranks):
+                self._effects.append(Request(QuorumRequest(self._token, max(0.0, ttl_s), whole)))
         elif self._formed is None:
             rounds = {asked.asks.participant.round for asked in self._asked.values()}
             for this in sorted(rounds):  # one rank may have gone on, while another still asks for the last
@@ -224,6 +233,9 @@ class GroupCore:
         if not asking:
             return
         this = self._round_of(asking)
+        # A rank that has not rejoined gets no answer, which makes it turn to the lighthouse.
+        newest = max([self._incarnation, *[asked.asks.participant.incarnation for asked in asking.values()]])
+        asking = {rank: a for rank, a in asking.items() if a.asks.participant.incarnation == newest}
         missing = tuple([rank for rank in range(self._size) if rank not in asking])
         why = GroupWaiting(this, missing, None if missing else self._waiting)
         self._effects.append(Answer(tuple([asked.peer for asked in asking.values()]), why))
@@ -246,7 +258,7 @@ class GroupCore:
 
     def _learn(self, known: Verdict | None) -> None:
         """A verdict of an earlier server, from one who heard it."""
-        if known is None or known.incarnation != self._incarnation:
+        if known is None:
             return
         if self._verdict is None or known.round > self._verdict.round:
             if known.round == self._vote_round:

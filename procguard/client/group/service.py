@@ -42,7 +42,9 @@ class GroupService:
         assert hello.claim is not None
         if self._server is None:
             self._server = self._open_server(joined.serve_at)
-        self._group = GroupCore(hello.token, hello.claim.incarnation, hello.group_world_size)
+        if self._group is None:
+            self._group = GroupCore(hello.token, hello.claim.incarnation, hello.group_world_size)
+        self._group.rejoined(hello.claim.incarnation)
         return joined._replace(hello=hello._replace(group_address=self._server.address))
 
     def fds(self) -> tuple[int, ...]:

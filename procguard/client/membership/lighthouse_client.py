@@ -34,19 +34,33 @@ from procguard.errors import (
     ProtocolError,
     QuorumForgone,
     QuorumTimeout,
+    ReplicaGroupLost,
     UsageError,
 )
+from procguard.system.deadlines import Suspensions
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.wire import codec
 from procguard.wire.listener_messages import IncarnationOver
-from procguard.wire.messages import Hello, Participant, Quorum, StopScope, Welcome
+from procguard.wire.messages import (
+    Blocked,
+    Hello,
+    Incarnation,
+    LeaveReason,
+    Participant,
+    Quorum,
+    StopScope,
+    Welcome,
+    clipped,
+)
 
 _log = logging.getLogger(__name__)
 
 RECEIVE_MAX = 1
 """It is the answer, as a rule, and to look for more takes time."""
 PROBE_TIMEOUT_S = 1.0
+ROUNDS_TOLD_APART = 2
+"""The lighthouse treats all higher values of ``Hello.rounds`` equally."""
 WAIT_TOLD_S = 10.0
 """Who has waited so long for a quorum says what for, and again whenever that time has doubled."""
 
@@ -90,6 +104,28 @@ class LighthouseClient:
     def epoch(self) -> int:
         """The highest epoch of a lighthouse seen so far."""
         return self._requests.epoch
+
+    @property
+    def incarnation(self) -> Incarnation:
+        return self.welcome.incarnation
+
+    @property
+    def peer_step(self) -> int | None:
+        """The newest step that another replica holds, if the last ``lookup`` was answered."""
+        return self._requests.peer_step
+
+    def begin_round(self, number: int) -> None:
+        """Record a quorum request that goes through the group's server."""
+        if self._requests.hello.rounds < ROUNDS_TOLD_APART:
+            self._requests.hello = self._requests.hello._replace(rounds=number)
+
+    def report_blocked(self, incarnation: Incarnation, text: str) -> None:
+        """Ask the lighthouse to evict this incarnation. The request is not acknowledged."""
+        with self._lock:
+            if not self._leaving:
+                self._perform(
+                    (ToLighthouse(Blocked(self._requests.hello.token, incarnation, clipped(text))),)
+                )
 
     def bound_progress(self, timeout_s: float) -> None:
         """Say so in each Hello from now on."""
@@ -151,17 +187,33 @@ class LighthouseClient:
             assert requests.quorum is not None
             return requests.quorum
 
-    def lookup(self, timeout_s: float) -> str:
-        """Where rank 0 of our replica group serves; empty when that was not to be found out in time."""
+    def lookup(self, timeout_s: float, over: Callable[[], IncarnationOver | None] = lambda: None) -> str:
+        """Return the address of the group's server, or "" on a timeout. Rejoins first after an eviction.
+
+        Raises:
+            ReplicaGroupLost: the replica cannot rejoin, because other processes have taken its ID.
+        """
+        requests = self._requests
+
+        def eviction() -> IncarnationOver | None:
+            end = over()
+            return end if end is not None and end.cause.is_suspicion else None
+
         with self._lock:
             if self._leaving:
                 self._refuse()
-            if self._requests.incarnation_over:
+            if requests.group_end is not None:
                 return ""
-            self._talk(self._requests.lookup(self._clock()), timeout_s)
-            return self._requests.group_address
+            self._note_end(eviction)
+            self._talk(requests.lookup(self._clock()), timeout_s, eviction)
+            if requests.refusal is not None:
+                raise ReplicaGroupLost(
+                    f"replica group {requests.hello.replica_id} cannot rejoin ({requests.refusal.text}); "
+                    "restart all of its ranks"
+                )
+            return requests.group_address
 
-    def leave(self, step: int, timeout_s: float) -> bool:
+    def leave(self, step: int, timeout_s: float, reason: LeaveReason = LeaveReason.UNSTATED) -> bool:
         """Say that this member goes; False when nobody acknowledged it in time.
 
         From any thread: a call in progress ends, and only ``close`` may follow.
@@ -169,7 +221,7 @@ class LighthouseClient:
         self._leaving = True
         self._wakeup.wake()
         with self._lock:
-            return self._talk(self._requests.leave(step, self._clock()), timeout_s)
+            return self._talk(self._requests.leave(step, self._clock(), reason), timeout_s)
 
     def close(self) -> None:
         """Close the connection."""
@@ -190,6 +242,7 @@ class LighthouseClient:
         give_up_at = began_at + timeout_s
         stop_at = inf
         tell_at = began_at + WAIT_TOLD_S if requests.pending is RequestKind.QUORUM else inf
+        suspensions = Suspensions(began_at)
         self._perform(effects)
         while not requests.done:
             if self._leaving and requests.pending is not RequestKind.LEAVE:
@@ -210,6 +263,9 @@ class LighthouseClient:
             wait_s = min(requests.next_deadline(), give_up_at, tell_at) - now
             if self._transport.wait(max(0.0, wait_s), (self._wakeup.fileno(),)):
                 self._wakeup.clear()
+            if suspended_s := suspensions.since_last(self._clock()):
+                give_up_at += suspended_s
+                requests.extend(suspended_s)
             self._note_end(over)
             for frame in self._transport.receive(RECEIVE_MAX):
                 self._receive(frame)

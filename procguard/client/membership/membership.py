@@ -19,10 +19,13 @@ import weakref
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
+from pathlib import Path
 from types import TracebackType
 from typing import Any, NamedTuple
 
-from procguard.client.group.client import GroupClient
+from procguard.client import uncaught
+from procguard.client.departure import DepartureFile
+from procguard.client.group.client import GroupClient, VoteWait
 from procguard.client.membership.diagnosis import Diagnostics
 from procguard.client.membership.lighthouse_client import LighthouseClient
 from procguard.client.membership.listener_hosts import Listener, ListenerThread, new_topic
@@ -39,10 +42,12 @@ from procguard.wire.messages import (
     Claim,
     Hello,
     Incarnation,
+    LeaveReason,
     Notice,
     Participant,
     Phase,
     Process,
+    Provenance,
     Quorum,
     QuorumId,
     Regroup,
@@ -70,6 +75,8 @@ class Identity(NamedTuple):
     group_world_size: int = 1
     group_run: str = ""
     """Names one run of the group, alike on all its ranks and unlike the run before."""
+    provenance: Provenance | None = None
+    departure_file: Path | None = None
 
 
 class Membership:
@@ -115,6 +122,7 @@ class Membership:
         self.status = self._watched.status
         self._connect = connect
         self._proactive = start_process is not None
+        self._departure = DepartureFile(identity.departure_file, identity.provenance)
         self._hello = Hello(
             job_id=identity.job_id,
             replica_id=identity.replica_id,
@@ -125,6 +133,7 @@ class Membership:
             group_run=identity.group_run,
             min_replicas=identity.min_replicas,
             progress_timeout_s=identity.progress_timeout_s,
+            provenance=self._departure.provenance,
         )
         self._detached = False
         self._notice_port = notice_port
@@ -151,7 +160,9 @@ class Membership:
             self._client.join(connect_timeout_s, self._topic)
             on_failure.pop_all()
         if self.group_world_size > 1:
-            self._group = GroupClient(self.replica_id, self.group_rank, self._find_group, connect_rank)
+            self._group = GroupClient(
+                self.replica_id, self.group_rank, self._find_group, connect_rank, member=self._client
+            )
         self.training_thread: int | None = None
         """The thread whose stack is reported during a stall."""
         diagnostics = Diagnostics(self._hello.token, self._keeper.send)
@@ -203,6 +214,8 @@ class Membership:
                 asks, timeout_s, lambda: keeper.incarnation_over, waited_s, self._wanted_stop
             )
             epoch = self._client.epoch
+        if quorum.directive is not None and quorum.directive.is_late and not quorum.directive.loss:
+            self._departure.state_peer_finished(quorum.directive.lost_step)
         if not quorum.is_trial:
             self._keeper.in_quorum(InQuorum(epoch, quorum.claim), asked_at)
         return quorum
@@ -221,7 +234,7 @@ class Membership:
         """Our listener has heard nothing of it for seconds."""
         return self._keeper.lighthouse_is_away
 
-    def vote(self, round: int, commits: bool, timeout_s: float) -> bool:
+    def vote(self, round: int, commits: bool, timeout_s: float, wait: VoteWait | None = None) -> bool:
         """Whether the step of that round counts for our group, given whether it does here.
 
         Raises:
@@ -229,7 +242,7 @@ class Membership:
         """
         if self._group is None:
             return commits
-        return self._group.vote(self.incarnation, round, commits, timeout_s)
+        return self._group.vote(self.incarnation, round, commits, timeout_s, wait)
 
     def check_group(self) -> None:
         """Raise ``ReplicaGroupLost`` once our group is over: of several ranks, none goes on alone."""
@@ -262,18 +275,23 @@ class Membership:
         self._client.bound_progress(timeout_s)
         self._keeper.progress_bounded(timeout_s)
 
-    def report_uncaught(self, error: BaseException) -> None:
-        """An exception is about to end this process: let the obituary say which."""
+    def report_uncaught(self, error: BaseException, exit_code: int | None = None) -> None:
+        """Name the exception that ends this process. With ``exit_code``, report the exit right away."""
         text = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
         text = text.encode(errors="replace").decode()  # file names may hold what is no UTF-8
-        self._keeper.send(UncaughtError(text[:ERROR_CHARACTERS_MAX]))
+        self._keeper.send(UncaughtError(text[:ERROR_CHARACTERS_MAX], exit_code))
 
-    def leave(self, step: int) -> None:
+    def announce(self, reason: LeaveReason, step: int) -> None:
+        """Tell the launcher why this replica is going to leave."""
+        self._departure.state(reason, step)
+
+    def leave(self, step: int, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
         """Leave in good order and close everything; ``quorum`` raises from now on, also one in progress."""
         _memberships.discard(self)
+        self.announce(reason, step)
         if self._group is not None:
             self._group.close()
-        if not self._client.leave(step, LEAVE_TIMEOUT_S):
+        if not self._client.leave(step, LEAVE_TIMEOUT_S, reason):
             _log.warning("The lighthouse did not acknowledge the departure of %s", self.replica_id)
         _log.info("Replica %s is leaving at step %d; stopping its listener", self.replica_id, step)
         self._keeper.close()
@@ -291,11 +309,13 @@ class Membership:
         self._observer.peers_over(epoch, notices)
 
     def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
-        """Our own incarnation is over: the only rank joins again, one of several has lost its group.
+        """Handle the end of this replica's incarnation. It rejoins in place, unless another rank is gone.
 
-        Where another rank has left in good order, the last step may be over, and ours to save.
+        If that rank left gracefully, the last step may be complete, and this rank may still have to save it.
         """
-        if self._group is not None and incarnation == self.incarnation:
+        if self._group is not None and incarnation == self.incarnation and cause.is_suspicion:
+            self._group.evicted(incarnation, cause)
+        elif self._group is not None and incarnation == self.incarnation:
             loss = ReplicaGroupLost(
                 f"replica group {self.replica_id} has failed ({cause}); restart all of its ranks"
             )
@@ -331,7 +351,7 @@ class Membership:
 
     def _find_group(self, timeout_s: float) -> tuple[str, int] | None:
         """Where our group's server is."""
-        host, _, port = self._client.lookup(timeout_s).rpartition(":")
+        host, _, port = self._client.lookup(timeout_s, lambda: self._keeper.incarnation_over).rpartition(":")
         return (host.strip("[]"), int(port)) if host and port.isdecimal() else None
 
     def _start_thread(self) -> Listener:
@@ -363,6 +383,7 @@ def _register(membership: Membership) -> None:
     if _previous_hook is None:
         _previous_hook = sys.excepthook
         sys.excepthook = _report_uncaught
+        uncaught.on_delayed_exit.append(_report_delayed_exit)
         os.register_at_fork(after_in_child=_detach_all)
 
 
@@ -375,6 +396,11 @@ def _report_uncaught(
             membership.report_uncaught(error)
     finally:
         _previous_hook(kind, error, traceback)
+
+
+def _report_delayed_exit(error: BaseException, exit_code: int) -> None:
+    for membership in list(_memberships):
+        membership.report_uncaught(error, exit_code)
 
 
 def _detach_all() -> None:

@@ -17,6 +17,7 @@ from msgspec import Struct
 from procguard.client.membership.session import Reconnect, ToLighthouse
 from procguard.wire.messages import (
     Ack,
+    Cause,
     CauseKind,
     Claim,
     Drain,
@@ -24,6 +25,7 @@ from procguard.wire.messages import (
     HelloWanted,
     Incarnation,
     Leave,
+    LeaveReason,
     LookedUp,
     Lookup,
     Participant,
@@ -99,6 +101,10 @@ class Requests:
         """That our replica is to end was said instead of a quorum."""
         self.group_address = ""
         """Where our replica group's rank 0 serves; found by ``lookup``."""
+        self.peer_step: int | None = None
+        """From the last ``lookup``, if it was answered."""
+        self.group_end: Cause | None = None
+        """Why the replica group cannot rejoin: one of its ranks has exited or left."""
         self.refusal: Rejected | None = None
         """The last answer to Hello that was a no; for good unless it is ID_IN_USE."""
         self._first = 0, 0
@@ -186,16 +192,21 @@ class Requests:
     def lookup(self, now: float) -> tuple[Effect, ...]:
         """Ask where rank 0 of our replica group serves, until that is known."""
         self.pending = RequestKind.LOOKUP
-        self.group_address = ""
+        self.group_address, self.peer_step = "", None
         return self._start(now)
 
-    def leave(self, step: int, now: float) -> tuple[Effect, ...]:
-        """Say that we go, until it is acknowledged."""
-        if self.welcome is None or self._over:
+    def extend(self, seconds: float) -> None:
+        """Prolong the quorum request by time in which this process did not run."""
+        if self.pending is RequestKind.QUORUM:
+            self._expires_at += seconds
+
+    def leave(self, step: int, now: float, reason: LeaveReason = LeaveReason.UNSTATED) -> tuple[Effect, ...]:
+        """Announce the departure until it is acknowledged. After an eviction, that needs a reason."""
+        if self.welcome is None or (self._over and not reason):
             self.give_up()
             return ()
         self.pending = RequestKind.LEAVE
-        self._leave = Leave(self.hello.token, self.welcome.incarnation, step)
+        self._leave = Leave(self.hello.token, self.welcome.incarnation, step, reason)
         return self._start(now)
 
     def give_up(self) -> None:
@@ -232,6 +243,8 @@ class Requests:
             self._looked_up(message)
         elif isinstance(message, Rejoin):
             self._rejoin(message, now)
+        elif isinstance(message, HelloWanted) and self._over and self.pending is RequestKind.LEAVE:
+            self.give_up()
         elif isinstance(message, HelloWanted):
             self._hello(now)
         elif isinstance(message, Rejected):
@@ -270,7 +283,8 @@ class Requests:
 
     def _request(self, now: float) -> None:
         """Send what the request needs at this point, and again later."""
-        if self.welcome is None or self._over or self.pending is RequestKind.JOIN:
+        rejoins = self._over and self.pending is not RequestKind.LEAVE
+        if self.welcome is None or rejoins or self.pending is RequestKind.JOIN:
             self._hello(now)
         elif self.pending in _ABOUT_QUORUM:
             assert self._asks is not None
@@ -333,13 +347,19 @@ class Requests:
         self._over_since = self.epoch
         if rejoin.cause.kind is CauseKind.HEARTBEAT_TIMEOUT:
             self._effects.append(HeartbeatsLost())
-        if self.pending in _ACKNOWLEDGED or self.hello.group_world_size > 1:
-            self.give_up()  # a rank never joins anew by itself: its whole group is started again
+        if self.hello.group_world_size > 1 and not rejoin.cause.is_suspicion:
+            self.group_end = rejoin.cause
+        if self.pending is RequestKind.LEAVE and self._leave is not None and self._leave.reason:
+            return
+        if self.pending in _ACKNOWLEDGED or self.group_end is not None:
+            self.give_up()
         elif self.pending is not RequestKind.NONE:
             self._request(now)
 
     def _looked_up(self, found: LookedUp) -> None:
         mine = self.welcome is not None and found.incarnation == self.welcome.incarnation
+        if self.pending is RequestKind.LOOKUP and mine:
+            self.peer_step = found.peer_step
         if self.pending is RequestKind.LOOKUP and mine and found.group_address:
             self.group_address = found.group_address
             self.give_up()

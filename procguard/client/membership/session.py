@@ -393,6 +393,9 @@ class Session:
 
     def _uncaught_error(self, error: UncaughtError, now: float) -> None:
         self._uncaught = error.text
+        if error.exit_code is not None and self.state is not SessionState.REPORTING_DEATH:
+            self._died(Cause(CauseKind.PROCESS_EXIT, error.exit_code), self._trainer.step, now)
+            self._report_until = inf  # the trainer would replace a listener that exits before it
 
     def _stop(self, stop: Stop, now: float) -> None:
         self.state = SessionState.DONE
@@ -402,6 +405,7 @@ class Session:
         hello = self._hello
         if hello is None or self.state is SessionState.REPORTING_DEATH:
             self.state = SessionState.DONE if hello is None else self.state
+            self._report_until = min(self._report_until, now + DEATH_REPORT_S)
             return
         if self.state is SessionState.NEW:  # it has not listened yet, so it cannot have missed anything
             self._received_at = self._published_at = now
@@ -413,7 +417,7 @@ class Session:
             if cause.signal in ASKED_TO_END and not self._uncaught:  # else it had failed before
                 cause = Cause(CauseKind.LEFT, signal=cause.signal)
             cause = cause._replace(text=cause.text or self._uncaught)
-            self._final = Obituary(hello.job_id, hello.token, hello.process, cause)
+            self._final = Obituary(hello.job_id, hello.token, hello.process, cause, step)
         self.state = SessionState.REPORTING_DEATH
         self._beat_at = inf
         self._retry_s = RETRY_FIRST_S
@@ -481,7 +485,8 @@ class Session:
 
     def _ack(self, ack: Ack, now: float) -> None:
         if self._final is not None and ack.kind == KIND_OF[type(self._final)]:
-            self.state = SessionState.DONE
+            self.state = SessionState.DONE if self._report_until < inf else SessionState.SILENT
+            self._final, self._retry_at = None, inf
 
     # --- notices ------------------------------------------------------------------------------------
 

@@ -9,12 +9,13 @@ from procguard.client.membership.connect import Endpoint, become_member
 from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Identity, Membership
+from procguard.client.options import DEFAULT_JOB, QUORUM_TIMEOUT
 from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, NodeOptions
 from procguard.env import TrainerSettings, parse_address, parse_name
 from procguard.errors import UsageError
 from procguard.system.proc import process_name
 from procguard.transport.zmq.key_files import member_keys
-from procguard.wire.rendezvous_messages import RunLimits
+from procguard.wire.rendezvous_messages import HostedReplica, RunLimits
 
 JOB_PREFIX = "rdzv/"
 NO_RUN_ID = "none"
@@ -58,7 +59,8 @@ def connect(
     except UsageError as error:
         raise UsageError(f"{where_set}: {error}") from None
     name = process_name(os.getpid())
-    endpoint = Endpoint(at, f"{at} (from {where_set})", member_keys(TrainerSettings.read(environ).keys, name))
+    settings = TrainerSettings.read(environ)
+    endpoint = Endpoint(at, f"{at} (from {where_set})", member_keys(settings.keys, name))
     address = address or local_address_toward(at.host, at.port, connect_timeout_s)
     identity = Identity(job_id, name, min_replicas=0, progress_timeout_s=0.0)
 
@@ -77,6 +79,14 @@ def connect(
         connect_timeout_s,
         needs_node_0=not is_shared,
         keep_alive_s=keep_alive_s,
+        replica=_hosted_replica(settings, run_id),
     )
     worker_environment = {"PROCGUARD_LIGHTHOUSE": str(at), "PROCGUARD_JOB_ID": run_id}
     return LighthouseRendezvous(options, endpoint.where, join, endpoint.connect, worker_environment)
+
+
+def _hosted_replica(settings: TrainerSettings, run_id: str) -> HostedReplica | None:
+    """Return the replica group that the workers form, according to the environment that they inherit."""
+    job_id = settings.job_id or (DEFAULT_JOB if settings.lighthouse else run_id)
+    timeout = settings.quorum_timeout or QUORUM_TIMEOUT
+    return HostedReplica(job_id, settings.group, timeout.total_seconds()) if settings.group else None

@@ -31,6 +31,7 @@ from procguard.wire.messages import Cause, Incarnation
 from procguard.wire.rendezvous_messages import (
     NOTES_PREFIX,
     Finish,
+    HostedReplica,
     NodeOffer,
     RunEnd,
     RunLimits,
@@ -71,6 +72,7 @@ class NodeOptions(NamedTuple):
     """Workers meet on the node that asks for rank 0, whoever else there is: a round without it is none."""
     keep_alive_s: float = 0.0
     """See ``NodeOffer``."""
+    replica: HostedReplica | None = None
 
 
 class LighthouseRendezvous:
@@ -304,6 +306,7 @@ class LighthouseRendezvous:
             options.node_rank,
             options.limits,
             options.keep_alive_s,
+            options.replica,
         )
 
     def _renew_membership(self) -> None:

@@ -19,6 +19,8 @@ from typing import Any, Literal
 
 from procguard.client.checkpoint.device import QueuedWork
 from procguard.client.checkpoint.transport import CheckpointTransport
+from procguard.client.departure import leave_reason, stop_reason
+from procguard.client.group.client import VoteWait
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
 from procguard.client.progress import ManagerProgress
@@ -233,8 +235,9 @@ class StepDriver:
         commits = machine.vote(this)
         if machine.is_grouped:
             vote_s = VOTE_TIMEOUTS * max(limit, self._options.timeout).total_seconds()
+            wait = VoteWait(this.timeout.total_seconds(), self._recorder.local_error, machine.step_s)
             with self._phases.during(Phase.COLLECTIVE):
-                commits = self._membership.vote(this.number, commits, vote_s)
+                commits = self._membership.vote(this.number, commits, vote_s, wait)
         machine.finish(this, commits, self._clock())
         if commits:
             self._state.commit(this.quorum.quorum_id.packed, len(machine.contributors(this)))
@@ -289,17 +292,18 @@ class StepDriver:
         """
         return self._machine.stop.is_agreed
 
-    def shutdown(self, wait: bool = True) -> None:
+    def shutdown(self, wait: bool = True, *, finished: bool | None = None) -> None:
         """Leave the job in good order: the others go on without waiting for this replica.
 
         Args:
             wait: let transfers that heal others finish first.
+            finished: whether training is complete. See ``Manager.shutdown``.
         """
         if self._closed or self._is_inherited():
             return
         self._closed = True
         self._progress.close()
-        self._membership.leave(self._committed_step())
+        self._membership.leave(self._committed_step(), leave_reason(finished, self._machine.stop.scope))
         self._pg.shutdown()  # frees the quorum thread, should it be configuring
         self._transport.shutdown(wait=wait)
         self._quorum_thread.close(CLOSE_TIMEOUT_S)
@@ -445,6 +449,7 @@ class StepDriver:
                 "Step %d was the last one: %s", self._committed_step(), stop.reason or "a stop was requested"
             )
             self._membership.update_status(stops=StopScope.NONE)
+            self._membership.announce(stop_reason(stop.scope), self._committed_step())
             self._phases.expect_steps(False)
         return is_last
 

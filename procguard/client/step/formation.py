@@ -139,6 +139,8 @@ class Formation:
             _log.warning("This replica is quarantined: %s. Its steps do not commit until it recovers", reason)
         elif self._quarantine and not reason:
             _log.warning("This replica was readmitted")
+            self._recorder.nonfinite_steps = 0
+            self._membership.update_vitals(self._recorder.compute_us, 0)
         self._quarantine = reason
         return bool(reason)
 

@@ -362,6 +362,11 @@ class StepMachine:
         self._was_deferred = not commits and (self._was_deferred or bool(this.plan and this.plan.is_deferred))
         self._mismatches = 0 if commits else self._mismatches + isinstance(this.error, CollectiveMismatch)
 
+    @property
+    def step_s(self) -> float:
+        """The longer of the last two committed steps, or 0 before the first."""
+        return max(self._step_times_s)
+
     def check_retries(self, this: Round, failures: int) -> None:
         """Raise if training should not continue after this many consecutive failed steps."""
         if isinstance(this.error, QuorumForgone) or this.is_trial:

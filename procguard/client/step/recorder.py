@@ -69,6 +69,11 @@ class StepRecorder:
                 self._failure, self._error = failure, describe(error)
             self._silent_peers = self._silent_peers or tuple(silent_peers[:SILENT_PEERS_MAX])
 
+    @property
+    def local_error(self) -> str:
+        """The error that the training loop has reported in this step, if any."""
+        return self._error if self._failure is Failure.LOCAL else ""
+
     def add_samples(self, indices: Sequence[int]) -> None:
         self._samples.append(indices)
 

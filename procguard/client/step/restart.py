@@ -1,4 +1,4 @@
-"""Acts on the lighthouse's notice that a quorum starts from step 0 although its job had trained before."""
+"""Acts on the lighthouse's directive that a quorum starts from an earlier step than its job had reached."""
 
 from __future__ import annotations
 
@@ -11,19 +11,15 @@ _log = logging.getLogger(__name__)
 
 
 def check_restart(quorum: Quorum) -> None:
-    """Log a warning if the job starts over, and raise ``JobFinished`` if it must not."""
+    """Log a warning if the job goes back, and raise ``JobFinished`` if it must not."""
     directive = quorum.directive
-    if directive is None or not directive.lost_step:
+    if directive is None or not (directive.lost_step or directive.is_late):
         return
     if directive.is_late:
+        ending = directive.loss or f"finished at step {directive.lost_step}"
         raise JobFinished(
-            f"job {quorum.job_id!r} finished at step {directive.lost_step} while this replica was down. "
-            "Training from step 0 could overwrite its final checkpoint. Resume from that checkpoint, or set "
-            "PROCGUARD_JOB_ID to another name to start a new run"
+            f"job {quorum.job_id!r} {ending} while this replica was down. Training again could overwrite its "
+            "final checkpoint. To start a new run, set PROCGUARD_LAUNCH_ID or PROCGUARD_JOB_ID to a new name"
         )
-    _log.warning(
-        "Job %r had reached step %d, but no replica has its state, so training starts from step 0. To keep "
-        "that progress, load a checkpoint and call manager.load_state_dict() before the first step",
-        quorum.job_id,
-        directive.lost_step,
-    )
+    loss = directive.loss or f"had reached step {directive.lost_step}, but training starts from step 0"
+    _log.warning("Job %r %s", quorum.job_id, loss)

@@ -30,6 +30,7 @@ class StopAgreement:
 
     Attributes:
         is_agreed: the last step was the last one.
+        scope: what stops after it.
         reason: why, as far as anybody has said.
     """
 
@@ -41,6 +42,7 @@ class StopAgreement:
         self._said = _NOTHING
         """The stop request in ``_quorum``. Cached, because many steps reuse one quorum."""
         self.is_agreed = False
+        self.scope = StopScope.NONE
         self.reason = ""
 
     def want(self, scope: StopScope, reason: str = "") -> None:
@@ -65,7 +67,7 @@ class StopAgreement:
             said = self.wanted
         if self.is_agreed or said[0] is StopScope.NONE:
             return False
-        self.is_agreed, self.reason = True, said[1]
+        self.is_agreed, (self.scope, self.reason) = True, said
         return True
 
     def _said_in(self, quorum: Quorum) -> tuple[StopScope, str]:

@@ -7,8 +7,10 @@ from typing import NamedTuple
 
 from procguard.lighthouse.health.attribution import named
 from procguard.lighthouse.members import Job, Member, Slot
+from procguard.lighthouse.outcome.record import JobRecord
 from procguard.system.text import span
 from procguard.wire.messages import NAMED_MAX, CauseKind, Phase, Reason, clipped
+from procguard.wire.outcome_messages import JobOutcome
 from procguard.wire.snapshot_messages import CostView, HealthState, HealthView, MemberState
 
 HEALING_S = 10.0
@@ -75,19 +77,23 @@ def assess(job: Job, now: float) -> Assessment:
 
 
 def _without_members(job: Job) -> Assessment:
-    step = job.health.progress.step
+    record = job.launch.current_record() if job.launch else JobRecord()
+    outcome = record.outcome(is_running=False)
+    if outcome is JobOutcome.FINISHED:
+        return Assessment(HealthState.FINISHED, f"all replicas have left, at step {record.step}")
+    if outcome is JobOutcome.STOPPED:
+        return Assessment(
+            HealthState.FINISHED, f"all replicas were stopped on request, at step {record.step}"
+        )
     ended = sorted(job.members.values(), key=lambda member: member.state_since)
     last = [member for member in ended if member.health.quarantine is None] or ended
     if not last and job.health.state is HealthState.STALLED:
         return Assessment(HealthState.STALLED, "no replica is running; the last one failed")
-    if not last or last[-1].state is MemberState.LEFT or _is_latecomer(job, last[-1]):
-        return Assessment(HealthState.FINISHED, f"all replicas have left, at step {step}")
-    reason = f"no replica is running; the last one, {last[-1].replica_id}, failed: {last[-1].cause}"
+    if not last or (last[-1].state is MemberState.LEFT and not record.step):
+        return Assessment(HealthState.FINISHED, f"all replicas have left, at step {record.step}")
+    verb = "did not finish" if last[-1].state is MemberState.LEFT else "failed"
+    reason = f"no replica is running; the last one, {last[-1].replica_id}, {verb}: {last[-1].cause}"
     return Assessment(HealthState.STALLED, reason)
-
-
-def _is_latecomer(job: Job, member: Member) -> bool:
-    return not member.step and job.health.restarts.has_finished
 
 
 def _failing(job: Job) -> str:

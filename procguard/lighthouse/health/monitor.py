@@ -147,9 +147,6 @@ class HealthMonitor:
         reports = [
             job.members[participant.replica_id].health.report is not None for participant in participants
         ]
-        names, step = [each.replica_id for each in participants], max([each.step for each in participants])
-        if (restart := job.health.restarts.assess(names, step)).lost_step:
-            return Directive(lost_step=restart.lost_step, is_late=restart.is_late)
         if not all(reports):
             return Directive() if any(reports) else None
         batches = job.health.batches
@@ -159,19 +156,18 @@ class HealthMonitor:
         """Record a quorum. Call it before the members' answers are replaced."""
         health, last = job.health, job.health.quorum
         step = max([participant.step for participant in quorum.participants])
-        if quorum.directive is not None and quorum.directive.lost_step:
-            lost_step, is_late = quorum.directive.lost_step, quorum.directive.is_late
-            what = "finished at" if is_late else "had reached"
-            text = f"Job {job.job_id} {what} step {lost_step}, but its new quorum starts from step 0"
-            self._outbox.log(text, job.job_id, level=logging.WARNING)
-            if is_late:
-                return  # they exit; replicas of earlier releases train, and are tracked from step 1
-        health.restarts.formed(step)
+        if quorum.directive is not None and quorum.directive.is_late:
+            return  # its members exit
         has_failed = last is not None and any(
             each.gave_up_step and each.step == step and job.members[each.replica_id].answer is last
             for each in quorum.participants
         )
         health.progress.formed(step, len(quorum.participants), now, after_failure=has_failed)
+        for member in (
+            [job.members[each.replica_id] for each in quorum.participants] if health.quarantines else ()
+        ):
+            for slot in member.slots.values() if member.health.readmitted_at >= health.formed_at else ():
+                slot.nonfinite_steps = 0  # those were of the state that it now replaces
         health.quorum, health.formed_at = quorum, now
         health.is_reviewed = health.is_aborted = False
         if has_failed and job in self._probing:

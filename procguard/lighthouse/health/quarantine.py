@@ -9,7 +9,7 @@ committing. Their reports, and a probe of the data path, decide whether it is re
 doubles the wait for the next one. After the last, the replica is told to exit.
 
 A loop may report errors to skip batches. A replica quarantined for errors therefore needs only one clean
-trial step, and must exit only if it fails all probes of a single stay.
+trial step, and must exit only if it fails all probes of a single stay, and fails again after healing.
 """
 
 from __future__ import annotations
@@ -141,7 +141,8 @@ class Quarantines:
         assert quarantine is not None
         record.strikes += 1
         quarantine.strikes += 1
-        strikes = quarantine.strikes if quarantine.blame.fault is Fault.ERROR else record.strikes
+        is_first_stay = quarantine.blame.fault is Fault.ERROR and not record.has_healed_for_errors
+        strikes = quarantine.strikes if is_first_stay else record.strikes
         doublings = min(record.strikes, self._options.quarantine_probes) - 1
         quarantine.probe_at = now + min(quarantine.backoff_s * 2**doublings, BACKOFF_S_MAX)
         if strikes > self._options.quarantine_probes and _is_superseded(job, member):
@@ -198,7 +199,10 @@ class Quarantines:
             if quarantine.is_final or quarantine.is_probing or now < quarantine.probe_at:
                 continue
             can_compute = quarantine.blame.fault is Fault.ERROR and quarantine.has_passed_trial
-            if quarantine.trial_failed and not can_compute:
+            if quarantine.trial_failed and not can_compute and self._may_be_corrupt(job, member):
+                member.health.has_healed_for_errors |= quarantine.blame.fault is Fault.ERROR
+                self.release(job, member, "it loads a peer's state, in case its own is corrupt", now)
+            elif quarantine.trial_failed and not can_compute:
                 self._strike(job, member, now)
             elif can_compute or quarantine.clean_steps >= CLEAN_STEPS_MIN:
                 quarantine.is_probing = True
@@ -206,6 +210,20 @@ class Quarantines:
                 peers = [peer for peer in peers if peer is not member][:PROBED_MAX]
                 pairs = [pair for peer in peers for pair in ((member, peer), (peer, member))]
                 self._probes.start(pairs, partial(self._probed, job, member, quarantine), now)
+
+    def _may_be_corrupt(self, job: Job, member: Member) -> bool:
+        """Return whether to let a member heal instead of failing its probe. Trial steps use its own state.
+
+        Its non-finite gradients are excluded from the average, so each such probe heals it. Its errors would
+        cost the job steps, so for those only the last probe does.
+        """
+        quarantine = member.health.quarantine
+        assert quarantine is not None
+        if quarantine.blame.fault is Fault.ERROR:
+            is_due = quarantine.strikes >= self._options.quarantine_probes
+            return is_due and not member.health.has_healed_for_errors and _has_source(job, member)
+        is_due = member.health.strikes <= self._options.quarantine_probes
+        return quarantine.blame.fault is Fault.NONFINITE and is_due and _has_source(job, member)
 
     def _probed(
         self, job: Job, member: Member, quarantine: Quarantine, failed: frozenset[Link] | None, now: float
@@ -254,7 +272,11 @@ def _has_finished_without(job: Job, member: Member) -> bool:
     return is_over and any(left_gracefully(other) and other.step > member.step for other in others)
 
 
+def _has_source(job: Job, member: Member) -> bool:
+    """Return whether a member outside quarantine has a later state than this one."""
+    return any(m.health.quarantine is None and m.step > member.step for m in job.live())
+
+
 def _is_superseded(job: Job, member: Member) -> bool:
     """Return whether the job has a later state than this member, and does not need it."""
-    ahead = [m for m in job.live() if m.health.quarantine is None and m.step > member.step]
-    return bool(ahead) or _has_finished_without(job, member)
+    return _has_source(job, member) or _has_finished_without(job, member)

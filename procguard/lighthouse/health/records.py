@@ -10,7 +10,6 @@ from typing import NamedTuple
 from procguard.lighthouse.health.attribution import Blame, Link
 from procguard.lighthouse.health.batches import Batches
 from procguard.lighthouse.health.progress import History, Progress
-from procguard.lighthouse.health.restarts import Restarts
 from procguard.wire.messages import Participant, Quorum, StepReport, clipped
 from procguard.wire.snapshot_messages import (
     HealthIncidentKind,
@@ -96,6 +95,8 @@ class MemberHealth:
     strikes: int = 0
     has_error_strikes: bool = False
     """Its last quarantine was for reported errors, so a commit clears its strikes."""
+    has_healed_for_errors: bool = False
+    """It was readmitted in order to heal, and has not committed a step since."""
     readmitted_at: float = -inf
     quarantine: Quarantine | None = None
     straggler: StragglerView | None = None
@@ -121,7 +122,6 @@ class JobHealth:
     progress: Progress = field(default_factory=Progress)
     history: History = field(default_factory=History)
     batches: Batches = field(default_factory=Batches)
-    restarts: Restarts = field(default_factory=Restarts)
     state: HealthState = HealthState.STARTING
     state_since: float | None = None
     checked_at: float | None = None

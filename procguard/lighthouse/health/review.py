@@ -97,7 +97,7 @@ class Review:
             record.errors += self._limit + record.extra_errors
             record.strikes, record.has_error_strikes = 0, False
         record.extra_errors = min(max(record.extra_errors, 2 * record.errors), EXTRA_ERRORS_MAX)
-        record.errors = 0
+        record.errors, record.has_healed_for_errors = 0, False
 
     def _late_arrivals(self, members: Sequence[Member]) -> dict[str, Blame]:
         """Score members that were so late for a step that the next quorum formed without them."""

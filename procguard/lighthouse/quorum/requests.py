@@ -14,6 +14,7 @@ from procguard.lighthouse.health.monitor import Deferral, HealthMonitor
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
+from procguard.lighthouse.outcome.launches import Start
 from procguard.lighthouse.quorum.rules import (
     Conditions,
     Formed,
@@ -29,6 +30,7 @@ from procguard.wire.divergence import divergence_among
 from procguard.wire.messages import (
     Ack,
     AnswerWanted,
+    Directive,
     Divergence,
     Drain,
     Excluded,
@@ -106,7 +108,7 @@ class QuorumRequests:
             job.requests_missing -= 1
         self._outbox.later(self._note_request, job, member, request, member.answer, is_new, now)
         member.has_asked = True
-        member.request = asks
+        member.request, member.request_expires_at = asks, now + request.ttl_s
         member.step = asks.step
         if job.requests_missing <= 0 or asks.shrink_only or job.stands:
             self._members.changed(job.job_id)
@@ -186,7 +188,7 @@ class QuorumRequests:
             job.join_timeout_expired,
             quorum_stands=standing is not None and standing.may_go_on(now),
         )
-        live = self._health.eligible(job, now)
+        live = [member for member in self._health.eligible(job, now) if not member.is_regathering]
         outcome = formed_by_all(
             [m.request if m.state is MemberState.ALIVE else None for m in live], conditions
         ) or decide(self._statuses(job, live, now), job.previous, conditions)
@@ -194,7 +196,11 @@ class QuorumRequests:
         if not isinstance(outcome, Formed):
             self._wait(job, outcome, now)
         elif isinstance(admitted := self._health.admit(job, outcome.participants, now), list):
-            self._form(job, Formed(tuple(admitted), outcome.excluded), now)
+            start = self._members.launches.review(job, admitted, now)
+            if isinstance(start, Waiting):
+                self._wait(job, start, now)
+            else:
+                self._form(job, Formed(tuple(admitted), outcome.excluded), start, now)
         elif admitted is Deferral.MEMBERS_CHANGED:
             job.join_timeout_expired = conditions.join_timeout_expired
             self.decide(job, now)
@@ -277,7 +283,7 @@ class QuorumRequests:
 
     # --- answers
 
-    def _form(self, job: Job, formed: Formed, now: float) -> None:
+    def _form(self, job: Job, formed: Formed, start: Start, now: float) -> None:
         """Answer all who ask with one message. What they need not wait for is done after that."""
         participants = _with_stops(job, formed.participants)
         members = tuple([(p.replica_id, p.incarnation) for p in participants])
@@ -289,12 +295,13 @@ class QuorumRequests:
             job.formed_at = now
         else:
             quorum_id = last.quorum_id
-        lease_s = self._settings.standing_lease_s if _can_stand(participants) else 0.0
+        lease_s = self._settings.standing_lease_s if _can_stand(participants) and not start.is_late else 0.0
         job.formations += lease_s > 0
         formation = job.formations if lease_s > 0 else 0
-        quorum = Quorum(
-            quorum_id, job.job_id, participants, formation, lease_s, self._health.directive(job, participants)
-        )
+        directive = self._health.directive(job, participants)
+        if start.lost_step or start.is_late:
+            directive = Directive(lost_step=start.lost_step, is_late=start.is_late, loss=start.loss)
+        quorum = Quorum(quorum_id, job.job_id, participants, formation, lease_s, directive)
         self._health.formed(job, quorum, now)
         self._answer(job, quorum, now)
 

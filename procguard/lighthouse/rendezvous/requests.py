@@ -12,7 +12,7 @@ from procguard.lighthouse.events import Outbox, SendMessage
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.leases import Leases
 from procguard.lighthouse.member_list import MemberList
-from procguard.lighthouse.members import Job
+from procguard.lighthouse.members import Job, Slot
 from procguard.lighthouse.rendezvous.formation import patience_s
 from procguard.lighthouse.rendezvous.run import LiveNode, Run
 from procguard.lighthouse.timers import Timer, Timers, return_timeout_s
@@ -31,7 +31,8 @@ from procguard.wire.snapshot_messages import MemberState, RunView
 
 JOB_PREFIX = "rdzv/"
 """Of the jobs whose members are agents; the rest is the run's id."""
-
+OUTAGE_S = 600.0
+"""How long an eviction may be postponed, unless the run's replica has a longer quorum timeout."""
 
 NOTHING_TOLD = Run("").status(0)
 
@@ -127,6 +128,35 @@ class RendezvousRequests:
         run.is_judged = True
         self._members.changed(run.job_id)
 
+    def postpones_eviction(self, slot: Slot, now: float) -> bool:
+        """Return whether a silent node stays in its round, because an eviction restarts all of its workers.
+
+        It stays while no other node can be heard either, which indicates an outage of the lighthouse, and
+        while its workers hold the only up-to-date state of a job.
+        """
+        member = slot.member
+        run = self.runs.get(member.job_id)
+        if run is None or run.round is None or run.called_off or run.end is not RunEnd.OPEN:
+            return False
+        offers = [node.offer for node in run.round.nodes if node.incarnation == member.incarnation]
+        if not offers:
+            return False
+        replica = offers[0].replica
+        holder = self._members.launches.member(replica.job_id, replica.group) if replica else None
+        if now - slot.heartbeat_at < max(OUTAGE_S, replica.quorum_timeout_s if replica else 0.0):
+            if holder is not None and holder.launch is not None and holder.launch.depends_on(holder):
+                return True
+            if not any(self._is_witness(other, run, now) for other in _slots(self._members.jobs[run.job_id])):
+                return True
+        if holder is not None:
+            holder.is_condemned = True
+        return False
+
+    def _is_witness(self, slot: Slot, run: Run, now: float) -> bool:
+        """Return whether a node has been heard throughout the time that a silent one had to reconnect."""
+        is_heard = now - slot.heartbeat_at <= self._settings.heartbeat_timeout_s
+        return is_heard and not (slot.suspect or slot.stopped) and now - slot.returned_at >= run.keep_alive_s
+
     def decide(self, job: Job, now: float) -> None:
         """Draw conclusions from a change in a run's job, and tell its nodes."""
         run = self.runs.get(job.job_id)
@@ -201,6 +231,10 @@ class RendezvousRequests:
         for name, answer in answers:
             if name in run.nodes:
                 self._outbox.send(run.nodes[name].peer, answer)
+
+
+def _slots(job: Job) -> Iterable[Slot]:
+    return (slot for member in job.members.values() if member.live for slot in member.slots.values())
 
 
 def _news(run: Run, before: RunStatus) -> list[str]:

@@ -79,12 +79,14 @@ function Reason({ sentence, last, open }) {
 function Job({ job }) {
   const alive = job.members.filter((member) => member.state === "alive").length;
   const wait = waitInWords(job.waiting);
-  const { cost, health } = job;
+  const { cost, health, outcome } = job;
+  const isStopped = health?.state === "finished" && outcome?.outcome === "stopped";
   const percent = (ratio) => `${(Math.floor(ratio * 1000) / 10).toFixed(1)} %`;
   const incidents = cost && [cost.failures && counted(cost.failures, "failure"), cost.departures && counted(cost.departures, "departure")].filter(Boolean);
   return html`<li><b>${clean(job.job_id)}</b>
-    ${health && html`<span class=${HEALTH_TONES[health.state]} title=${clean(health.reason)}>${health.state} for ${span(health.in_state_s, true)}</span>`}
+    ${health && html`<span class=${HEALTH_TONES[health.state]} title=${clean(health.reason)}>${isStopped ? "stopped" : health.state} for ${span(health.in_state_s, true)}</span>`}
     <span>step ${count(health?.step ?? stepOf(job))}</span>
+    ${outcome?.lost_steps > 0 && html`<span class="bad" title=${`The job ${clean(outcome.last_loss)}`}>${count(outcome.lost_steps)} committed steps lost</span>`}
     <span>${alive} of ${counted(job.members.length, "replica")} alive</span>
     ${job.quorum && html`<span title=${job.quorum.replica_ids.map(clean).join(", ")}>quorum of ${job.quorum.replica_ids.length}</span>`}
     ${wait && html`<span class="busy">waiting for a quorum, ${wait}</span>`}

@@ -1,4 +1,4 @@
-"""How groups are placed, and when the job counts as finished."""
+"""How groups are placed, and which options their agents get."""
 
 from __future__ import annotations
 
@@ -6,13 +6,11 @@ import pytest
 
 from procguard.agent.command_line import devices
 from procguard.agent.command_line.options import parse
-from procguard.agent.replicas.core import SETTLE_S, Completion, GroupStatus
 from procguard.agent.replicas.job import describe_job, group_command, group_environment
 from procguard.agent.replicas.layout import Share, shares
 from procguard.env import Address
 from procguard.errors import UsageError
 
-LATER = SETTLE_S + 1
 LIGHTHOUSE = Address("head", 29510)
 SLURM = {"SLURM_JOB_ID": "9", "SLURM_STEP_ID": "0", "SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "3"}
 
@@ -49,7 +47,20 @@ def test_impossible_jobs_are_rejected(options, monkeypatch):
 
 def test_each_group_gets_its_gpus_and_the_other_options(monkeypatch):
     monkeypatch.setattr(devices, "visible_gpus", lambda _: list("4567"))
-    line = parse(["--replicas=2", "--nproc-per-node=gpu", "--re=3", "-m", "app", "--", "--", "--x"], {})
+    line = parse(
+        [
+            "--replicas=2",
+            "--nproc-per-node=gpu",
+            "--re=3",
+            "--max-restarts=3",
+            "-m",
+            "app",
+            "--",
+            "--",
+            "--x",
+        ],
+        {},
+    )
     job = describe_job(line, {})
     assert group_environment(job, job.shares[1], LIGHTHOUSE, {})["CUDA_VISIBLE_DEVICES"] == "6,7"
     group = parse(group_command(job, job.shares[1], line, LIGHTHOUSE), {})
@@ -65,29 +76,24 @@ def test_slurm_tasks_are_divided_among_the_groups():
     assert "--forward-signals=USR1" in group_command(job, job.shares[0], line, LIGHTHOUSE)
 
 
-def finished(**others):
-    completion = Completion()
-    completion.step({"done": GroupStatus(step=100, exit_code=0), **others}, 0.0)
-    return completion
+def test_only_the_default_restart_budget_refills():
+    jobs = [
+        describe_job(parse(["--replicas=2", *more, "train.py"], {}), {})
+        for more in ([], ["--max-restarts=3"])
+    ]
+    assert [(job.max_restarts, job.refills) for job in jobs] == [(3, True), (3, False)]
 
 
-def test_group_that_has_not_recovered_is_stopped():
-    assert finished(late=GroupStatus(True)).step({}, 0.0) == ["late"]
-    alone = finished(late=GroupStatus(True, 3))
-    assert alone.step({"late": GroupStatus(True, 9)}, LATER) == ["late"]
-    assert alone.has_finished
-
-
-def test_group_that_is_saving_or_in_its_first_attempt_keeps_running():
-    completion = finished(saving=GroupStatus(True, 99), slow=GroupStatus())
-    assert completion.step({"saving": GroupStatus(True, 101)}, 1.0) == []
-    assert completion.step({}, 1000.0) == []
-    assert completion.has_finished
-
-
-def test_drained_group_does_not_finish_the_job():
-    completion = finished(other=GroupStatus(True, 100))
-    assert completion.step({"other": GroupStatus(True, 120)}, LATER) == []
-    assert not completion.has_finished
-    completion.step({"other": GroupStatus(True, 500, 0)}, 2 * LATER)
-    assert completion.has_finished
+def test_agents_on_several_nodes_outlast_an_outage_as_long_as_their_trainers():
+    options = [
+        "--replicas=2",
+        "--from-slurm",
+        "--rdzv-endpoint=head",
+        "--rdzv-conf=join_timeout=7",
+        "train.py",
+    ]
+    environment = SLURM | {"PROCGUARD_QUORUM_TIMEOUT_SEC": "900"}
+    line = parse(options, environment)
+    job = describe_job(line, environment)
+    conf = parse(group_command(job, job.shares[0], line, LIGHTHOUSE), {}).options["rdzv_conf"]
+    assert {key: float(value) for key, value in conf.items()} == {"connect_timeout": 900, "join_timeout": 7}

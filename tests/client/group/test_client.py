@@ -8,11 +8,21 @@ from typing import Any
 
 import pytest
 
-from procguard.client.group.client import VERDICT_GRACE_S, GroupClient
+from procguard.client.group.client import VERDICT_GRACE_S, GroupClient, VoteWait
 from procguard.client.group.core import Answer, Effect, GroupCore
 from procguard.errors import QuorumTimeout, ReplicaGroupLost, UsageError
 from procguard.wire.group_messages import GROUP, RankAsks, Stands, Verdict, Vote
-from procguard.wire.messages import Participant, Quorum, QuorumFormed, QuorumId, QuorumWaiting, Rank, Reason
+from procguard.wire.messages import (
+    Cause,
+    CauseKind,
+    Participant,
+    Quorum,
+    QuorumFormed,
+    QuorumId,
+    QuorumWaiting,
+    Rank,
+    Reason,
+)
 from tests.client.fakes import DEADLINE_S, EPOCH, TOKEN, Clock, FakeWire, life, participant
 
 LIFE = life(1)
@@ -224,3 +234,56 @@ def test_after_close_nothing_is_asked(stage: Stage) -> None:
     assert stage.wires[0].is_closed
     with pytest.raises(UsageError, match="shut down"):
         stage.client.vote(LIFE, 2, True, 10.0)
+
+
+class Member:
+    """A rank's connection to a lighthouse that reports the given step of another replica."""
+
+    incarnation = LIFE
+
+    def __init__(self, peer_step: int) -> None:
+        self.peer_step, self.blocked = peer_step, []
+
+    def begin_round(self, number: int) -> None:
+        pass
+
+    def report_blocked(self, incarnation: Any, text: str) -> None:
+        self.blocked.append(text)
+
+
+@pytest.mark.parametrize(
+    ("peer_step", "is_evicted", "error", "gives_up_s"),
+    [
+        (5, False, "", 120),
+        (5, True, "", 60),
+        (5, False, "OOM", 13),
+        (0, False, "", 600),
+        (0, True, "", 600),
+        (0, False, "OOM", 600),
+    ],
+)
+def test_a_rank_gives_up_its_group_early_only_if_a_peer_is_ahead(peer_step, is_evicted, error, gives_up_s):
+    stage, member = Stage(), Member(peer_step)
+    client = GroupClient("g", 1, stage._lookup, stage._connect, stage.clock, stage.clock.advance, member)
+    if is_evicted:
+        client.evicted(LIFE, Cause(CauseKind.STOPPED))
+    began_at = stage.clock.now
+    with pytest.raises(ReplicaGroupLost):
+        client.vote(LIFE, 1, not error, 120.0, VoteWait(600.0, error, step_s=1.0))
+    assert stage.clock.now - began_at == pytest.approx(gives_up_s, abs=1)
+    assert bool(member.blocked) is bool(error)
+    client.close()
+    stage.client.close()
+
+
+def test_a_suspension_of_this_process_does_not_count_toward_the_timeout():
+    stage = Stage()
+
+    def suspend_once(group):
+        stage.clock.advance(3600.0)
+        stage.rank_0 = rank_0_votes(True)
+        return ()
+
+    stage.rank_0 = suspend_once
+    assert stage.client.vote(LIFE, 1, True, 2.0)
+    stage.client.close()

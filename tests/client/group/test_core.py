@@ -192,13 +192,29 @@ class TestQuorum:
         ranks.form(round=2)
         assert ranks.answers(0, GroupFormed)
 
-    def test_of_another_life_or_no_rank_of_ours_nobody_is_heard(self, ranks: Ranks) -> None:
+    def test_the_vote_continues_across_an_eviction(self, ranks: Ranks) -> None:
+        ranks.vote(0)
+        ranks.group.rejoined(life(2))
+        ranks.say(1, Vote(1, life(2), 1, True))
+        assert [ranks.last[rank].commits for rank in (0, 1)] == [True, True]
+
+    def test_the_next_quorum_is_requested_once_all_ranks_have_rejoined(self, ranks: Ranks) -> None:
+        ranks.group.rejoined(life(2))
         ranks.ask(0, incarnation=life(2))
+        ranks.ask(1)
+        ranks.advance(1.0)
+        assert not any(isinstance(each, QuorumRequest) for each in ranks.requests)
+        assert (ranks.heard[0][-1].ranks, ranks.heard[1]) == ((1,), [])
         ranks.ask(1, incarnation=life(2))
+        assert ranks.requests[-1].participant.incarnation == life(2)
+
+    def test_a_rank_of_an_earlier_run_or_outside_the_group_is_ignored(self, ranks: Ranks) -> None:
+        ranks.ask(0, incarnation=life(0))
+        ranks.ask(1, incarnation=life(0))
         wants = participant("a", ranks=(Rank("", ""),))
         ranks.say(0, RankAsks(2, 60.0, EPOCH, wants, None, None))
         ranks.say(0, RankAsks(0, 60.0, EPOCH, wants._replace(ranks=()), None, None))
-        ranks.say(0, Vote(0, life(2), 1, True))
+        ranks.say(0, Vote(0, life(0), 1, True))
         ranks.advance(1.0)
         assert not ranks.requests
         assert ranks.heard == {0: [], 1: []}

@@ -18,6 +18,7 @@ from procguard.wire.listener_messages import InQuorum, Joined, LinkMessage, Read
 from procguard.wire.messages import (
     Ack,
     Cause,
+    CauseKind,
     Hello,
     Incarnation,
     Leave,
@@ -223,10 +224,12 @@ def test_rank_0_of_several_serves_its_group_and_a_lost_group_stays_lost(rank: in
     enrolled: Joined = stage.listener.hear(Joined)
     assert enrolled.serve_at == serves_at
     assert enrolled.hello[4:7] == (rank, 2, "run")
-    stage.membership.incarnation_over(EPOCH, life(9), STOPPED)
-    stage.membership.check_group()
+    exited = STOPPED._replace(kind=CauseKind.PROCESS_EXIT)
+    stage.membership.incarnation_over(EPOCH, life(9), exited)
     stage.membership.incarnation_over(EPOCH, life(1), STOPPED)
-    with pytest.raises(ReplicaGroupLost, match=r"replica group a has failed \(process stopped"):
+    stage.membership.check_group()
+    stage.membership.incarnation_over(EPOCH, life(1), exited)
+    with pytest.raises(ReplicaGroupLost, match=r"replica group a has failed \(process exited"):
         stage.membership.check_group()
     with pytest.raises(ReplicaGroupLost):
         stage.membership.vote(1, True, 5.0)

@@ -517,10 +517,16 @@ def test_a_lookup_at_a_lighthouse_started_anew_says_hello_first() -> None:
     assert talk.got(welcome(epoch=EPOCH + 1)) == (ToLighthouse(Lookup(TOKEN)),)
 
 
-def test_a_rank_never_joins_anew_by_itself() -> None:
+def test_a_rank_rejoins_after_an_eviction() -> None:
     talk = of_a_group()
     talk.requests.lookup(talk.now)
-    assert talk.got(Rejoin(TOKEN, life(1), STOPPED)) == ()
+    assert only(talk.got(Rejoin(TOKEN, life(1), STOPPED)), Hello).claim is None
+
+
+def test_a_rank_does_not_rejoin_after_another_rank_has_exited() -> None:
+    talk = of_a_group()
+    talk.requests.lookup(talk.now)
+    assert talk.got(Rejoin(TOKEN, life(1), STOPPED._replace(kind=CauseKind.PROCESS_EXIT))) == ()
     assert talk.requests.done
     assert talk.requests.incarnation_over
     assert talk.advance(10.0) == []

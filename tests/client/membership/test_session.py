@@ -601,6 +601,7 @@ def test_one_that_dies_between_its_hello_and_the_welcome_is_buried(cause: Cause,
     talk.told(Joining(dead))
     assert talk.session.next_deadline() == inf
     said = talk.died(cause) + talk.advance(0.15)
+    said = [ToLighthouse(each.message._replace(step=0)) for each in said]
     assert said == [ToLighthouse(Obituary(JOB, TOKEN, dead.process, told_as))] * 2, "until it is acknowledged"
     talk.got(Ack(KIND_OF[Obituary], TOKEN))
     assert talk.session.state is SessionState.DONE

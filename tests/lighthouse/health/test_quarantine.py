@@ -91,15 +91,42 @@ def test_a_replica_is_readmitted_after_clean_trial_steps_and_a_probe(job):
     assert events == ["replica_quarantined", "replica_readmitted", "replica_quarantined"]
 
 
-@pytest.mark.parametrize("others_commit", [True, False])
-def test_a_replica_that_keeps_failing_must_exit_once_the_job_is_past_its_state(others_commit):
+def fail_trials_until_readmitted(job, **report):
+    for _ in range(10):
+        answer = job.trial("b", **report)
+        assert answer is None or not answer.directive.must_exit
+        if not job.quarantined():
+            job.request("b")
+            job.commit(seconds=0.1)
+            return
+    raise AssertionError("it was never allowed to heal")
+
+
+def test_a_replica_that_keeps_failing_after_it_has_healed_must_exit():
     job = TrainingJob(quarantine_probes=2)
     job.commit()
     job.fail(3, b=ERROR)
-    job.commit(others_commit)
-    exits = [job.trial("b", **ERROR).directive.must_exit for _ in range(10)]
-    assert not any(exits[:4])
-    assert exits[-1] is others_commit
+    job.commit()
+    fail_trials_until_readmitted(job, **ERROR)
+    job.fail(3, b=ERROR)
+    job.commit()
+    assert [job.trial("b", **ERROR).directive.must_exit for _ in range(10)][-1]
+
+
+def test_a_replica_that_keeps_failing_stays_until_the_job_is_past_its_state():
+    job = TrainingJob(quarantine_probes=2)
+    job.commit()
+    job.fail(3, b=ERROR)
+    assert not any(job.trial("b", **ERROR).directive.must_exit for _ in range(10))
+
+
+def test_a_replica_with_corrupt_weights_heals_instead_of_failing_its_probe(job):
+    job.vitals("b", nonfinite_steps=3)
+    job.commit(2)
+    assert job.quarantined() == "b"
+    fail_trials_until_readmitted(job, nonfinite_steps=5)
+    job.commit(3)
+    assert (job.members, job.health.quarantines) == ("abcd", 1)
 
 
 def test_the_job_never_shrinks_below_min_replicas():

@@ -1,0 +1,22 @@
+"""Counts restarts against a limit. Pure."""
+
+from __future__ import annotations
+
+
+class RestartBudget:
+    """With ``refills``, the limit applies to crash loops rather than to the lifetime of a job."""
+
+    def __init__(self, limit: int, *, refills: bool) -> None:
+        self.limit = limit
+        self._refills = refills
+        self._used = 0
+
+    def stepped(self) -> None:
+        """Record that the current attempt has committed a step."""
+        if self._refills:
+            self._used = 0
+
+    def take(self) -> bool:
+        """Count a restart. Returns False if the limit does not allow it."""
+        self._used += 1
+        return self._used <= self.limit

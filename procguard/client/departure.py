@@ -1,0 +1,85 @@
+"""Determines why a trainer leaves its job, and tells ``procguard-run --replicas`` through a file.
+
+The file lets the launcher complete the job's record if the lighthouse was unreachable at the time.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from procguard.client import uncaught
+from procguard.wire.messages import LeaveReason, Provenance, StopScope
+from procguard.wire.outcome_messages import Departure
+
+_STOPS = {StopScope.GROUP: LeaveReason.STOPPED, StopScope.JOB: LeaveReason.JOB_STOPPED}
+
+
+def stop_reason(scope: StopScope) -> LeaveReason:
+    return _STOPS.get(scope, LeaveReason.STOPPED)
+
+
+def leave_reason(finished: bool | None, agreed_stop: StopScope) -> LeaveReason:
+    """Return what a call of ``shutdown`` means. In a ``finally`` block, it may follow an exception."""
+    if finished is not None:
+        return LeaveReason.FINISHED if finished else stop_reason(agreed_stop)
+    error = sys.exc_info()[1]
+    if uncaught.has_crashed() or not (error is None or isinstance(error, SystemExit)):
+        return LeaveReason.FAILED
+    if agreed_stop:
+        return stop_reason(agreed_stop)
+    return LeaveReason.FAILED if error is not None and error.code else LeaveReason.FINISHED
+
+
+def read_departure(path: Path) -> Departure | None:
+    """Return what a trainer has stated, if anything."""
+    with suppress(OSError, msgspec.DecodeError):
+        return msgspec.json.decode(path.read_bytes(), type=Departure)
+    return None
+
+
+class DepartureFile:
+    """One trainer's statement. Without a path, it does nothing.
+
+    Attributes:
+        provenance: the given one, completed with what the previous attempt left behind.
+    """
+
+    def __init__(self, path: Path | None, provenance: Provenance | None) -> None:
+        self.provenance = provenance
+        self._path = path if provenance and provenance.group else None
+        self._pid = os.getpid()
+        if self._path is None or provenance is None:
+            return
+        self._exit_path = self._path.with_suffix(".exited")
+        with suppress(OSError):
+            self._path.unlink(missing_ok=True)
+            self.provenance = provenance._replace(exited_attempt=self._exit_path.read_text(encoding="utf-8"))
+        atexit.register(self._note_exit, provenance.attempt)
+
+    def state(self, reason: LeaveReason, step: int) -> None:
+        """State why this replica leaves."""
+        if self._path is not None and self.provenance is not None:
+            departure = Departure(self.provenance.group, reason, step, self.provenance.attempt)
+            self._write(self._path, msgspec.json.encode(departure))
+
+    def state_peer_finished(self, step: int) -> None:
+        """Pass on that the job has finished. A lighthouse of an earlier release tells no launcher."""
+        if self._path is not None:
+            self._write(self._path, msgspec.json.encode(Departure("peer", LeaveReason.FINISHED, step, "", 0)))
+            self._path = None
+
+    def _note_exit(self, attempt: str) -> None:
+        if os.getpid() == self._pid and not uncaught.has_crashed():
+            self._write(self._exit_path, attempt.encode())
+
+    def _write(self, path: Path, content: bytes) -> None:
+        with suppress(OSError):  # the lighthouse is told as well
+            partial = path.with_suffix(f".{self._pid}")
+            partial.write_bytes(content)
+            partial.replace(path)

@@ -1,0 +1,99 @@
+"""One launch of a job: its record, and which replicas hold its newest state. Pure."""
+
+from __future__ import annotations
+
+from math import inf
+from typing import NamedTuple
+
+from procguard.lighthouse.members import Member
+from procguard.lighthouse.outcome.record import JobRecord
+from procguard.wire.outcome_messages import OutcomeView
+from procguard.wire.snapshot_messages import MemberState
+
+LAUNCHER_SILENCE_S = 15.0
+"""The groups of a launcher that has been silent for this long no longer count as running."""
+SUSPICION_S = 600.0
+"""For this long, an evicted replica that may hold the newest state counts as running."""
+
+
+class Node(NamedTuple):
+    """The last report of one node's launcher."""
+
+    heard_at: float
+    is_running: bool
+
+
+class Launch:
+    """The state that outlives the members of a job.
+
+    Attributes:
+        members: the latest member of each replica group.
+        holders: the members of the last quorum by replica ID, or the members that they rejoined as.
+        nodes: by node rank.
+        informed: the groups whose launcher knows that the job has ended.
+        has_trained: this lighthouse has formed a quorum for it.
+        previous_step: the step at which the previous launch finished, until this one trains.
+        is_sequel: the replicas that finished the previous launch began this one, without a restart.
+    """
+
+    def __init__(self, previous: Launch | None = None) -> None:
+        self.record = JobRecord()
+        self.members: dict[str, Member] = {}
+        self.holders: dict[str, Member] = {}
+        self.nodes: dict[int, Node] = {}
+        self.informed: set[str] = set()
+        self.has_trained = self.is_sequel = False
+        self.previous_step = 0
+        self.waiting_since = self.ended_at = inf
+        if previous is not None:
+            last = previous.current_record()
+            self.record.lost_steps, self.record.last_loss = last.lost_steps, last.last_loss
+            if last.finishers:
+                self.previous_step = last.step
+            else:
+                self.record.step = last.step
+
+    def current_record(self) -> JobRecord:
+        """Return the record, updated with the steps that heartbeats have reported."""
+        self.record.step = max([self.record.step, *[holder.step for holder in self.holders.values()]])
+        return self.record
+
+    def is_holder(self, member: Member) -> bool:
+        """Return whether this replica was in the last quorum, and its processes may still have that state."""
+        return self.holders.get(member.replica_id) is member and not member.has_exited
+
+    def peer_step(self, member: Member) -> int:
+        """Return the newest step that another replica is known to hold."""
+        return max(
+            [peer.step for peer in self.holders.values() if peer is not member and _is_safe(peer)], default=0
+        )
+
+    def depends_on(self, member: Member) -> bool:
+        """Return whether ending this replica's processes could destroy the only up-to-date state.
+
+        The members of a quorum take each step together, so a peer's heartbeat may lag by one step.
+        """
+        if not self.is_holder(member) or member.is_condemned or self.current_record().is_final:
+            return False
+        return self.peer_step(member) < max(member.step - 1, min(member.step, 1))
+
+    def is_running(self, now: float, apart_from: int | None = None) -> bool:
+        """Return whether any replica runs or will be restarted, optionally ignoring one launcher."""
+        for rank, node in self.nodes.items():
+            if node.is_running and rank != apart_from and now - node.heard_at < LAUNCHER_SILENCE_S:
+                return True
+        if self.nodes and self.record.is_final:
+            return False  # only launchers know whether a replica still has work to do
+        return any(member.live for member in self.members.values()) or any(
+            self.is_holder(each) and now - each.state_since < SUSPICION_S for each in self.holders.values()
+        )
+
+    def view(self, now: float) -> OutcomeView:
+        return self.current_record().view(is_running=self.is_running(now))
+
+
+def _is_safe(member: Member) -> bool:
+    """Return whether there is no reason to doubt that this replica keeps its state."""
+    if member.state is not MemberState.ALIVE or member.is_condemned or not member.complete:
+        return False
+    return not any(slot.stopped for slot in member.slots.values())

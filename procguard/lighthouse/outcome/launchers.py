@@ -1,0 +1,110 @@
+"""Answers the launchers of replica groups with the job's record, and names the groups they can stop. Pure."""
+
+from __future__ import annotations
+
+from math import inf
+
+from procguard.exit_codes import DONE
+from procguard.lighthouse.events import Outbox
+from procguard.lighthouse.ids import IdSequence
+from procguard.lighthouse.member_list import MemberList
+from procguard.lighthouse.outcome.launch import Launch, Node
+from procguard.lighthouse.outcome.record import GRACEFUL, GROUPS_KEPT_MAX, JobRecord
+from procguard.wire.outcome_messages import GroupReport, JobOutcome, LaunchReport, LaunchStatus, OutcomeView
+
+
+class Launchers:
+    """Handles ``LaunchReport``."""
+
+    def __init__(self, join_timeout_s: float, members: MemberList, ids: IdSequence, outbox: Outbox) -> None:
+        self._join_timeout_s = join_timeout_s
+        self._members = members
+        self._launches = members.launches
+        self._ids = ids
+        self._outbox = outbox
+
+    def report(self, peer: bytes, report: LaunchReport, now: float) -> None:
+        """Update the record with a launcher's report, and answer it."""
+        if report.node_rank >= GROUPS_KEPT_MAX:
+            return
+        launch = self._launch_of(report, now)
+        if launch is None:
+            self._outbox.send(peer, LaunchStatus(self._ids.epoch, report.serial, None))
+            return
+        record = launch.current_record()
+        record.replicas = report.replicas
+        if report.known is not None and report.epoch < self._ids.epoch:
+            record.restore(report.known, has_trained=launch.has_trained)
+        for group in report.groups:
+            is_outdated = launch.is_sequel and group.exit_code is None  # it may be of the previous launch
+            record.report(group._replace(departure=None) if is_outdated else group)
+            if (
+                group.exit_code is not None
+                and (member := launch.members.get(group.group))
+                and not member.live
+            ):
+                member.has_exited = True
+        launch.nodes[report.node_rank] = Node(now, any(group.exit_code is None for group in report.groups))
+        if (job := self._members.jobs.get(report.job_id)) is not None:
+            job.launch = self._launches.latest.get(report.job_id, launch)
+        view = launch.view(now)
+        launch.ended_at = min(launch.ended_at, now) if view.is_final else inf
+        if view.is_final and len(launch.informed) < GROUPS_KEPT_MAX:
+            launch.informed.update([group.group for group in report.groups])
+        obsolete = [group.group for group in report.groups if self._is_obsolete(launch, view, group, now)]
+        others_run = launch.is_running(now, apart_from=report.node_rank)
+        self._outbox.send(
+            peer, LaunchStatus(self._ids.epoch, report.serial, view, tuple(obsolete), others_run)
+        )
+
+    def _launch_of(self, report: LaunchReport, now: float) -> Launch | None:
+        """Return a launcher's launch, or None while the node may be late or begin a second run."""
+        launches, latest = self._launches, self._launches.latest.get(report.job_id)
+        is_unknown = launches.find(report.job_id, report.launch_id) is None
+        is_new = is_unknown and report.known is None
+        if is_new and report.may_be_late and latest is not None and _missed_end(latest, report):
+            latest.waiting_since = min(latest.waiting_since, now)
+            if not latest.is_running(now) and now - latest.waiting_since < self._join_timeout_s:
+                return None
+            latest.waiting_since = inf
+            launches.name(report.job_id, report.launch_id, latest)
+        elif report.known is not None and is_unknown and latest is not None:  # the lighthouse has restarted
+            launches.name(report.job_id, report.launch_id, latest)
+        return launches.open(report.job_id, report.launch_id)
+
+    def _is_obsolete(self, launch: Launch, view: OutcomeView, group: GroupReport, now: float) -> bool:
+        """Return whether a group can neither train nor save anything that the job still needs."""
+        if not is_concluded(view) or _has_left(launch.record, group):
+            return False
+        if not launch.record.has_members:
+            return is_idle_restart(view, group)
+        member = launch.members.get(group.group)
+        if member is None:  # it may still be starting, and is then told by JobFinished
+            return group.is_restart or now - launch.ended_at > self._join_timeout_s
+        if not launch.is_holder(member):
+            return True
+        return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))
+
+
+def is_concluded(view: OutcomeView) -> bool:
+    """Return whether the job has ended, and needs no restart to repeat the work after its training loop."""
+    if view.outcome is not JobOutcome.FINISHED:
+        return view.is_final
+    return view.is_final and any(each.exit_code in (None, DONE) for each in view.departures)
+
+
+def is_idle_restart(view: OutcomeView, group: GroupReport) -> bool:
+    """Return whether a group is obsolete, judging only by the steps that its launcher has seen."""
+    has_succeeded = any(each.exit_code == DONE for each in view.departures)
+    return view.is_final and has_succeeded and group.is_restart and group.step is None
+
+
+def _has_left(record: JobRecord, group: GroupReport) -> bool:
+    departure = record.departures.get(group.group)
+    return departure is not None and departure.reason in GRACEFUL and not departure.has_returned
+
+
+def _missed_end(launch: Launch, report: LaunchReport) -> bool:
+    record = launch.current_record()
+    is_informed = any(group.group in launch.informed for group in report.groups)
+    return record.is_final and bool(record.finishers) and record.replicas > 0 and not is_informed

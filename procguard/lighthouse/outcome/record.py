@@ -1,0 +1,182 @@
+"""Derives a job's outcome from the reasons for which its replicas left. Pure.
+
+A departure only counts while no later step has been committed. A replica that leaves early therefore finishes
+the job only until its peers commit their next step.
+
+The lighthouse keeps this record. A launcher evaluates a copy if it cannot reach the lighthouse.
+"""
+
+from __future__ import annotations
+
+from procguard.exit_codes import DONE, FAILED
+from procguard.wire.messages import LeaveReason, clipped
+from procguard.wire.outcome_messages import Departure, GroupReport, JobOutcome, OutcomeView
+
+GROUPS_KEPT_MAX = 10_000
+DEPARTURES_SHOWN_MAX = 16
+STOPS = frozenset({LeaveReason.STOPPED, LeaveReason.JOB_STOPPED})
+GRACEFUL = STOPS | {LeaveReason.FINISHED}
+
+
+class JobRecord:
+    """The progress and the departures of one launch.
+
+    Attributes:
+        step: the newest committed step.
+        replicas: the number of replica groups, or 0 if no launcher has reported it.
+        has_members: trainers have joined the lighthouse. Otherwise only launchers know the steps.
+        departures: the last one of each replica group.
+    """
+
+    def __init__(self) -> None:
+        self.step = 0
+        self.replicas = 0
+        self.has_members = False
+        self.lost_steps = 0
+        self.last_loss = ""
+        self.departures: dict[str, Departure] = {}
+        self._stopped_at = -1
+        """The step at which the whole job stopped. The peers of a drained replica continue instead."""
+
+    # --- events
+
+    def depart(self, departure: Departure) -> None:
+        """Record a departure. A replica that comes back too late cannot undo the end of the job."""
+        last = self.departures.get(departure.group)
+        completes = departure.reason is LeaveReason.FINISHED and departure.step >= self.step
+        if last and last.has_returned and self._is_decisive(last) and not completes and self.is_final:
+            return
+        if last and not last.has_returned and last.exit_code == DONE and departure.exit_code is None:
+            return  # the launcher saw the exit before the trainer's listener reported it
+        self.departures[departure.group] = departure
+        if len(self.departures) > GROUPS_KEPT_MAX:
+            del self.departures[next(iter(self.departures))]
+        if departure.reason in GRACEFUL:
+            self.step = max(self.step, departure.step)
+        if departure.reason in STOPS and self._stopped_at < self.step and self._all_stop():
+            self._stopped_at = self.step
+
+    def returned(self, group: str, *, retracts: bool = False) -> None:
+        """Record that new processes have joined for a group, so its earlier ones did not succeed.
+
+        Args:
+            retracts: the script exited with an error on purpose, so its departure did not mean "finished".
+        """
+        if (last := self.departures.get(group)) is not None:
+            if retracts and last.reason is LeaveReason.FINISHED:
+                last = last._replace(reason=LeaveReason.FAILED)
+            exit_code = FAILED if last.exit_code is None else last.exit_code
+            self.departures[group] = last._replace(exit_code=exit_code, has_returned=True)
+
+    def report(self, report: GroupReport) -> None:
+        """Record what a launcher knows about a group. Repeating a report changes nothing."""
+        if not self.has_members:
+            self.step = max(self.step, report.step or 0)
+        last, stated = self.departures.get(report.group), report.departure
+        if stated is not None and stated.group != report.group:
+            self.depart(stated)
+            stated = None
+        if stated is not None and (last is None or last.attempt != stated.attempt):
+            self.depart(stated)
+        if report.exit_code is None:
+            return
+        last = self.departures.get(report.group)
+        if last is None or last.has_returned:
+            last = Departure(report.group, LeaveReason.FAILED, 0)
+        elif stated is not None and last.reason is not LeaveReason.FINISHED:
+            last = stated
+        reason = (
+            LeaveReason.FINISHED if report.exit_code == DONE and last.reason not in STOPS else last.reason
+        )
+        self.depart(
+            Departure(report.group, reason, max(last.step, report.step or 0), last.attempt, report.exit_code)
+        )
+
+    def resumed(self, step: int, lost: int = 0, why: str = "") -> None:
+        """Record a quorum that trains from ``step``, and the committed steps that it has to repeat."""
+        if self.is_final and step < self.step and not lost:
+            return  # they repeat the last step, which only a peer had committed
+        if step < self.step:  # an early departure must not count once the job is behind it again
+            self._stopped_at = -1
+            self.departures = {
+                group: each._replace(reason=LeaveReason.FAILED) if each.step >= step else each
+                for group, each in self.departures.items()
+            }
+        self.step = step
+        if lost:
+            self.lost_steps += lost
+            self.last_loss = clipped(f"went back from step {step + lost} to step {step}: {why}")
+
+    def restore(self, known: OutcomeView, *, has_trained: bool = False) -> None:
+        """Merge an earlier copy. ``has_trained``: a quorum has formed since, so its step is outdated."""
+        if not has_trained:
+            self.step = max(self.step, known.step)
+        if known.lost_steps > self.lost_steps:
+            self.lost_steps, self.last_loss = known.lost_steps, known.last_loss
+        if known.outcome is JobOutcome.STOPPED and known.is_final:
+            self._stopped_at = max(self._stopped_at, known.step)
+        for departure in known.departures:
+            self.departures.setdefault(departure.group, departure)
+
+    # --- conclusions
+
+    @property
+    def finishers(self) -> list[Departure]:
+        """The departures that finish the job. Without a step, only a successful exit does."""
+        finished = [each for each in self.departures.values() if each.reason is LeaveReason.FINISHED]
+        if 0 < self.replicas <= sum(each.exit_code == DONE for each in finished):
+            return finished
+        return [
+            each for each in finished if self._is_decisive(each) and (each.step or each.exit_code == DONE)
+        ]
+
+    @property
+    def is_final(self) -> bool:
+        """Whether replicas that come back must not train.
+
+        Only a launcher's job stays stopped. Elsewhere, a scheduler resumes it by restarting its replicas.
+        """
+        if self.finishers:
+            return self.step > 0
+        return self.replicas > 0 and self._is_stopped
+
+    def outcome(self, *, is_running: bool) -> JobOutcome:
+        """Return the outcome, given whether any replica is running or about to be restarted."""
+        if self.finishers:
+            return JobOutcome.FINISHED
+        if self._is_stopped or (self._stoppers and not is_running):
+            return JobOutcome.STOPPED
+        return JobOutcome.RUNNING if is_running else JobOutcome.FAILED
+
+    def view(self, *, is_running: bool) -> OutcomeView:
+        decisive = sorted(self.finishers or self._stoppers, key=_hopeful_first)
+        return OutcomeView(
+            self.outcome(is_running=is_running),
+            self.step,
+            self.is_final,
+            self.lost_steps,
+            self.last_loss,
+            tuple(decisive[:DEPARTURES_SHOWN_MAX]),
+        )
+
+    def _is_decisive(self, departure: Departure) -> bool:
+        return departure.reason in GRACEFUL and departure.step >= self.step
+
+    @property
+    def _stoppers(self) -> list[Departure]:
+        return [each for each in self.departures.values() if each.reason in STOPS and self._is_decisive(each)]
+
+    def _all_stop(self) -> bool:
+        """Return whether the job was asked to stop, or each of its replicas was."""
+        reasons = {each.reason for each in self._stoppers}
+        stopped = sum(each.reason in STOPS and not each.has_returned for each in self.departures.values())
+        return LeaveReason.JOB_STOPPED in reasons or (bool(reasons) and 0 < self.replicas <= stopped)
+
+    @property
+    def _is_stopped(self) -> bool:
+        return self._stopped_at >= self.step
+
+
+def _hopeful_first(departure: Departure) -> tuple[bool, bool]:
+    """Sort successful exits first, then groups that are still running."""
+    return departure.exit_code != DONE, departure.exit_code is not None

@@ -1,0 +1,99 @@
+"""Messages about how a job ends: what launchers report, and what the lighthouse concludes."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import NamedTuple
+
+from procguard.wire.messages import LeaveReason, Name, Text, UInt63, optional_fields
+
+
+class JobOutcome(IntEnum):
+    """The result of a launch so far."""
+
+    RUNNING = 0
+    FINISHED = 1
+    """A replica completed its training loop at the job's newest step."""
+    STOPPED = 2
+    """The job stopped on request before it finished."""
+    FAILED = 3
+    """No replica is running, and the job neither finished nor was stopped."""
+
+
+@optional_fields()
+class Departure(NamedTuple):
+    """Why a replica group left the job, and at which step."""
+
+    group: Name
+    reason: LeaveReason
+    step: UInt63
+    attempt: Text = ""
+    """See ``Provenance``."""
+    exit_code: UInt63 | None = None
+    """Of the group's processes, once that is known."""
+    has_returned: bool = False
+    """The group has joined again since, with new processes."""
+
+
+@optional_fields()
+class OutcomeView(NamedTuple):
+    """A launch's record."""
+
+    outcome: JobOutcome = JobOutcome.RUNNING
+    step: UInt63 = 0
+    """The newest committed step."""
+    is_final: bool = False
+    """Replicas of this launch that come back must not train."""
+    lost_steps: UInt63 = 0
+    """Committed steps that the job had to repeat. Never decreases while the lighthouse runs."""
+    last_loss: Text = ""
+    """Describes the last time that the job went back."""
+    departures: tuple[Departure, ...] = ()
+    """The first few that determine the outcome."""
+
+
+@optional_fields()
+class GroupReport(NamedTuple):
+    """A replica group as the launcher on one of its nodes sees it."""
+
+    group: Name
+    is_restart: bool = False
+    step: UInt63 | None = None
+    """The newest step that its current attempt has reported."""
+    departure: Departure | None = None
+    """What its trainer stated, in case the lighthouse was unreachable at the time."""
+    exit_code: UInt63 | None = None
+    """None while it runs or may be restarted."""
+
+
+@optional_fields()
+class LaunchReport(NamedTuple):
+    """The full state of one node's launcher, repeated for as long as it runs."""
+
+    job_id: Name
+    launch_id: Name
+    serial: UInt63
+    """Increases with each change of ``groups``."""
+    replicas: UInt63
+    node_rank: UInt63
+    may_be_late: bool
+    """The ID is this node's own, so the node may belong to a launch that has already finished."""
+    groups: tuple[GroupReport, ...]
+    epoch: UInt63 = 0
+    """Of the lighthouse that sent ``known``."""
+    known: OutcomeView | None = None
+    """The last record that this launcher received. It restores the record in a restarted lighthouse."""
+
+
+@optional_fields()
+class LaunchStatus(NamedTuple):
+    """The answer to a ``LaunchReport``."""
+
+    epoch: UInt63
+    serial: UInt63
+    record: OutcomeView | None
+    """None: the lighthouse does not know yet whether this node is late or starts a new launch."""
+    obsolete: tuple[Name, ...] = ()
+    """The reported groups that have nothing left to do."""
+    others_run: bool = False
+    """Groups on other nodes are still running."""

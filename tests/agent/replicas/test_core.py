@@ -1,0 +1,228 @@
+"""Launchers against the real lighthouse core, in virtual time: what they restart, and their exit codes."""
+
+from __future__ import annotations
+
+import pytest
+
+from procguard.agent.replicas.core import AgentStatus, Exit, Say, Settings, StartAgent, StopAgent, Supervision
+from procguard.lighthouse.events import SendMessage
+from procguard.wire.messages import LeaveReason
+from procguard.wire.outcome_messages import Departure, LaunchStatus
+from tests.lighthouse.outcome.launch_scenario import LaunchScenario
+from tests.lighthouse.trainer import JOB
+
+
+class Launcher:
+    def __init__(self, job, groups="ab", launch="first", **settings):
+        self.job, self.effects, self.exit_code, self.is_connected = job, [], None, True
+        self.core = Supervision(Settings(JOB, launch, 2, groups, **settings), job.now)
+
+    def turn(self):
+        if self.exit_code is not None:
+            return
+        for effect in self.job.send(b"launcher", self.core.report()) if self.is_connected else ():
+            if isinstance(effect, SendMessage) and isinstance(effect.message, LaunchStatus):
+                self.core.receive(effect.message, self.job.now)
+        for effect in self.core.step(self.job.now):
+            self.effects.append(effect)
+            if isinstance(effect, Exit):
+                self.exit_code = effect.code
+
+    def agent_exits(self, group, code=0, *, has_result=True, reason=None, step=None):
+        departure = Departure(group, reason, step, "#0") if reason else None
+        self.core.observe(group, AgentStatus(1, step, has_result, departure))
+        self.core.agent_exited(group, code, "it exited")
+
+    def count(self, effect):
+        return self.effects.count(effect)
+
+    @property
+    def console(self):
+        return "\n".join(effect.text for effect in self.effects if isinstance(effect, Say))
+
+
+def run(*launchers, seconds=1.0):
+    for _ in range(int(seconds * 4)):
+        for launcher in launchers:
+            launcher.turn()
+        launchers[0].job.advance(0.25)
+
+
+def training(*launchers, launch_ids=("first", "first")):
+    job = launchers[0].job
+    run(*launchers)
+    for name, launch in zip("ab", launch_ids, strict=True):
+        job.start(name, launch=launch)
+    job.train("a", "b", until=40)
+    run(*launchers)
+
+
+@pytest.fixture
+def job():
+    return LaunchScenario()
+
+
+@pytest.fixture
+def launcher(job):
+    launcher = Launcher(job)
+    training(launcher)
+    return launcher
+
+
+def two_nodes(job, ids=("first", "other")):
+    return [
+        Launcher(job, group, launch, nodes=2, node_rank=rank, may_be_late=True)
+        for rank, (group, launch) in enumerate(zip("ab", ids, strict=True))
+    ]
+
+
+def leaves(launcher, group, reason=LeaveReason.FINISHED, code=0):
+    if launcher.is_connected:
+        launcher.job.finish(group, reason)
+    launcher.agent_exits(group, code, reason=reason, step=launcher.job.trainer(group).step)
+
+
+@pytest.mark.parametrize("is_connected", [True, False])
+@pytest.mark.parametrize(
+    ("reason", "worker_code", "expected"),
+    [
+        (LeaveReason.FINISHED, 0, 0),
+        (LeaveReason.FINISHED, 5, 5),
+        (LeaveReason.STOPPED, 0, 143),
+        (LeaveReason.JOB_STOPPED, 0, 143),
+        (LeaveReason.JOB_STOPPED, 1, 143),
+        (LeaveReason.FAILED, 5, 5),
+    ],
+)
+def test_the_exit_code_follows_the_outcome(launcher, is_connected, reason, worker_code, expected):
+    launcher.is_connected = is_connected
+    for group in "ab":
+        leaves(launcher, group, reason, worker_code)
+    run(launcher, seconds=10)
+    assert launcher.exit_code == expected
+
+
+def test_a_drain_does_not_end_the_job_while_the_other_replica_restarts(job, launcher):
+    job.kill("b")
+    launcher.core.observe("b", AgentStatus(attempt=2))
+    leaves(launcher, "a", LeaveReason.STOPPED)
+    run(launcher, seconds=100)
+    assert (launcher.exit_code, launcher.count(StopAgent("b")), launcher.core.forbids_restarts) == (
+        None,
+        0,
+        False,
+    )
+    job.start("b", attempt=1)
+    job.train("b", start=40, until=100)
+    leaves(launcher, "b")
+    run(launcher)
+    assert launcher.exit_code == 0
+
+
+def test_an_early_success_does_not_hide_a_later_failure(job, launcher):
+    leaves(launcher, "a")
+    job.train("b", start=40, until=50)
+    job.kill("b")
+    launcher.agent_exits("b", 7)
+    run(launcher)
+    assert launcher.exit_code == 7
+
+
+def test_a_stuck_replica_is_stopped_and_then_killed_after_the_finish(job, launcher):
+    job.silence("b")
+    run(launcher, seconds=2)
+    job.train("a", start=40, until=100)
+    leaves(launcher, "a")
+    run(launcher, seconds=40)
+    assert [launcher.count(StopAgent("b", force)) for force in (False, True)] == [1, 1]
+    launcher.agent_exits("b", -9, has_result=False)
+    run(launcher)
+    assert (launcher.exit_code, launcher.count(StartAgent("b"))) == (0, 1)
+
+
+@pytest.mark.parametrize("is_evicted", [True, False])
+def test_a_replica_at_the_last_step_may_save_for_as_long_as_it_needs(job, launcher, is_evicted):
+    if is_evicted:
+        job.silence("b")
+    leaves(launcher, "a")
+    run(launcher, seconds=200)
+    assert (launcher.exit_code, launcher.count(StopAgent("b"))) == (None, 0)
+
+
+def test_a_stopped_replica_restarts_if_the_script_trains_again(job, launcher):
+    job.kill("b")
+    job.finish("a")
+    run(launcher)
+    launcher.agent_exits("b", 129, has_result=False)
+    run(launcher)
+    assert (launcher.count(StopAgent("b")), launcher.count(StartAgent("b"))) == (1, 1)
+    job.start("a")
+    run(launcher)
+    assert launcher.count(StartAgent("b")) == 2
+
+
+@pytest.mark.parametrize("code", [-9, 1, 143, 200])
+@pytest.mark.parametrize(("refills", "step", "starts"), [(True, 5, 11), (True, None, 4), (False, 5, 4)])
+def test_an_agent_that_exits_without_a_result_is_replaced(job, code, refills, step, starts):
+    launcher = Launcher(job, "a", refills=refills)
+    for _ in range(10):
+        run(launcher)
+        if launcher.exit_code is None:
+            launcher.agent_exits("a", code, has_result=False, step=step)
+    run(launcher)
+    assert launcher.count(StartAgent("a")) == starts
+
+
+def test_lost_steps_are_shown_immediately_and_at_the_end(job, launcher):
+    job.kill("a", "b")
+    job.start("a", "b", attempt=1)
+    job.train("a", "b", start=10, until=100)
+    run(launcher)
+    assert launcher.console.count("lost 30 steps") == 1
+    for group in "ab":
+        leaves(launcher, group)
+    run(launcher)
+    assert (launcher.exit_code, launcher.console.count("lost 30 steps")) == (0, 2)
+
+
+def test_the_finish_survives_a_restart_of_the_lighthouse(job, launcher):
+    job.kill("b")
+    job.finish("a")
+    launcher.turn()
+    job.restart()
+    launcher.turn()
+    job.start("b", attempt=1)
+    job.ask("b")
+    job.advance(3.0)
+    assert job.answer("b").directive.is_late
+
+
+@pytest.mark.parametrize(("finisher_code", "expected"), [(0, [0, 0]), (5, [5, 93])])
+def test_a_node_whose_replica_came_too_late_waits_for_the_finisher(job, finisher_code, expected):
+    nodes = two_nodes(job)
+    training(*nodes, launch_ids=("first", "other"))
+    job.kill("b")
+    job.finish("a")
+    nodes[1].agent_exits("b", 93)
+    run(*nodes, seconds=30)
+    assert nodes[1].exit_code is None
+    nodes[0].agent_exits("a", finisher_code, reason=LeaveReason.FINISHED, step=40)
+    run(*nodes, seconds=2)
+    assert [node.exit_code for node in nodes] == expected
+
+
+@pytest.mark.parametrize("second_run", [True, False])
+def test_a_node_that_missed_the_end_trains_only_in_a_second_run(job, second_run):
+    nodes = two_nodes(job)
+    training(*nodes, launch_ids=("first", "other"))
+    job.kill("b")
+    run(nodes[0], seconds=20)
+    leaves(nodes[0], "a")
+    run(nodes[0])
+    assert nodes[0].exit_code == 0
+    first, late = two_nodes(job, ("second", "late"))
+    run(late, seconds=10)
+    assert not late.effects
+    run(*([first] * second_run), late, seconds=60)
+    job.start("b", launch="late")
+    assert job.request("b").directive.is_late is not second_run

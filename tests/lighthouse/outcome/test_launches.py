@@ -1,0 +1,225 @@
+"""A job's outcome, replicas that come back after it, and jobs that go back."""
+
+from __future__ import annotations
+
+import pytest
+
+from procguard.wire.messages import Blocked, Cause, CauseKind, LeaveReason, Rejected, Rejoin
+from procguard.wire.outcome_messages import JobOutcome
+from procguard.wire.snapshot_messages import MemberState
+from tests.lighthouse.outcome.launch_scenario import LaunchScenario
+
+JOIN_TIMEOUT_S = 60.0
+
+
+def job_without_b(launch="first"):
+    """Replica b crashed at step 40, and replica a is at step 100."""
+    job = LaunchScenario()
+    job.start("a", "b", launch=launch)
+    job.train("a", "b", until=40)
+    job.kill("b")
+    job.train("a", start=40, until=100)
+    return job
+
+
+@pytest.mark.parametrize(
+    ("reason", "outcome"),
+    [
+        (LeaveReason.FINISHED, JobOutcome.FINISHED),
+        (LeaveReason.UNSTATED, JobOutcome.FINISHED),
+        (LeaveReason.STOPPED, JobOutcome.STOPPED),
+        (LeaveReason.JOB_STOPPED, JobOutcome.STOPPED),
+        (LeaveReason.FAILED, JobOutcome.FAILED),
+    ],
+)
+def test_the_outcome_follows_from_why_the_newest_replica_left(reason, outcome):
+    job = job_without_b()
+    assert job.outcome.outcome is JobOutcome.RUNNING
+    job.finish("a", reason)
+    assert job.outcome[:2] == (outcome, 100)
+
+
+def test_a_replica_that_leaves_early_does_not_finish_the_job():
+    job = LaunchScenario()
+    job.start("a", "b")
+    job.train("a", "b", until=40)
+    job.finish("b")
+    job.train("a", start=40, until=50)
+    job.kill("a")
+    assert job.outcome[:2] == (JobOutcome.FAILED, 50)
+
+
+def test_a_step_that_only_a_crashed_peer_committed_does_not_prevent_the_finish():
+    job = LaunchScenario()
+    job.start("a", "b")
+    job.train("a", "b", until=40)
+    job.trainer("b").step = 41
+    job.advance(0.2)
+    job.kill("b")
+    job.finish("a")
+    assert job.outcome[:2] == (JobOutcome.FINISHED, 40)
+
+
+def test_a_replica_may_repeat_the_last_step_after_its_peer_has_finished():
+    job = LaunchScenario()
+    job.start("a", "b")
+    job.train("a", "b", until=99)
+    job.trainer("a").step = 100
+    job.finish("a")
+    assert job.request("b", step=99).directive is None
+    assert job.outcome[:3] == (JobOutcome.FINISHED, 100, True)
+
+
+def test_a_replica_that_was_evicted_while_saving_still_finishes_the_job():
+    job = job_without_b()
+    job.silence("a")
+    job.advance(2.0)
+    job.finish("a")
+    assert job.outcome.outcome is JobOutcome.FINISHED
+
+
+@pytest.mark.parametrize("resumed_at", [0, 90, 99, 100])
+@pytest.mark.parametrize("launch", ["first", ""])
+def test_a_restarted_replica_does_not_train_after_the_finish(resumed_at, launch):
+    job = job_without_b(launch)
+    job.finish("a")
+    job.start("b", launch=launch, attempt=1)
+    directive = job.request("b", step=resumed_at).directive
+    assert (directive.is_late, directive.lost_step) == (True, 100)
+    job.kill("b")
+    assert job.outcome[:2] == (JobOutcome.FINISHED, 100)
+
+
+def test_an_evicted_replica_does_not_train_after_the_finish():
+    job = LaunchScenario()
+    job.start("a", "b")
+    job.train("a", "b", until=40)
+    job.silence("b")
+    job.advance(2.0)
+    job.train("a", start=40, until=100)
+    job.finish("a")
+    job.rejoin("b")
+    assert job.request("b", step=40).directive.is_late
+
+
+@pytest.mark.parametrize(("exited_attempt", "is_late"), [("", True), ("#0", False)])
+def test_only_a_deliberate_exit_retracts_a_finish(exited_attempt, is_late):
+    job = job_without_b()
+    job.finish("a")
+    job.start("a", attempt=1, exited_attempt=exited_attempt)
+    assert job.request("a", step=90).directive.is_late is is_late
+
+
+@pytest.mark.parametrize("first", ["a", "b"])
+def test_a_second_launch_trains_whichever_replica_starts_first(first):
+    job = job_without_b()
+    job.finish("a")
+    job.start(first, launch="second")
+    job.train(first, until=5)
+    assert job.outcome[:4] == (JobOutcome.RUNNING, 5, False, 0)
+
+
+@pytest.mark.parametrize("launch", ["first", ""])
+def test_a_script_may_train_a_second_time(launch):
+    job = job_without_b(launch)
+    job.finish("a")
+    job.start("a", launch=launch)
+    job.train("a", until=5)
+    assert job.outcome[:4] == (JobOutcome.RUNNING, 5, False, 0)
+
+
+@pytest.mark.parametrize("second_run", [True, False])
+def test_without_a_launch_id_a_replica_that_missed_the_end_waits_for_a_second_run(second_run):
+    job = job_without_b(launch="")
+    job.finish("a")
+    job.start("b", launch="")
+    assert job.request("b") is None
+    if second_run:
+        job.start("a", launch="")
+        job.ask("a")
+    job.advance(JOIN_TIMEOUT_S)
+    assert job.answer("b").directive.is_late is not second_run
+
+
+def test_a_job_that_goes_back_says_how_far_and_why():
+    job = job_without_b()
+    job.kill("a")
+    job.start("b", attempt=1)
+    loss = job.request("b", step=70).directive.loss
+    assert all(part in loss for part in ("30 steps", "replica a", "SIGKILL"))
+    job.train("b", start=70, until=80)
+    assert job.outcome.lost_steps == 30
+
+
+def test_a_rollback_by_the_script_counts_as_lost_steps():
+    job = job_without_b()
+    job.train("a", start=60, until=70)
+    job.finish("a")
+    assert job.outcome[:4] == (JobOutcome.FINISHED, 70, True, 40)
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_the_job_waits_for_a_suspected_replica_before_it_goes_back(returns):
+    job = job_without_b()
+    job.silence("a")
+    job.advance(2.0)
+    job.start("b", attempt=1)
+    assert job.request("b") is None
+    job.advance(JOIN_TIMEOUT_S - 5)
+    assert job.answer("b") is None
+    if returns:
+        job.rejoin("a")
+        job.ask("a")
+    job.advance(6.0)
+    assert len(job.answer("b").participants) == 1 + returns
+    assert job.outcome.lost_steps == (0 if returns else 100)
+
+
+def test_the_wait_for_a_suspected_replica_ends_before_the_quorum_timeout():
+    job = job_without_b()
+    job.silence("a")
+    job.advance(2.0)
+    job.start("b", attempt=1)
+    job.ask("b", ttl_s=20.0)
+    job.advance(12.0)
+    assert job.answer("b").directive.lost_step == 100
+
+
+GROUP = {"group_world_size": 2, "group_run": "run"}
+
+
+def evicted_group():
+    job = LaunchScenario()
+    job.join("a", "a/1", **GROUP)
+    job.join("b", "b/1", **GROUP)
+    for step in range(3):
+        job.trainer("a/1").round = job.trainer("b/1").round = step + 1
+        job.train("a", "b", start=step, until=step + 1)
+    rank = job.trainer("b/1")
+    job.send(rank.trainer_peer, Blocked(rank.token, rank.incarnation, "failed with OOM"))
+    assert "OOM" in job.expect_notice("b", CauseKind.STALLED).cause.text
+    job.advance(0.2)
+    return job
+
+
+def test_a_group_that_is_partly_back_delays_no_quorum_and_then_rejoins():
+    job = evicted_group()
+    job.rejoin("b/1")
+    job.train("a", start=3, until=4)
+    job.rejoin("b")
+    assert len(job.request("a", "b", step=4).participants) == 2
+
+
+def test_a_restarted_rank_never_combines_with_one_that_has_trained():
+    job = evicted_group()
+    survivor = job.trainer("b/1")
+    job.rejoin(survivor)
+    job.join("b", **GROUP)
+    job.advance(0.2)
+    assert [each.cause for each in survivor.inbox if isinstance(each, Rejoin)][-1] == Cause(
+        CauseKind.SUPERSEDED
+    )
+    job.rejoin(survivor)
+    assert isinstance(survivor.inbox[-1], Rejected)
+    job.join("b/1", **GROUP)
+    assert (job.state("b"), len(job.member("b").ranks)) == (MemberState.ALIVE, 2)

@@ -1,0 +1,92 @@
+"""A silent node is evicted only if that cannot destroy the only up-to-date state."""
+
+from __future__ import annotations
+
+import pytest
+
+from procguard.wire.rendezvous_messages import HostedReplica
+from tests.lighthouse.rendezvous.nodes import RUN, Nodes
+from tests.lighthouse.trainer import JOB
+
+KEEP_ALIVE_S = 15.0
+
+
+def running_nodes(*replicas):
+    """Nodes x and y run replica a, which trains with the other replicas."""
+    nodes = Nodes("2:2")
+    nodes.start("x", "y", keep_alive_s=KEEP_ALIVE_S, replica=HostedReplica(JOB, "a", 600.0))
+    nodes.expect_round("x", "y")
+    if replicas:
+        nodes.join(*replicas)
+        with nodes.one_batch():
+            nodes.ask(*replicas)
+        for name in replicas:
+            nodes.trainer(name).step = 10
+    nodes.advance(1.0)
+    return nodes
+
+
+def is_canceled(nodes):
+    return bool(nodes.job(RUN).run.status.called_off)
+
+
+@pytest.mark.parametrize("outage_s", [14.0, 20.0, 580.0])
+@pytest.mark.parametrize("closes", [False, True])
+def test_the_round_survives_an_outage_of_the_lighthouse(outage_s, closes):
+    nodes = running_nodes()
+    for name in "xy":
+        (nodes.cut if closes else nodes.silence)(name)
+    nodes.advance(outage_s)
+    nodes.come_back("x")
+    nodes.advance(10.0)
+    nodes.come_back("y")
+    nodes.advance(2 * KEEP_ALIVE_S)
+    assert not is_canceled(nodes)
+
+
+def test_a_node_that_does_not_return_after_an_outage_is_evicted():
+    nodes = running_nodes()
+    nodes.silence("x", "y")
+    nodes.advance(30.0)
+    nodes.come_back("x")
+    nodes.advance(KEEP_ALIVE_S + 2)
+    assert is_canceled(nodes)
+
+
+def test_the_round_survives_a_pause_of_all_agents():
+    nodes = running_nodes()
+    for is_stopped in (True, False):
+        nodes.trainer("x").stopped = is_stopped
+        nodes.advance(3.0)
+        nodes.trainer("y").stopped = is_stopped
+        nodes.advance(100.0)
+    assert not is_canceled(nodes)
+
+
+@pytest.mark.parametrize(("replicas", "is_evicted"), [("", True), ("ab", True), ("a", False)])
+def test_a_silent_node_stays_while_its_replica_holds_the_only_state(replicas, is_evicted):
+    nodes = running_nodes(*replicas)
+    nodes.silence("y")
+    nodes.advance(100.0)
+    assert is_canceled(nodes) is is_evicted
+
+
+def test_a_silent_node_is_evicted_once_its_replica_has_lost_the_state():
+    nodes = running_nodes("a")
+    nodes.silence("y")
+    nodes.advance(30.0)
+    nodes.kill("a")
+    nodes.advance(2.0)
+    assert is_canceled(nodes)
+
+
+def test_two_replicas_are_not_evicted_in_favor_of_each_other():
+    nodes = running_nodes("a", "b")
+    for name in ("v", "w"):
+        nodes.join(f"rdzv/other:{name}")
+        nodes.ask_place(
+            f"rdzv/other:{name}", keep_alive_s=KEEP_ALIVE_S, replica=HostedReplica(JOB, "b", 600.0)
+        )
+    nodes.silence("y", "rdzv/other:w")
+    nodes.advance(100.0)
+    assert is_canceled(nodes) != bool(nodes.job("rdzv/other").run.status.called_off)
