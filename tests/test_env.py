@@ -138,6 +138,8 @@ def test_every_variable_is_read_into_its_setting() -> None:
         "PROCGUARD_ON_NONFINITE": "exclude",
         "PROCGUARD_STOP_AT": "1800000000",
         "PROCGUARD_KEYS": "/keys/a.key",
+        "PROCGUARD_LAUNCH_ID": "monday",
+        "PROCGUARD_DEPARTURE_FILE": "/run/departure",
         "REPLICA_ID": "replica-3",
         "REPLICA_GROUP_ID": "3",
         "NUM_REPLICA_GROUPS": "4",
@@ -162,6 +164,8 @@ def test_every_variable_is_read_into_its_setting() -> None:
         on_nonfinite="exclude",
         stop_at=1_800_000_000,
         keys=Path("/keys/a.key"),
+        launch_id="monday",
+        departure_file=Path("/run/departure"),
         replica_id="replica-3",
         replica_group_id=3,
         num_replica_groups=4,
@@ -234,6 +238,8 @@ def test_no_variable_of_ours_is_without_its_twin() -> None:
     assert {line.split(":")[0] for line in problem_of(**twins).splitlines()} == set(twins) - {
         "TORCHFT_JOB_ID",  # any text is one
         "TORCHFT_KEYS",  # the same
+        "TORCHFT_LAUNCH_ID",
+        "TORCHFT_DEPARTURE_FILE",
     }
 
 

@@ -31,6 +31,12 @@ groups:
         annotations:
           summary: "More than 10 steps of job {{ $labels.job_id }} failed in 10 minutes."
 
+      - alert: ProcGuardJobWentBack
+        expr: increase(procguard_job_rolled_back_steps_total[30m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Job {{ $labels.job_id }} lost committed steps. Run procguard status for the reason."
+
       # Covers the time between probes, so that a replica that is readmitted and fails again is one alert.
       - alert: ProcGuardReplicaQuarantined
         expr: max_over_time(procguard_replica_quarantined[5m]) == 1

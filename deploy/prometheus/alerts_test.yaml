@@ -62,6 +62,18 @@ tests:
             exp_annotations: {summary: Replica 1 of job a was quarantined.}
       - {alertname: ProcGuardReplicaQuarantined, eval_time: 8m}
 
+  - name: a job that goes back alerts
+    interval: 1m
+    input_series:
+      - {series: 'procguard_job_rolled_back_steps_total{job_id="a"}', values: 0 0 30 30}
+    alert_rule_test:
+      - {alertname: ProcGuardJobWentBack, eval_time: 1m}
+      - alertname: ProcGuardJobWentBack
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, job_id: a}
+            exp_annotations: {summary: Job a lost committed steps. Run procguard status for the reason.}
+
   - name: an unreachable lighthouse and a guard that gave up alert
     interval: 1m
     input_series:

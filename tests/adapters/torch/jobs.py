@@ -28,7 +28,7 @@ class Job:
         self._environ = {"PROCGUARD_LIGHTHOUSE": lighthouse, "PROCGUARD_JOB_ID": uuid.uuid4().hex}
         self._children = []
 
-    def start(self, program, replica, ranks=1, **arguments):
+    def start(self, program, replica, ranks=1, restart_count=0, **arguments):
         """Start one replica and return its ranks."""
         if any("fsdp" in str(value) for value in arguments.values()):
             require_fsdp2()
@@ -40,6 +40,7 @@ class Job:
                 "RANK": rank,
                 "WORLD_SIZE": ranks,
                 "TORCHELASTIC_RUN_ID": run,
+                "TORCHELASTIC_RESTART_COUNT": restart_count,
             }
             environ = self._environ | {name: str(value) for name, value in place.items()}
             self._nursery.start(child, [program, json.dumps(arguments), str(child.log)], environ)

@@ -364,6 +364,32 @@ def resumable(steps, with_loader):
     return result
 
 
+def error_on_one_rank(when):
+    """Train four steps, in the second of which rank 1 runs out of memory once."""
+    model = Net()
+    sgd, scheduler = optimizer_of(model)
+    manager, wrapped, optimizer, _ = prepare(model, sgd, None, scheduler)
+    pending = [when] if dist.get_rank() else []
+
+    def fail(phase):
+        if manager.current_step() == 1 and phase in pending:
+            pending.clear()
+            raise torch.OutOfMemoryError("out of memory")
+
+    next(model.parameters()).register_hook(lambda gradient: fail("backward"))
+    while manager.current_step() < 4:
+        optimizer.zero_grad()
+        try:
+            fail("forward")
+            loss_of(wrapped, torch.arange(3) + 6 * manager.current_step() + 3 * dist.get_rank()).backward()
+            wrapped.clip_grad_norm_(MAX_NORM)
+        except torch.OutOfMemoryError as error:
+            manager.report_error(error)
+        optimizer.step()
+    manager.shutdown()
+    return weights(model), manager.steps_begun()
+
+
 def sometimes_unused(replicas=2):
     """Of three parameters, all ranks use the first, one rank the second, and no rank the third."""
     model = torch.nn.ParameterList([torch.ones(1) for _ in range(3)])

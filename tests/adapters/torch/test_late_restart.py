@@ -10,11 +10,11 @@ pytest.importorskip("torch", reason="PyTorch is not installed")
 def test_a_lost_job_warns_and_a_finished_job_rejects_a_late_replica(job):
     job.wait(job.start("short_run", 1, dies=True))
     assert job.results(job.start("short_run", 0)) == [3]
-    assert "had reached step" in job.logs()
+    assert "lost 2 steps" in job.logs()
 
     survivor = job.start("short_run", 0, waits_for=2)
     job.wait(job.start("short_run", 1, waits_for=2, dies=True))
     assert job.results(survivor) == [3]
     for _ in range(2):
-        assert "finished at step 3" in job.results(job.start("short_run", 1))[0]
+        assert "finished at step 3" in job.results(job.start("short_run", 1, restart_count=1))[0]
     assert job.results(job.start("short_run", 0)) == [3]

@@ -209,6 +209,13 @@ def test_resume_from_a_sharded_checkpoint(job, with_loader):
             assert_weights(weights, in_order(steps))
 
 
+@pytest.mark.parametrize("when", ["forward", "backward"])
+def test_an_error_on_one_rank_of_the_only_replica_costs_one_step(job, when):
+    for weights, steps_begun in job.run("error_on_one_rank", ranks=2, when=when):
+        assert_weights(weights, in_order(4))
+        assert steps_begun == 5
+
+
 def test_a_parameter_that_no_rank_used_is_not_decayed(job):
     assert job.run("sometimes_unused", replicas=2, ranks=2) == [[-0.5, 0.25, 1.0]] * 4
 

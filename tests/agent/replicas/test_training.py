@@ -1,0 +1,101 @@
+"""``procguard-run --replicas`` with real Managers, two ranks per replica and default settings."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+
+import psutil
+import pytest
+
+from tests.guard.processes import until
+from tests.lighthouse.running import free_ports
+
+SCRIPT = """\
+import json, os, threading, time
+import numpy as np
+from procguard.adapters.collective import RingProcessGroup
+from procguard.client import Manager, uncaught
+
+name = os.environ["REPLICA_GROUP_ID"] + os.environ["RANK"]
+weights = np.zeros(1)
+manager = Manager(RingProcessGroup(), lambda state: np.copyto(weights, state), lambda: weights, 1)
+while not (manager.should_stop() or os.path.exists("finish")):
+    if os.path.exists("stop"):
+        manager.request_stop("job")
+    if os.path.exists(f"raise-{name}"):
+        os.unlink(f"raise-{name}")
+        uncaught.EXIT_AFTER_S = 2.0
+        threading.Thread(target=threading.Event().wait).start()
+        raise ValueError("transient")
+    manager.start_quorum()
+    time.sleep(0.02)
+    manager.allreduce(gradient := np.ones(1)).wait()
+    if manager.should_commit():
+        weights += gradient
+        assert weights[0] == manager.current_step()
+        with open(f"{name}.partial", "w") as file:
+            json.dump([os.getpid(), manager.current_step(), manager.num_participants()], file)
+        os.replace(f"{name}.partial", f"{name}.json")
+manager.shutdown()
+"""
+RANKS = ("00", "01", "10", "11")
+
+
+class Training:
+    def __init__(self, run, directory):
+        self.directory = directory
+        self.launcher = run(SCRIPT, "--replicas=2", "--nproc-per-node=2", f"--master-port={free_ports()}")
+        self.await_both()
+
+    def last(self, name):
+        """Return a rank's PID, step and number of replicas."""
+        path = self.directory / f"{name}.json"
+        return json.loads(path.read_text()) if path.exists() else [0, 0, 0]
+
+    def await_both(self, without=()):
+        def is_training(name):
+            pid, _, replicas = self.last(name)
+            return replicas == 2 and pid not in without
+
+        until(lambda: all(map(is_training, RANKS)), "both replicas train")
+
+    def end(self, how):
+        (self.directory / how).touch()
+        _, errors = self.launcher.communicate()
+        return self.launcher.returncode, errors
+
+
+@pytest.fixture
+def training(run, tmp_path):
+    return Training(run, tmp_path)
+
+
+def test_the_job_outlasts_repeated_failures_and_ends_despite_a_stuck_replica(training):
+    for _ in range(4):
+        os.kill(pid := training.last("11")[0], signal.SIGKILL)
+        training.await_both(without=[pid])
+    pid = training.last("10")[0]
+    (training.directory / "raise-10").touch()
+    training.await_both(without=[pid])
+    pid = training.last("10")[0]
+    psutil.Process(pid).parent().terminate()
+    training.await_both(without=[pid])
+    os.kill(training.last("11")[0], signal.SIGSTOP)
+    step = training.last("00")[1]
+    until(lambda: training.last("00")[1] > step + 5, "replica 0 continues alone")
+    code, errors = training.end("finish")
+    assert code == 0, errors
+    assert "steps in total" not in errors
+
+
+def test_a_job_that_lost_all_replicas_says_so_and_a_stop_exits_with_143(training):
+    until(lambda: training.last("00")[1] > 10, "ten steps")
+    pids = [training.last(name)[0] for name in RANKS]
+    for pid in pids:
+        os.kill(pid, signal.SIGKILL)
+    training.await_both(without=pids)
+    code, errors = training.end("stop")
+    assert code == 143, errors
+    assert "steps in total" in errors
