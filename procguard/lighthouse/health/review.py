@@ -87,12 +87,13 @@ class Review:
         for member in members:
             record = member.health
             record.score = max(0.0, record.score - FORGIVEN_PER_COMMIT * commits)
-            if record.request is not None and record.request.step > first_step:  # further than by healing
+            has_committed = record.request is not None and record.request.step > first_step  # beyond healing
+            if has_committed or (record.report is not None and record.report.failure is Failure.NONE):
                 self._forgive_errors(record)
             record.is_at_fault = record.errors > 0 and (record.is_at_fault or member.replica_id in at_fault)
 
     def _forgive_errors(self, record: MemberHealth) -> None:
-        """A member has committed a step. From now on, tolerate twice as many errors as preceded that."""
+        """A member took part in a commit. From now on, tolerate twice as many errors as preceded that."""
         if record.has_error_strikes:
             record.errors += self._limit + record.extra_errors
             record.strikes, record.has_error_strikes = 0, False

@@ -37,6 +37,18 @@ def test_a_replica_that_skips_batches_is_only_quarantined_once_it_stops_committi
     assert job.quarantined() == "b"
 
 
+@pytest.mark.parametrize(("fails", "quarantined"), [([1, 1, 0] * 5, ""), ([1, 1, 1], "b")])
+def test_errors_after_the_collective_are_cleared_by_a_clean_step_without_healing(job, fails, quarantined):
+    for has_failed in fails:
+        job.advance(0.1)
+        for name in "acd":
+            job.trainer(name).step += 1
+        job.request(*"acd")
+        job.request("b", failed=True, **(ERROR if has_failed else {}))
+        job.await_quorum()
+    assert job.quarantined() == quarantined
+
+
 def readmit_after_one_clean_trial(job):
     job.commit(seconds=0.1)
     job.trial("b")
