@@ -39,6 +39,7 @@ from procguard.agent.round_calls import RoundCalls
 from procguard.agent.spec import DEFAULT_ROLE, Diagnosis, RunResult, WorkerGroup, WorkerSpec, WorkerState
 from procguard.agent.standalone import StandaloneRendezvous
 from procguard.agent.torch_compat.rendezvous import TorchRendezvous
+from procguard.agent.warm.packages import package_patterns
 from procguard.agent.warm.standby import Standby
 from procguard.agent.watch.liveness import Hang, Liveness, session_of
 from procguard.agent.watch.step_watch import StepWatch
@@ -97,6 +98,7 @@ class LocalElasticAgent:
         node_check_timeout: Seconds after which the node check is skipped with a warning.
         diagnosis: Load a hook into Python workers that reports their collectives, stacks and exceptions.
         warm_restart: Restart Python workers from a standby process that has imported their packages.
+            A list names packages to preload in addition to those that are known to be safe.
     """
 
     def __init__(
@@ -120,9 +122,10 @@ class LocalElasticAgent:
         node_check: Sequence[str] = (),
         node_check_timeout: float = 30.0,
         diagnosis: bool = True,
-        warm_restart: bool = False,
+        warm_restart: bool | Sequence[str] = False,
     ) -> None:
-        self._diagnoses, self._is_warm = diagnosis, warm_restart
+        self._diagnoses, self._is_warm = diagnosis, bool(warm_restart)
+        self._preloaded = package_patterns(warm_restart) if isinstance(warm_restart, Sequence) else ()
         self.diagnosis = Diagnosis()
         """The root cause across all nodes, after a failed run."""
         self._supervisor = SupervisorLink.take(os.environ)
@@ -239,7 +242,7 @@ class LocalElasticAgent:
         stack.callback(self._investigator.close)
         self._workers = Workers(folder, self._inbox.put, self._on_agent_death)
         stack.callback(self._workers.close)
-        self._standby = Standby(self._hook, self._record) if self._is_warm else None
+        self._standby = Standby(self._hook, self._record, self._preloaded) if self._is_warm else None
         if self._standby:
             stack.callback(self._standby.close)
         self._console = Console(spec, self._prefix, self._hostname)

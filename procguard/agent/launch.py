@@ -75,7 +75,7 @@ class LaunchConfig:
     metrics_cfg: dict[str, str] = field(default_factory=dict)
     numa_options: Any = None
     diagnosis: bool = True
-    warm_restart: bool = False
+    warm_restart: bool | Sequence[str] = False
 
 
 class elastic_launch:

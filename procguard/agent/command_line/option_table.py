@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from procguard.agent.command_line import values
 from procguard.agent.command_line.values import Read
+from procguard.agent.warm.packages import package_patterns
 
 WORKERS, SCRIPT, NODES = "workers", "script", "multi-node"
 FAILURES, OUTPUT, UNSHOWN = "restarts and shutdown", "output", ""
@@ -167,8 +168,16 @@ OPTIONS = (
     Option(
         "warm-restart",
         FAILURES,
-        "Keep the installed packages that the script imports loaded in a standby process, and restart the "
-        "workers from it. Your own code is always reloaded.",
+        "Keep PyTorch and the other well-known packages that the script imports loaded in a standby process, "
+        "and restart the workers from it. Your own code is always reloaded.",
+    ),
+    Option(
+        "preload",
+        FAILURES,
+        "Further installed packages to keep loaded, by import name. Implies --warm-restart.",
+        package_patterns,
+        None,
+        "NAME,...",
     ),
     Option(
         "node-check",

@@ -20,8 +20,13 @@ from procguard.agent.command_line.values import Written, flag
 from procguard.errors import UsageError
 
 VARIABLE = "PET_{}"
-ABBREVIATIONS = {"--re": "--redirects", "--w": "--workers-stop-timeout"}
-"""Prefixes that would be ambiguous because of options that torchrun does not have."""
+ABBREVIATIONS = {
+    "--p": "--progress-timeout",
+    "--pr": "--progress-timeout",
+    "--re": "--redirects",
+    "--w": "--workers-stop-timeout",
+}
+"""Prefixes that would be ambiguous because of options that torchrun or an earlier release does not have."""
 DESCRIPTION = """\
 Launch distributed workers, restart them together after a failure, and report the first failure.
 Accepts torchrun's options and does not require PyTorch."""
@@ -83,6 +88,7 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLi
         for dest, found in slurm.defaults(options, frozenset(given), environment).items():
             given.setdefault(dest, found)
         options = {option.dest: _value(option, given.get(option.dest)) for option in OPTIONS}
+    options["warm_restart"] = options["preload"] or options["warm_restart"]
     if arguments[at + 1 : at + 2] == ["--"] and "--" not in arguments[:at]:
         at += 1
     return CommandLine(parsed["script"], tuple(arguments[at + 1 :]), options, frozenset(given), given)

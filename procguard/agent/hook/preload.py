@@ -216,7 +216,7 @@ class Preloader:
             if name in self._own or is_user_code(name):
                 self._reject_current("is your own code, but an installed package imports it")
             elif importer and (unlisted := unlisted_package(file_of(name), self._packages)):
-                reason = f"{importer} imports {unlisted}, which is not known to be safe"
+                reason = f"{importer} imports {unlisted}, which is not known to be safe (see --preload)"
                 self._unsafe.setdefault(name, reason)
             self._unchecked.append(name)
             if is_entry:

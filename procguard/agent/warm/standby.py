@@ -232,7 +232,7 @@ class Standby:
         if unlisted := list(self._plan.unlisted)[known:]:
             _log.warning(
                 "--warm-restart: these packages are not known to be safe, and will be imported at every "
-                "restart: %s",
+                "restart unless you add them to --preload: %s",
                 ",".join(unlisted),
             )
 

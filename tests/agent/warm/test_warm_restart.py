@@ -10,7 +10,9 @@ from pathlib import Path
 import psutil
 import pytest
 
+from procguard.agent.command_line.options import parse
 from procguard.agent.warm.plan import Plan
+from procguard.errors import UsageError
 from tests.agent.conftest import REPOSITORY
 from tests.guard.processes import until
 
@@ -50,12 +52,12 @@ sys.exit(7)
 
 @pytest.fixture
 def job(run, tmp_path):
-    (tmp_path / "lib/python3.11/torch").mkdir(parents=True)
+    (tmp_path / "site-packages/torch").mkdir(parents=True)
     for name, text in PACKAGES.items():
-        (tmp_path / f"lib/python3.11/{name}.py").write_text(f"import os; PID = os.getpid()\n{text}")
+        (tmp_path / f"site-packages/{name}.py").write_text(f"import os; PID = os.getpid()\n{text}")
     (tmp_path / "mine.py").write_text("VERSION = 1")
-    options = ("--warm-restart", "--nproc-per-node=2", "--max-restarts=3", "--log-dir=logs")
-    path = f"{tmp_path}/lib/python3.11:{tmp_path}:{REPOSITORY}"
+    options = ("--preload=*", "--nproc-per-node=2", "--max-restarts=3", "--log-dir=logs")
+    path = f"{tmp_path}/site-packages:{tmp_path}:{REPOSITORY}"
     return run(SCRIPT, *options, arguments=("${local_rank}",), PYTHONPATH=path)
 
 
@@ -96,7 +98,7 @@ def test_warm_workers_equal_cold_ones_and_an_unusable_standby_starts_cold(job, t
         f"cuda-{state['pid']}" for state in cold + warm
     }
 
-    with (tmp_path / "lib/python3.11/plain.py").open("a") as file:
+    with (tmp_path / "site-packages/plain.py").open("a") as file:
         file.write("\n# upgraded")
     os.kill(warm[0]["pid"], signal.SIGKILL)
     upgraded = states(tmp_path, 2)
@@ -158,7 +160,7 @@ while True:  # as Accelerate does in every step
 """
 
 
-@pytest.mark.parametrize("is_listed", [False])
+@pytest.mark.parametrize("is_listed", [False, True])
 def test_imports_with_side_effects_run_in_each_worker(run, tmp_path, is_listed):
     (tmp_path / "site-packages").mkdir()
     for name, text in SIDE_EFFECTS.items():
@@ -183,6 +185,12 @@ def test_imports_with_side_effects_run_in_each_worker(run, tmp_path, is_listed):
     assert states(tmp_path, 2)[0]["found"] == [True, True]
     job.terminate()
     assert "unlisted" in job.communicate()[1]
+
+
+@pytest.mark.parametrize("names", ["", "my-lib", "torch.nn", "a,,b"])
+def test_preload_rejects_what_is_not_an_import_name(names):
+    with pytest.raises(UsageError, match=r"--preload: .* is not a valid package"):
+        parse([f"--preload={names}", "train.py"], {})
 
 
 def test_plan_skips_the_main_package_and_finds_variables_that_differ():
