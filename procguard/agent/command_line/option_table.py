@@ -133,7 +133,8 @@ OPTIONS = (
     Option(
         "max-restarts",
         FAILURES,
-        "Maximum number of restarts after worker failures.  [default: 0, or 3 per group with --replicas]",
+        "Maximum number of restarts after worker failures. With --replicas, it counts per group.  "
+        "[default: 0; with --replicas, 3 in a row that commit no step]",
         values.whole(0),
         "0",
         "N",
