@@ -29,6 +29,11 @@ class Reporter:
         self._has_record = False
         self._probes_answered = 0
 
+    @property
+    def is_answered(self) -> bool:
+        """Whether the lighthouse has ever answered a report."""
+        return self._has_record
+
     def exchange(self, supervision: Supervision) -> None:
         """Send the current report, and pass on the answers that have arrived."""
         if self._probes_answered >= PROBES_UNTIL_OLDER:

@@ -151,7 +151,7 @@ class Supervisor:
                         return effect.code
                     self._perform(effect)
                 self._publish()
-                self._check_start()
+                self._check_start(reporter)
                 with suppress(Empty):
                     self._take(self._inbox.get(timeout=LOOK_INTERVAL_S))
 
@@ -201,7 +201,7 @@ class Supervisor:
             else:
                 (self._directory / link.FINISHED).unlink(missing_ok=True)
 
-    def _check_start(self) -> None:
+    def _check_start(self, reporter: Reporter) -> None:
         """Raises ``LighthouseUnreachable`` if the groups have waited too long for the first answer."""
         now = time.monotonic()
         if self._core.has_started or self._is_stopping:
@@ -210,7 +210,12 @@ class Supervisor:
             raise LighthouseUnreachable(explain_unreachable(str(self._lighthouse), JOIN_TIMEOUT_S))
         if now - self._logged_at > WAITING_LOG_S:
             self._logged_at = now
-            _log.warning("Still waiting for the lighthouse at %s to admit this node", self._lighthouse)
+            if reporter.is_answered:
+                _log.warning(
+                    "The job has already finished. Waiting for the other nodes, in case it runs again"
+                )
+            else:
+                _log.warning("Still waiting for the lighthouse at %s", self._lighthouse)
 
 
 def _keys(job: Job, environment: Mapping[str, str]) -> MemberKeys | None:

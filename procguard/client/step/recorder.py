@@ -89,6 +89,8 @@ class StepRecorder:
             counts: this rank contributed to a commit, or ran a trial step.
         """
         compute_s, self._compute_s = self._compute_s, 0.0
+        if has_healed:
+            self.nonfinite_steps = 0
         if counts:
             self._recent_s.append(compute_s)
             self.nonfinite_steps = self.nonfinite_steps + 1 if self._is_nonfinite else 0

@@ -23,7 +23,13 @@ from procguard.lighthouse.health.assessment import (
 )
 from procguard.lighthouse.health.attribution import Blame, Fault, Link
 from procguard.lighthouse.health.probes import Probes, reliable, ring_pairs
-from procguard.lighthouse.health.quarantine import Quarantines, can_continue, held, only_holder
+from procguard.lighthouse.health.quarantine import (
+    Quarantines,
+    can_continue,
+    can_force_heal,
+    held,
+    only_holder,
+)
 from procguard.lighthouse.health.records import HealthOptions, Stall
 from procguard.lighthouse.health.review import Review, nonfinite_blames
 from procguard.lighthouse.health.stragglers import FACTOR_TO_RECOVER, find_stragglers, worth_evicting
@@ -140,7 +146,12 @@ class HealthMonitor:
         if now < health.form_at:
             self._timers.start(Timer.BACKOFF, job, now, health.form_at - now)
             return Deferral.BACKOFF
-        return [member.request for member in members if member.request]
+        # A replica whose step was committed in no quorum counts as behind its peers, and heals.
+        return [
+            member.request._replace(committed_in=0) if member.health.must_heal else member.request
+            for member in members
+            if member.request
+        ]
 
     def directive(self, job: Job, participants: Sequence[Participant]) -> Directive | None:
         """Return the instructions for a quorum, or None if no member would understand them."""
@@ -163,11 +174,11 @@ class HealthMonitor:
             for each in quorum.participants
         )
         health.progress.formed(step, len(quorum.participants), now, after_failure=has_failed)
-        for member in (
-            [job.members[each.replica_id] for each in quorum.participants] if health.quarantines else ()
-        ):
-            for slot in member.slots.values() if member.health.readmitted_at >= health.formed_at else ():
-                slot.nonfinite_steps = 0  # those were of the state that it now replaces
+        for member in [job.members[each.replica_id] for each in quorum.participants]:
+            if member.health.must_heal or member.health.readmitted_at >= health.formed_at:
+                member.health.must_heal = False
+                for slot in member.slots.values():
+                    slot.nonfinite_steps = 0  # those were of the state that it now replaces
         health.quorum, health.formed_at = quorum, now
         health.is_reviewed = health.is_aborted = False
         if has_failed and job in self._probing:
@@ -227,7 +238,8 @@ class HealthMonitor:
                     blamed[name] = Blame(Fault.STRAGGLER, reason, compute_limit_s=limit_s)
         for member in members:
             blame = blamed.get(member.replica_id) if limit else None
-            is_safe = blame is not None and can_continue(job, [m for m in members if m is not member])
+            others = [m for m in members if m is not member] if blame else []
+            is_safe = blame and (can_continue(job, others) or can_force_heal(member, blame, others, now))
             member.health.eviction = blame if is_safe else None
 
     def _examine(self, job: Job, members: Sequence[Member], now: float) -> None:

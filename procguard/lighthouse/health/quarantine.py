@@ -35,6 +35,7 @@ CLEAN_STEPS_MIN = 2
 FORGET_STRIKES_S = 600.0
 """A replica that has trained for this long since its readmission starts with no strikes."""
 BACKOFF_S_MAX = 600.0
+FORCED_HEAL_INTERVAL_S = 60.0
 
 
 def mark_current(job: Job, members: Sequence[Member]) -> None:
@@ -59,6 +60,13 @@ def _state(member: Member) -> tuple[int, int]:
 def can_continue(job: Job, members: Sequence[Member]) -> bool:
     """Return whether these members can train without any other."""
     return len(members) >= max(1, job.min_replicas) and any(member.health.is_current for member in members)
+
+
+def can_force_heal(member: Member, blame: Blame, sources: Sequence[Member], now: float) -> bool:
+    """Return whether a corrupt state may explain this fault, and one of these members can replace it."""
+    is_due = now - member.health.forced_heal_at >= FORCED_HEAL_INTERVAL_S
+    is_own = blame.fault in (Fault.ERROR, Fault.NONFINITE)
+    return is_due and is_own and any(source.health.is_current for source in sources)
 
 
 def held(job: Job) -> list[Member]:
@@ -116,6 +124,10 @@ class Quarantines:
                 for other in cleared:
                     self.release(job, other, f"its bad link is explained by replica {name}", now)
                     other.health.score = other.health.strikes = 0
+            elif can_force_heal(member, blame, [m for m in others if m.replica_id not in blamed], now):
+                member.health.must_heal, member.health.forced_heal_at = True, now
+                text = f"Replica {name} loads a peer's state, in case its own is corrupt: {blame.reason}"
+                self._outbox.log(text, job.job_id, name, logging.WARNING)
         return members
 
     def _hold(self, job: Job, member: Member, blame: Blame, now: float) -> None:

@@ -97,6 +97,9 @@ class MemberHealth:
     """Its last quarantine was for reported errors, so a commit clears its strikes."""
     has_healed_for_errors: bool = False
     """It was readmitted in order to heal, and has not committed a step since."""
+    must_heal: bool = False
+    """It cannot be quarantined, so the next quorum makes it load a peer's state instead."""
+    forced_heal_at: float = -inf
     readmitted_at: float = -inf
     quarantine: Quarantine | None = None
     straggler: StragglerView | None = None

@@ -141,6 +141,21 @@ def test_a_replica_with_corrupt_weights_heals_instead_of_failing_its_probe(job):
     assert (job.members, job.health.quarantines) == ("abcd", 1)
 
 
+@pytest.mark.parametrize("fault", ["errors", "nonfinite"])
+def test_a_replica_that_cannot_be_quarantined_heals_once_instead(fault):
+    job = TrainingJob("ab", min_replicas=2)
+    job.commit(2)
+    healed = []
+    for _ in range(8):
+        if fault == "errors":
+            job.fail(b=ERROR)
+        else:
+            job.vitals("b", nonfinite_steps=3)
+            job.commit()
+        healed += [each.replica_id for each in job.quorum.participants if not each.committed_in]
+    assert (job.members, healed) == ("ab", ["b"])
+
+
 def test_the_job_never_shrinks_below_min_replicas():
     job = TrainingJob(min_replicas=3)
     job.fail(6, a=ERROR, b=ERROR)
