@@ -59,6 +59,7 @@ class Settings(NamedTuple):
     max_restarts: int = 3
     refills: bool = True
     stop_timeout_s: float = 35.0
+    quorum_timeout_s: float = 600.0
 
 
 class AgentStatus(NamedTuple):
@@ -217,10 +218,11 @@ class Supervision:
         serial = self._serial
         for name, group in self._groups.items():
             yield from self._maintain(name, group, status, now)
-        if all(group.state in (_State.DONE, _State.PARKED) for group in self._groups.values()):
+        is_idle = all(group.state in (_State.DONE, _State.PARKED) for group in self._groups.values())
+        if is_idle and serial == self._serial:  # otherwise, the change is reported first
             if self._signal is not None:
                 yield from self._exit(SIGNAL_BASE + self._signal, view)
-            elif serial == self._serial and (code := self._exit_code(status)) is not None:
+            elif (code := self._exit_code(status)) is not None and not self._must_deliver(view, now):
                 yield from self._exit(code, view)
 
     def _current_status(self, now: float) -> LaunchStatus | None:
@@ -299,6 +301,13 @@ class Supervision:
         )
 
     # --- the exit
+
+    def _must_deliver(self, view: OutcomeView | None, now: float) -> bool:
+        """Return whether other nodes may still wait for the lighthouse, and would train again without us."""
+        if self._settings.nodes == 1 or self._is_unsupported or view is None or not view.is_final:
+            return False
+        is_delivered = self._status is not None and self._status.serial == self._serial
+        return not is_delivered and now - self._heard_at < self._settings.quorum_timeout_s
 
     def _exit_code(self, status: LaunchStatus | None) -> int | None:
         """Return this node's exit code, or None while it depends on other nodes or they need this one."""

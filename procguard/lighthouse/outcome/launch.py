@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from procguard.lighthouse.members import Member
 from procguard.lighthouse.outcome.record import JobRecord
+from procguard.wire.messages import LeaveReason
 from procguard.wire.outcome_messages import OutcomeView
 from procguard.wire.snapshot_messages import MemberState
 
@@ -20,7 +21,8 @@ class Node(NamedTuple):
     """The last report of one node's launcher."""
 
     heard_at: float
-    is_running: bool
+    running: tuple[str, ...]
+    """Its groups that run or may be restarted."""
 
 
 class Launch:
@@ -30,10 +32,10 @@ class Launch:
         members: the latest member of each replica group.
         holders: the members of the last quorum by replica ID, or the members that they rejoined as.
         nodes: by node rank.
-        informed: the groups whose launcher knows that the job has ended.
+        informed: the groups whose launcher exits knowing that the job has ended.
         has_trained: this lighthouse has formed a quorum for it.
         previous_step: the step at which the previous launch finished, until this one trains.
-        is_sequel: the replicas that finished the previous launch began this one, without a restart.
+        prequel: the record of the previous launch, if its replicas began this one without a restart.
     """
 
     def __init__(self, previous: Launch | None = None) -> None:
@@ -42,7 +44,8 @@ class Launch:
         self.holders: dict[str, Member] = {}
         self.nodes: dict[int, Node] = {}
         self.informed: set[str] = set()
-        self.has_trained = self.is_sequel = False
+        self.has_trained = False
+        self.prequel: JobRecord | None = None
         self.previous_step = 0
         self.waiting_since = self.ended_at = inf
         if previous is not None:
@@ -58,6 +61,11 @@ class Launch:
         self.record.step = max([self.record.step, *[holder.step for holder in self.holders.values()]])
         return self.record
 
+    def has_finished_prequel(self, group: str, attempt: str) -> bool:
+        """Return whether these processes also finished the previous phase of their script."""
+        last = self.prequel.departures.get(group) if self.prequel else None
+        return last is not None and last.reason is LeaveReason.FINISHED and last.attempt == attempt
+
     def is_holder(self, member: Member) -> bool:
         """Return whether this replica was in the last quorum, and its processes may still have that state."""
         return self.holders.get(member.replica_id) is member and not member.has_exited
@@ -71,16 +79,27 @@ class Launch:
     def depends_on(self, member: Member) -> bool:
         """Return whether ending this replica's processes could destroy the only up-to-date state.
 
-        The members of a quorum take each step together, so a peer's heartbeat may lag by one step.
+        The members of a quorum take each step together, so a peer's heartbeat may lag by one step. A replica
+        outside the last quorum counts too, because the members of that quorum may have failed since.
         """
-        if not self.is_holder(member) or member.is_condemned or self.current_record().is_final:
+        if member.has_exited or member.is_condemned or self.current_record().is_final:
             return False
-        return self.peer_step(member) < max(member.step - 1, min(member.step, 1))
+        step = max([member.step, *[slot.step for slot in member.slots.values()]])  # rank 0 may be missing
+        return self.peer_step(member) < max(step - 1, min(step, 1))
+
+    def awaits_finisher(self, now: float, apart_from: int) -> bool:
+        """Return whether the job's result depends on a launcher that may only be paused or cut off."""
+        return any(
+            rank != apart_from
+            and now - node.heard_at < SUSPICION_S
+            and any(map(self.record.awaits_exit_of, node.running))
+            for rank, node in self.nodes.items()
+        )
 
     def is_running(self, now: float, apart_from: int | None = None) -> bool:
         """Return whether any replica runs or will be restarted, optionally ignoring one launcher."""
         for rank, node in self.nodes.items():
-            if node.is_running and rank != apart_from and now - node.heard_at < LAUNCHER_SILENCE_S:
+            if node.running and rank != apart_from and now - node.heard_at < LAUNCHER_SILENCE_S:
                 return True
         if self.nodes and self.record.is_final:
             return False  # only launchers know whether a replica still has work to do

@@ -36,7 +36,7 @@ class Launchers:
         if report.known is not None and report.epoch < self._ids.epoch:
             record.restore(report.known, has_trained=launch.has_trained)
         for group in report.groups:
-            is_outdated = launch.is_sequel and group.exit_code is None  # it may be of the previous launch
+            is_outdated = launch.prequel and group.exit_code is None  # it may be of the previous launch
             record.report(group._replace(departure=None) if is_outdated else group)
             if (
                 group.exit_code is not None
@@ -44,15 +44,16 @@ class Launchers:
                 and not member.live
             ):
                 member.has_exited = True
-        launch.nodes[report.node_rank] = Node(now, any(group.exit_code is None for group in report.groups))
+        running = [group.group for group in report.groups if group.exit_code is None]
+        launch.nodes[report.node_rank] = Node(now, tuple(running))
         if (job := self._members.jobs.get(report.job_id)) is not None:
             job.launch = self._launches.latest.get(report.job_id, launch)
         view = launch.view(now)
         launch.ended_at = min(launch.ended_at, now) if view.is_final else inf
-        if view.is_final and len(launch.informed) < GROUPS_KEPT_MAX:
-            launch.informed.update([group.group for group in report.groups])
         obsolete = [group.group for group in report.groups if self._is_obsolete(launch, view, group, now)]
-        others_run = launch.is_running(now, apart_from=report.node_rank)
+        others_run = launch.is_running(now, report.node_rank) or launch.awaits_finisher(now, report.node_rank)
+        if _exits_informed(view, report, others_run) and len(launch.informed) < GROUPS_KEPT_MAX:
+            launch.informed.update([group.group for group in report.groups])
         self._outbox.send(
             peer, LaunchStatus(self._ids.epoch, report.serial, view, tuple(obsolete), others_run)
         )
@@ -83,6 +84,11 @@ class Launchers:
             return group.is_restart or now - launch.ended_at > self._join_timeout_s
         if not launch.is_holder(member):
             return True
+        finishers = {each.group for each in view.departures}
+        if member.step < view.step - 1 and finishers.isdisjoint(
+            [each.group for each in launch.holders.values()]
+        ):
+            return True  # the job went back, and then the replica that it had given up on finished after all
         return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))
 
 
@@ -101,7 +107,16 @@ def is_idle_restart(view: OutcomeView, group: GroupReport) -> bool:
 
 def _has_left(record: JobRecord, group: GroupReport) -> bool:
     departure = record.departures.get(group.group)
-    return departure is not None and departure.reason in GRACEFUL and not departure.has_returned
+    if departure is None or departure.reason not in GRACEFUL or departure.has_returned:
+        return False
+    is_replacement = departure.exit_code is not None and group.step is None and group.departure is None
+    return not is_replacement
+
+
+def _exits_informed(view: OutcomeView, report: LaunchReport, others_run: bool) -> bool:
+    """Return whether a launcher has seen the job to its end. Otherwise its replacement is late."""
+    is_settled = not others_run or any(each.exit_code == DONE for each in view.departures)
+    return view.is_final and is_settled and all(group.exit_code is not None for group in report.groups)
 
 
 def _missed_end(launch: Launch, report: LaunchReport) -> bool:

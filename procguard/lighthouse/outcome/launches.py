@@ -34,6 +34,8 @@ from procguard.wire.outcome_messages import Departure, JobOutcome
 
 JOBS_KEPT_MAX = 2_000
 IDS_KEPT_MAX = 20_000
+RECONNECT_S = 12.0
+"""A listener that has lost its connection tries to reconnect at least every 10 s."""
 _UNKNOWN = Provenance()
 _UNSTATED = (LeaveReason.FINISHED, LeaveReason.STOPPED, LeaveReason.JOB_STOPPED)
 """What an unstated reason means, by ``StopScope``."""
@@ -75,11 +77,6 @@ class Launches:
             self.name(job_id, launch_id, launch)
         return launch
 
-    def member(self, job_id: str, group: str) -> Member | None:
-        """Return the latest member of a replica group."""
-        launch = self.latest.get(job_id)
-        return launch.members.get(group) if launch else None
-
     def _begin(self, job_id: str, previous: Launch | None) -> Launch:
         launch = Launch(previous)
         _keep(self.latest, job_id, launch, JOBS_KEPT_MAX)
@@ -115,7 +112,7 @@ class Launches:
             return launch
         following = self._begin(job_id, launch)
         if origin.launch_id:
-            following.is_sequel, following.nodes = True, launch.nodes
+            following.prequel, following.nodes = launch.record, launch.nodes
             following.record.replicas = launch.record.replicas
             self._by_id |= {key: following for key, each in self._by_id.items() if each is launch}
         return following
@@ -196,7 +193,7 @@ class Launches:
         self, job: Job, launch: Launch, members: Sequence[Member], step: int, now: float
     ) -> Waiting | None:
         """Wait for replicas that may hold a newer state, about as long as repeating their steps takes."""
-        absent = [each for each in launch.holders.values() if each.step > step and _may_return(each)]
+        absent = [each for each in launch.holders.values() if each.step > step and _may_return(each, now)]
         repeat_s = (launch.record.step - step) * (job.health.progress.step_s or 0.0)
         if not absent or not _may_wait(launch, members, max(self._join_timeout_s, repeat_s), now):
             return None
@@ -233,9 +230,25 @@ def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
     last = record.departures.get(group)
     has_finished = last is not None and last.reason is LeaveReason.FINISHED and not last.has_returned
     if last is not None and has_finished and last.attempt == origin.attempt:
-        return True  # its script trains a second time
+        return not _is_phase_behind(launch, last)  # its script trains a second time
     is_unknown = last is None and group not in launch.members
     return not (origin.launch_id or origin.is_restart) and (has_finished or is_unknown)
+
+
+def _is_phase_behind(launch: Launch, last: Departure) -> bool:
+    """Return whether a restarted script healed into a later phase, so that its next phase is an old one.
+
+    A replica that ran both phases begins the next one, if there is any.
+    """
+    attempts = [(each.group, each.attempt) for each in launch.record.finishers]
+    attempts += [
+        (name, each.provenance.attempt)
+        for name, each in launch.members.items()
+        if each.live and each.provenance
+    ]
+    return not launch.has_finished_prequel(last.group, last.attempt) and any(
+        launch.has_finished_prequel(*each) for each in attempts
+    )
 
 
 def _may_begin_a_run(member: Member) -> bool:
@@ -247,10 +260,11 @@ def _may_begin_a_run(member: Member) -> bool:
     )
 
 
-def _may_return(member: Member) -> bool:
-    """A closed connection that was not replaced almost always means that the processes are gone."""
+def _may_return(member: Member, now: float) -> bool:
+    """A closed connection that is not replaced soon almost always means that the processes are gone."""
     is_closed = member.cause is not None and member.cause.kind is CauseKind.CONNECTION_LOST
-    return not (member.has_exited or is_closed or member.health.quarantine)
+    is_gone = is_closed and now - member.state_since > RECONNECT_S
+    return not (member.has_exited or is_gone or member.health.quarantine)
 
 
 def _may_wait(launch: Launch, members: Sequence[Member], limit_s: float, now: float) -> bool:

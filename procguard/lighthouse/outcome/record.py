@@ -46,8 +46,8 @@ class JobRecord:
         completes = departure.reason is LeaveReason.FINISHED and departure.step >= self.step
         if last and last.has_returned and self._is_decisive(last) and not completes and self.is_final:
             return
-        if last and not last.has_returned and last.exit_code == DONE and departure.exit_code is None:
-            return  # the launcher saw the exit before the trainer's listener reported it
+        if last and not last.has_returned and last.exit_code == DONE != departure.exit_code:
+            return  # a delayed report of the trainer's listener, or one of a replaced node
         self.departures[departure.group] = departure
         if len(self.departures) > GROUPS_KEPT_MAX:
             del self.departures[next(iter(self.departures))]
@@ -139,6 +139,11 @@ class JobRecord:
         if self.finishers:
             return self.step > 0
         return self.replicas > 0 and self._is_stopped
+
+    def awaits_exit_of(self, group: str) -> bool:
+        """Return whether this group has finished training, and no finisher has exited successfully yet."""
+        exit_codes = {each.group: each.exit_code for each in self.finishers}
+        return group in exit_codes and exit_codes[group] is None and DONE not in exit_codes.values()
 
     def outcome(self, *, is_running: bool) -> JobOutcome:
         """Return the outcome, given whether any replica is running or about to be restarted."""

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 
 from procguard.lighthouse.events import Outbox, SendMessage
 from procguard.lighthouse.ids import IdSequence
-from procguard.lighthouse.leases import Leases
+from procguard.lighthouse.leases import RECHECK_S, Leases
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Slot
 from procguard.lighthouse.rendezvous.formation import patience_s
@@ -19,6 +19,7 @@ from procguard.lighthouse.timers import Timer, Timers, return_timeout_s
 from procguard.system.text import listed
 from procguard.wire.messages import Cause, Settings
 from procguard.wire.rendezvous_messages import (
+    HostedReplica,
     NodeReport,
     Round,
     RoundFormed,
@@ -78,6 +79,7 @@ class RendezvousRequests:
             self._outbox.send(peer, NOTHING_TOLD._replace(epoch=self._ids.epoch))
             return
         if report.claim is not None:
+            run.claimed_at = now
             self._timers.start(Timer.NODES_RETURN, run, now, return_timeout_s(self._settings))
             keep_alive_s = max((node.offer.keep_alive_s for node in report.claim.nodes), default=0.0)
             self._timers.start(Timer.NODES_RETURN, self._members.jobs[job_id], now, keep_alive_s)
@@ -132,7 +134,7 @@ class RendezvousRequests:
         """Return whether a silent node stays in its round, because an eviction restarts all of its workers.
 
         It stays while no other node can be heard either, which indicates an outage of the lighthouse, and
-        while its workers hold the only up-to-date state of a job.
+        while its workers hold the only up-to-date state of a job, or the result of its finished training.
         """
         member = slot.member
         run = self.runs.get(member.job_id)
@@ -142,11 +144,17 @@ class RendezvousRequests:
         if not offers:
             return False
         replica = offers[0].replica
-        holder = self._members.launches.member(replica.job_id, replica.group) if replica else None
-        if now - slot.heartbeat_at < max(OUTAGE_S, replica.quorum_timeout_s if replica else 0.0):
-            if holder is not None and holder.launch is not None and holder.launch.depends_on(holder):
+        has_witness = any(self._is_witness(each, run, now) for each in _slots(self._members.jobs[run.job_id]))
+        return self._spares(replica, now - slot.heartbeat_at, is_outage=not has_witness)
+
+    def _spares(self, replica: HostedReplica | None, silent_s: float, *, is_outage: bool = False) -> bool:
+        """Return whether to keep waiting for a node. If not, its replica no longer counts as a copy."""
+        launch = self._members.launches.latest.get(replica.job_id) if replica else None
+        holder = launch.members.get(replica.group) if launch and replica else None
+        if silent_s < max(OUTAGE_S, replica.quorum_timeout_s if replica else 0.0):
+            if is_outage or (holder and holder.launch and holder.launch.depends_on(holder)):
                 return True
-            if not any(self._is_witness(other, run, now) for other in _slots(self._members.jobs[run.job_id])):
+            if launch and replica and launch.current_record().awaits_exit_of(replica.group):
                 return True
         if holder is not None:
             holder.is_condemned = True
@@ -167,6 +175,10 @@ class RendezvousRequests:
         ended = _ended(job, run.round)
         if run.called_off or not run.unaccounted(live, ended):
             self._timers.stop(Timer.NODES_RETURN, job)
+        elif run.round and not (settling or self._timers.runs(Timer.NODES_RETURN, job)):
+            replica = run.round.nodes[0].offer.replica  # a node is missing since the lighthouse restarted
+            if self._spares(replica, now - run.claimed_at):
+                self._timers.start(Timer.NODES_RETURN, job, now, RECHECK_S)
         settling |= self._timers.runs(Timer.NODES_RETURN, job)
         run.look(live, ended, settling=settling)
         if run.is_deserted(live) and not settling:

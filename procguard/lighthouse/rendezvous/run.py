@@ -11,6 +11,7 @@ It may also be ended by a node that gives up, or because workers have failed too
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from math import inf
 from typing import NamedTuple
 
 from procguard.lighthouse.rendezvous.formation import Candidate, decide, is_wanted
@@ -69,6 +70,8 @@ class Run:
         self.keep_alive_s = 0.0
         """The longest that any node has requested."""
         self.round: Round | None = None
+        self.claimed_at = -inf
+        """When a node last claimed a round from before the lighthouse restarted."""
         self.called_off = ""
         """Why ``round`` is over; empty: it goes on."""
         self.finished: dict[str, Finish] = {}

@@ -226,3 +226,65 @@ def test_a_node_that_missed_the_end_trains_only_in_a_second_run(job, second_run)
     run(*([first] * second_run), late, seconds=60)
     job.start("b", launch="late")
     assert job.request("b").directive.is_late is not second_run
+
+
+def test_a_node_that_is_replaced_after_the_finish_does_not_begin_a_second_run(job):
+    nodes = two_nodes(job)
+    training(*nodes, launch_ids=("first", "other"))
+    job.finish("a")
+    job.finish("b")
+    run(*nodes)
+    _, replacement = two_nodes(job, ("first", "late"))
+    run(nodes[0], replacement)
+    job.start("b", launch="late", attempt=1)
+    assert job.request("b").directive.is_late
+
+
+def test_a_finisher_outlasts_an_outage_to_tell_the_other_nodes(job):
+    nodes = two_nodes(job)
+    training(*nodes, launch_ids=("first", "other"))
+    nodes[0].is_connected = False
+    leaves(nodes[0], "a")
+    run(nodes[0], seconds=100)
+    assert nodes[0].exit_code is None
+    nodes[0].is_connected = True
+    run(nodes[0])
+    assert (nodes[0].exit_code, job.outcome.is_final) == (0, True)
+
+
+def test_a_node_waits_for_the_result_of_a_finisher_whose_launcher_is_silent(job):
+    nodes = two_nodes(job)
+    training(*nodes, launch_ids=("first", "other"))
+    job.kill("b")
+    job.finish("a")
+    nodes[1].agent_exits("b", 93)
+    run(nodes[1], seconds=100)
+    nodes[0].agent_exits("a", reason=LeaveReason.FINISHED, step=40)
+    run(*nodes, seconds=2)
+    assert [node.exit_code for node in nodes] == [0, 0]
+
+
+def test_a_replica_that_went_back_is_stopped_if_an_evicted_one_finishes(job, launcher):
+    job.silence("a")
+    job.kill("b")
+    job.start("b", attempt=1)
+    job.ask("b")
+    run(launcher, seconds=70)
+    assert job.outcome.lost_steps == 40
+    job.finish("a")
+    run(launcher)
+    assert launcher.count(StopAgent("b")) == 1
+
+
+def test_the_replacement_of_a_finisher_is_stopped_and_does_not_undo_the_success(job):
+    nodes = two_nodes(job)
+    training(*nodes, launch_ids=("first", "other"))
+    job.kill("a")
+    leaves(nodes[1], "b")
+    run(*nodes)
+    _, replacement = two_nodes(job, ("first", "other"))
+    run(replacement)
+    assert replacement.count(StopAgent("b")) == 1
+    replacement.agent_exits("b", 129, has_result=False)
+    run(replacement)
+    assert replacement.exit_code == 0

@@ -223,3 +223,34 @@ def test_a_restarted_rank_never_combines_with_one_that_has_trained():
     assert isinstance(survivor.inbox[-1], Rejected)
     job.join("b/1", **GROUP)
     assert (job.state("b"), len(job.member("b").ranks)) == (MemberState.ALIVE, 2)
+
+
+@pytest.mark.parametrize("peer_leaves_first", [True, False])
+def test_a_restart_that_healed_into_the_second_phase_does_not_begin_a_third(peer_leaves_first):
+    job = job_without_b()
+    job.finish("a")
+    job.start("a")
+    job.train("a", until=5)
+    job.start("b", attempt=1)
+    with job.one_batch():
+        job.ask("a", step=5)
+        job.ask("b")
+    job.train("a", "b", start=6, until=10)
+    job.finish("b")
+    if peer_leaves_first:
+        job.finish("a")
+    job.start("b", attempt=1)
+    if not peer_leaves_first:
+        job.finish("a")
+    assert job.request("b").directive.is_late
+
+
+@pytest.mark.parametrize(("wait_s", "goes_back"), [(5.0, False), (15.0, True)])
+def test_a_holder_whose_connection_was_reset_gets_time_to_reconnect(wait_s, goes_back):
+    job = job_without_b()
+    job.cut("a")
+    job.start("b", attempt=1)
+    job.ask("b")
+    job.advance(wait_s)
+    job.ask("b")
+    assert (job.outcome.lost_steps > 0) is goes_back

@@ -90,3 +90,34 @@ def test_two_replicas_are_not_evicted_in_favor_of_each_other():
     nodes.silence("y", "rdzv/other:w")
     nodes.advance(100.0)
     assert is_canceled(nodes) != bool(nodes.job("rdzv/other").run.status.called_off)
+
+
+def test_a_silent_node_stays_if_the_quorum_that_went_on_without_it_has_failed():
+    nodes = running_nodes("a", "b")
+    nodes.silence("y", "a")
+    nodes.advance(3.0)
+    nodes.ask("b", step=10)
+    nodes.kill("b")
+    nodes.advance(100.0)
+    assert not is_canceled(nodes)
+
+
+def test_a_silent_node_stays_until_its_finished_replica_has_exited():
+    nodes = running_nodes("a")
+    nodes.silence("y")
+    nodes.leave("a", 10)
+    nodes.advance(100.0)
+    assert not is_canceled(nodes)
+
+
+@pytest.mark.parametrize(("replicas", "is_evicted"), [("ab", True), ("a", False)])
+def test_a_node_with_the_only_state_may_return_late_after_a_lighthouse_restart(replicas, is_evicted):
+    nodes = running_nodes(*replicas)
+    formed = nodes.core.rendezvous.runs[RUN].round
+    nodes.silence("y")
+    nodes.restart()
+    for name in ("x", *replicas):
+        nodes.come_back(name)
+    nodes.send(nodes.trainer("x").trainer_peer, nodes.reported(nodes.trainer("x"), claim=formed))
+    nodes.advance(100.0)
+    assert is_canceled(nodes) is is_evicted
