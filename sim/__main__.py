@@ -11,8 +11,8 @@ import time
 import click
 
 from sim.fleet import Result, run
-from sim.many import Range, replay_line, run_seeds
-from sim.schedule import mass_death, schedule_of
+from sim.many import Range, replay_line, run_seed, run_seeds
+from sim.schedule import mass_death
 
 SHOWN_MAX = 20
 """Failing seeds that are printed; the rest is counted."""
@@ -33,6 +33,9 @@ SURVIVORS = 20
     type=click.IntRange(1, 2000),
     help="Instead: so many of as many and 20 more die at once.",
 )
+@click.option(
+    "--combined", is_flag=True, help="Simulate whole jobs, with launchers and agents. Ignores --members."
+)
 @click.option("--trace", is_flag=True, help="Run the first schedule alone and tell all that happens in it.")
 def main(
     *,
@@ -42,6 +45,7 @@ def main(
     jobs: int,
     as_json: bool,
     dying: int | None,
+    combined: bool,
     trace: bool,
 ) -> None:
     """Drive lighthouse and trainers through schedules of faults in virtual time, and check what they promise.
@@ -51,14 +55,15 @@ def main(
     """
     if dying is not None:
         sys.exit(_die_at_once(dying, seed, as_json))
+    sizes = None if combined else members
     if trace:
-        result = run(schedule_of(seed, *members), click.echo)
+        result = run_seed(sizes, seed, click.echo)
         sys.exit(bool(result.violations))
     began_at = time.monotonic()
     failed: list[Result] = []
     totals = dict.fromkeys(("schedules", "members", "events", "commits"), 0)
     virtual_s = 0.0
-    for result in run_seeds(range(seed, seed + schedules), members, min(jobs, schedules)):
+    for result in run_seeds(range(seed, seed + schedules), sizes, min(jobs, schedules)):
         totals["schedules"] += 1
         totals["members"] += result.members
         totals["events"] += result.events
@@ -68,7 +73,7 @@ def main(
             failed.append(result)
             if len(failed) <= SHOWN_MAX and not as_json:
                 click.echo(f"seed {result.seed}: {result.violations[0]}")
-                click.echo(f"  {replay_line(result.seed, members)}")
+                click.echo(f"  {replay_line(result.seed, sizes)}")
     seconds = time.monotonic() - began_at
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     cpu_s = round(used.ru_utime + used.ru_stime, 1)
@@ -79,7 +84,7 @@ def main(
             {
                 "seed": result.seed,
                 "violations": [str(violation) for violation in result.violations],
-                "replay": replay_line(result.seed, members),
+                "replay": replay_line(result.seed, sizes),
             }
             for result in failed[:SHOWN_MAX]
         ]

@@ -11,6 +11,7 @@ from random import Random
 
 from procguard.client.group.client import GroupClient, Member
 from procguard.transport.base import Frame
+from procguard.wire.messages import Cause, Incarnation
 from sim.clock import VirtualClock
 from sim.network import MemberEnd, Network, Path
 from sim.tasks import Task
@@ -82,12 +83,20 @@ class GroupEnd:
         self._clock = places._clock
         self._ends: list[MemberEnd] = []
         self._waits: Task | None = None
-        self._is_lost = False
+        self._is_woken = False
         self.client = GroupClient(name, rank, lookup, self._connect, self._clock, _sleep, member)
+
+    def evicted(self, incarnation: Incarnation, cause: Cause) -> None:
+        self.client.evicted(incarnation, cause)
+
+    def left(self, error: Exception) -> None:
+        self._is_woken = True
+        self.client.left(error)
+        self._wake()
 
     def lost(self, error: Exception) -> None:
         """The group is over."""
-        self._is_lost = True
+        self._is_woken = True
         self.client.lost(error)
         self._wake()
 
@@ -108,8 +117,8 @@ class GroupEnd:
             task = self._waits = Task.current
             assert task is not None
             incoming = end.talking.incoming
-            task.wait_until(lambda: bool(incoming) or self._is_lost, self._clock.now + timeout_s)
-            self._waits = None
+            task.wait_until(lambda: bool(incoming) or self._is_woken, self._clock.now + timeout_s)
+            self._waits, self._is_woken = None, False
             return []
 
         end.waiting = wait

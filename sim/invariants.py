@@ -92,6 +92,10 @@ class Findings:
         if self._trace is not None:
             self._trace(said)
 
+    def mute(self) -> None:
+        """Trace nothing more."""
+        self._trace = None
+
     def digest(self) -> str:
         return self._digest.hexdigest()
 
@@ -638,6 +642,10 @@ class Answered:
         missing = job.waiting.missing if job.waiting else ()
         if any(job.members[name].health.quarantine for name in missing if name in job.members):
             return False  # a quarantined member holds the newest state
+        newest = max(m.request.step for m in live if m.request)
+        suspected = [m for m in job.members.values() if m.cause and m.cause.is_suspicion]
+        if any(m.replica_id in missing and m.step > newest for m in suspected):
+            return False  # an evicted member may still hold a newer state; "stuck" bounds the wait
         if asking == len(live):
             return True
         back = bool(incumbents) and all(m.request for m in incumbents)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import gc
 import multiprocessing
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from typing import Any
@@ -13,6 +13,8 @@ from typing import Any
 import click
 
 from sim.fleet import Result, run
+from sim.jobs import cluster
+from sim.jobs.plan import plan_of
 from sim.schedule import schedule_of
 
 CHUNK = 20
@@ -38,10 +40,12 @@ class Range(click.ParamType[Any]):
         return bounds
 
 
-def run_seed(members: tuple[int, int], seed: int) -> Result:
-    """One schedule, in a worker process; what it leaves is collected at once."""
+def run_seed(
+    members: tuple[int, int] | None, seed: int, trace: Callable[[str], None] | None = None
+) -> Result:
+    """Run one schedule, and collect its garbage. Without ``members``, it is that of a whole job."""
     try:
-        return run(schedule_of(seed, *members))
+        return run(schedule_of(seed, *members), trace) if members else cluster.run(plan_of(seed), trace)
     finally:
         gc.collect()
 
@@ -56,7 +60,7 @@ def _prepare_worker(started: Any) -> None:
     os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
-def run_seeds(seeds: range, members: tuple[int, int], jobs: int) -> Iterator[Result]:
+def run_seeds(seeds: range, members: tuple[int, int] | None, jobs: int) -> Iterator[Result]:
     """All of them, in the order of their seeds, over so many processes."""
     spawn = multiprocessing.get_context("spawn")
     started = spawn.Value("i", 0)
@@ -64,7 +68,9 @@ def run_seeds(seeds: range, members: tuple[int, int], jobs: int) -> Iterator[Res
         yield from pool.map(partial(run_seed, members), seeds, chunksize=CHUNK)
 
 
-def replay_line(seed: int, members: tuple[int, int]) -> str:
+def replay_line(seed: int, members: tuple[int, int] | None) -> str:
     """The command that shows what happened."""
+    if members is None:
+        return f"python -m sim --combined --seed {seed} --trace"
     low, high = members
     return f"python -m sim --seed {seed} --members {low}-{high} --trace"

@@ -13,6 +13,7 @@ from math import inf
 from random import Random
 from typing import Any, Protocol, cast
 
+from procguard.client.departure import DepartureFile
 from procguard.client.group.client import VoteWait
 from procguard.client.membership.diagnosis import ATTEMPT_INTERVAL_S, ATTEMPTS, Diagnostics
 from procguard.client.membership.lighthouse_client import LighthouseClient
@@ -327,9 +328,10 @@ class SimMembership:
         self._keeper.send(UncaughtError(type(error).__name__))
 
     def announce(self, reason: LeaveReason, step: int) -> None:
-        """There is no launcher to tell."""
+        self._process.departure.state(reason, step)
 
     def leave(self, step: int, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
+        self.announce(reason, step)
         if self._group is not None:
             self._group.close()
         self._client.leave(step, LEAVE_TIMEOUT_S, reason)
@@ -346,12 +348,7 @@ class SimMembership:
     def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
         self._process.sees.line(f"{self._process.label}: told that {incarnation} is over: {cause}")
         self._process.given_up = True
-        if self._group is not None and incarnation == self.incarnation and cause.is_suspicion:
-            self._group.client.evicted(incarnation, cause)
-        elif self._group is not None and incarnation == self.incarnation:
-            self._group_loss = ReplicaGroupLost(f"replica group {self.replica_id} is over ({cause})")
-            self._group.lost(self._group_loss)
-        self._observer.incarnation_over(epoch, incarnation, cause)
+        Membership.incarnation_over(cast("Membership", self), epoch, incarnation, cause)
 
     def excluded(self, quorum_id: QuorumId) -> None:
         self._process.sees.line(f"{self._process.label}: left out by {quorum_id}")
@@ -436,6 +433,7 @@ class TrainerProcess:
         self.cause: Cause | None = None
         self.given_up = False
         self.has_left = False
+        self.departure = DepartureFile(None, None)
         self.regrouped = (0, 0)
         """The last formation of a standing quorum whose members were told to ask again."""
         self.stops = ""
@@ -576,7 +574,7 @@ class TrainerProcess:
 
     # --- its train loop
 
-    def _train(self) -> None:
+    def _create_replica(self) -> Replica:
         rules = StepOptions(
             min_replica_size=self.plan.min_replicas,
             use_async_quorum=True,
@@ -595,6 +593,10 @@ class TrainerProcess:
         self.replica = replica
         replica.on_failure(lambda notice: self.sees.told(self, notice))
         replica.on_divergence(lambda divergence: self.sees.diverged(self, divergence))
+        return replica
+
+    def _train(self) -> None:
+        replica = self._create_replica()
         if self.stops:
             self.ask_to_stop(self.stops)
         while not (replica.should_stop() or self.loop_is_over):

@@ -28,6 +28,7 @@ from sim.crowd import graveyard
 from sim.fleet import run
 from sim.gray import Ailment
 from sim.invariants import Violation
+from sim.jobs import cluster, plan
 from sim.rounds import violations as violations_of_rounds
 from sim.schedule import (
     EVALUATE_EVERY,
@@ -68,6 +69,18 @@ class Mutant(NamedTuple):
 
 def _mass_death() -> list[Violation]:
     return run(mass_death(40, 30)).violations
+
+
+def _only_replica_is_cut_off() -> list[Violation]:
+    """One of its two nodes cannot reach the lighthouse for longer than the keep-alive timeout."""
+    partition = plan.Fault(plan.Kind.PARTITION, step=2, length_s=30.0)
+    job = plan.JobPlan(1, replicas=1, nodes=2, script=plan.Script(steps=60), faults=(partition,))
+    return cluster.run(job).violations
+
+
+def _job_is_drained() -> list[Violation]:
+    drain = plan.Fault(plan.Kind.STOP_JOB, step=2)
+    return cluster.run(plan.JobPlan(1, script=plan.Script(steps=60), faults=(drain,))).violations
 
 
 def _one_hangs() -> list[Violation]:
@@ -681,6 +694,20 @@ MUTANTS = (
         "elif True:",
         partial(_gray, Ailment.BAD_BATCH),
     ),
+    Mutant(
+        "a silent node is evicted with the only state",
+        "lighthouse.rendezvous.requests:RendezvousRequests.postpones_eviction",
+        "holder.launch.depends_on(holder)",
+        "False",
+        _only_replica_is_cut_off,
+    ),
+    Mutant(
+        "a stopped replica that exits with 0 finishes the job",
+        "lighthouse.outcome.record:JobRecord.report",
+        " and last.reason not in STOPS",
+        "",
+        _job_is_drained,
+    ),
 )
 
 
@@ -737,6 +764,8 @@ def hunt(name: str) -> Caught:
             *[partial(_gray, ailment) for ailment in Ailment],
             graveyard,
             _rounds,
+            _only_replica_is_cut_off,
+            _job_is_drained,
         ]
     elif mutant.scenario is not None:
         scenarios = [mutant.scenario]

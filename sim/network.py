@@ -481,8 +481,8 @@ class MemberEnd:
         return [incoming.popleft() for _ in range(min(count_max, len(incoming)))]
 
     def explain(self) -> str:
-        """There are no keys here."""
-        return ""
+        """Any text keeps the client from probing a real address."""
+        return "the simulated lighthouse does not answer"
 
     def close(self) -> None:
         for socket in self.sockets():

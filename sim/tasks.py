@@ -115,7 +115,7 @@ class Task:
     """The one that holds the baton, if one does."""
 
     def __init__(self, computer: Computer, run: Callable[[], None], failed: Callable[[Exception], None]):
-        self._computer = computer
+        self.computer = computer
         self._run = run
         self._failed = failed
         self._thread: _Thread | None = None
@@ -128,7 +128,7 @@ class Task:
         """Let it look again whether what it waits for has come. From anywhere."""
         if not self._is_woken:
             self._is_woken = True
-            self._computer.clock.after(0.0, self._computer.do, self._go)
+            self.computer.clock.after(0.0, self.computer.do, self._go)
 
     def kill(self) -> None:
         self._killed = True
@@ -137,7 +137,7 @@ class Task:
 
     def wait_until(self, ready: Callable[[], bool], until: float = inf) -> bool:
         """From the task itself: return True when it is ready, False when it is not by then."""
-        clock = self._computer.clock
+        clock = self.computer.clock
         alarm = None
         while not (done := ready()) and clock.now < until:
             if alarm is None and until < inf:
@@ -148,7 +148,7 @@ class Task:
 
     def sleep(self, seconds: float) -> None:
         """From the task itself."""
-        until = self._computer.clock.now + seconds
+        until = self.computer.clock.now + seconds
         self.wait_until(lambda: False, until)
 
     def _pause(self) -> None:
@@ -175,7 +175,7 @@ class Task:
             _Thread.idle.append(self._thread)
             self._thread = None
             self._killed = True
-            self._computer.tasks.remove(self)
+            self.computer.tasks.remove(self)
 
     def _body(self) -> None:
         Task.current = self

@@ -15,6 +15,8 @@ QUICK = (
     "an old answer is given to a new round",
     "a healing replica's gradient counts",
     "collectives do not identify their step",
+    "a silent node is evicted with the only state",
+    "a stopped replica that exits with 0 finishes the job",
 )
 
 
@@ -35,4 +37,4 @@ def test_there_are_twenty_and_more_of_them_with_different_names() -> None:
 def test_a_mutant_is_caught() -> None:
     with multiprocessing.get_context("spawn").Pool(2, maxtasksperchild=1) as pool:
         caught = [each.invariant for each in pool.imap(hunt, QUICK)]
-    assert caught == ["stuck", "same-state", "same-step"]
+    assert caught == ["stuck", "same-state", "same-step", "last-copy", "true-exit"]

@@ -1,0 +1,300 @@
+"""One replica group's agent on one node.
+
+Its core, rendezvous, restart budget and link to the launcher are the real ones. The loop between them follows
+``LocalElasticAgent``.
+"""
+
+from __future__ import annotations
+
+import signal
+from contextlib import nullcontext
+from math import inf
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, cast
+
+from procguard.agent import core
+from procguard.agent.core import AgentCore, Ending, Outcome
+from procguard.agent.replicas.budget import RestartBudget
+from procguard.agent.replicas.job import MAX_RESTARTS, UNLIMITED_RESTARTS
+from procguard.agent.replicas.layout import Share
+from procguard.agent.replicas.link import SupervisorLink
+from procguard.agent.round_calls import RoundCalls
+from procguard.agent.standalone import StandaloneRendezvous
+from procguard.agent.watch.step_watch import StepWatch
+from procguard.agent.watch.steps import StepReport
+from procguard.client.membership.lighthouse_client import LighthouseClient
+from procguard.client.membership.listener_supervisor import FailureObserver
+from procguard.client.membership.membership import LEAVE_TIMEOUT_S
+from procguard.client.rendezvous.lighthouse_rendezvous import LighthouseRendezvous, NodeOptions
+from procguard.client.rendezvous.rounds import Rendezvous, Round
+from procguard.errors import LighthouseUnreachable, ProcGuardError
+from procguard.exit_codes import DONE, FAILED, SIGNAL_BASE, code_for
+from procguard.process.exits import Exit, ExitKind
+from procguard.wire.listener_messages import IncarnationOver, Joined, Joining
+from procguard.wire.messages import Cause, CauseKind, Claim, Hello, Incarnation, Process, Provenance, Welcome
+from procguard.wire.rendezvous_messages import HostedReplica, RunLimits
+from sim.clock import Alarm
+from sim.jobs.rank import Rank
+from sim.jobs.system import Queue, Socket
+from sim.listening import BOOT_LAST_S, SimListener, Status
+from sim.member import TrainerProcess
+from sim.tasks import Computer, Task
+
+if TYPE_CHECKING:
+    from sim.jobs.cluster import Cluster
+    from sim.jobs.launcher import Launcher
+
+KEEP_ALIVE_S = 15.0
+SHUTDOWN_TIMEOUT_S = 20.0
+STALLED_RESTARTS = 3
+WHERE = "simulation:1"
+_ALWAYS_READY: Any = SimpleNamespace(await_ready=lambda: "", stop=lambda: None)
+_NO_EVENTS: Any = SimpleNamespace(duration=lambda name: nullcontext())
+
+
+class _NodeMembership:
+    """The agent as a member of its run, with a real listener."""
+
+    def __init__(self, agent: Agent, observer: FailureObserver) -> None:
+        cluster, self._agent, self._observer = agent.cluster, agent, observer
+        self.token, number = cluster.random.randbytes(16), cluster.world.numbers()
+        process = Process(agent.name, "boot", number, number)
+        self._hello = Hello(f"rdzv/{agent.run_id}", agent.name, self.token, process)
+        self.listener = SimListener(
+            agent, cluster.network, agent.launcher.path, cluster.random, cluster.world.numbers,
+            threaded=False, heard=lambda: agent.computer.do(self._read),
+        )  # fmt: skip
+        self.listener.link.send(Joining(self._hello))
+        self.client = LighthouseClient(agent.connect(), self._hello, WHERE, self._joined, cluster.clock)
+        self._ready_at = cluster.clock.now + BOOT_LAST_S
+        agent.memberships.append(self)
+        self.client.join(cluster.plan.quorum_timeout_s)
+
+    @property
+    def incarnation(self) -> Incarnation:
+        return self.client.incarnation
+
+    def await_listener(self, timeout_s: float) -> None:
+        assert Task.current is not None
+        Task.current.wait_until(lambda: False, self._ready_at)
+
+    def leave(self, step: int) -> None:
+        if not self.client._leaving:
+            self.client.leave(step, LEAVE_TIMEOUT_S)
+            self.listener.close()
+
+    def _joined(self, welcome: Welcome) -> None:
+        hello = self._hello._replace(claim=Claim(welcome.incarnation, None), epoch=welcome.epoch)
+        self.listener.link.send(Joined(hello, welcome.notice_port, welcome.seq, welcome.settings, ""))
+
+    def _read(self) -> None:
+        for message in self.listener.link.receive() or ():
+            if isinstance(message, IncarnationOver):
+                self._observer.incarnation_over(message.epoch, message.incarnation, message.cause)
+
+
+class Agent:
+    """One agent process, from its start to its exit."""
+
+    cluster: Cluster
+    launcher: Launcher
+    computer: Computer
+    name: str
+    run_id: str
+
+    def __init__(self, launcher: Launcher, share: Share) -> None:
+        cluster = self.cluster = launcher.cluster
+        self.launcher, self.group, self._share = launcher, str(share.replica), share
+        self.name = f"agent{self.group}.{share.node_rank}#{cluster.world.numbers()}"
+        self.run_id = f"train-replica{self.group}"
+        self.computer, self.status = Computer(cluster.clock), Status()
+        self.is_stopped = False
+        self.cause: Cause | None = None
+        self.workers: list[Rank] = []
+        self.memberships: list[_NodeMembership] = []
+        self.departure_file = launcher.file(f"{self.group}.departure")
+        budget = RestartBudget(MAX_RESTARTS, refills=True)
+        self._link = SupervisorLink(cast("Any", launcher.file(f"{self.group}.json")), budget)
+        self._core, self._inbox = AgentCore(), Queue()
+        self._steps = StepWatch(None, STALLED_RESTARTS, cluster.clock)
+        self._round = Round(0, 0, 0, (), "", 0)
+        self._outcome: Outcome | None = None
+        self._failure_code = FAILED
+        self._kill_alarm: Alarm | None = None
+        self._is_stopping = self._handles_signals = False
+        self._sockets: list[Socket] = []
+        self._task = Task(self.computer, self._run, self._raised)
+
+    @property
+    def is_alive(self) -> bool:
+        return not self.computer.dead
+
+    def connect(self) -> Socket:
+        self._sockets.append(Socket(self.cluster.network, self.launcher.path))
+        return self._sockets[-1]
+
+    # --- what happens to it
+
+    def receive_signal(self, number: int) -> None:
+        def deliver() -> None:
+            if self._handles_signals:
+                self._inbox.put(core.Signalled(number))
+            else:
+                self.die(-number)
+
+        self.cluster.clock.after(0.0, self.computer.do, deliver)
+
+    def die(self, code: int = -signal.SIGKILL, *, vanished: bool = False) -> None:
+        """Exit, with a negative code for a signal. The kernel kills its workers."""
+        if not self.is_alive:
+            return
+        self.cluster.line(f"{self.name}: exits with {code}")
+        self.computer.die()
+        for worker in self.workers:
+            worker.die(vanished=vanished)
+        for socket in self._sockets:
+            socket.close()
+        kind = CauseKind.PROCESS_EXIT
+        self.cause = Cause(kind, signal=-code) if code < 0 else Cause(kind, exit_code=code)
+        for membership in self.memberships:
+            membership.client.close()
+            membership.listener.link.close()
+            membership.listener.kill() if vanished else membership.listener.wake()
+        self.launcher.inbox.put((self.group, code))
+
+    def stepped(self, worker: Rank, step: int) -> None:
+        self._steps.hear(StepReport(worker.number, step, False))
+        self.computer.do(self._report)
+
+    def worker_ended(self, worker: TrainerProcess) -> None:
+        self._inbox.put(worker)
+
+    # --- its main thread
+
+    def _run(self) -> None:
+        self._task.sleep(self.cluster.random.uniform(0.1, 0.4))
+        self._calls = RoundCalls(self._rendezvous(), _ALWAYS_READY, self._inbox.put, _NO_EVENTS)
+        self._handles_signals = True
+        self._step(core.Begun())
+        while self._outcome is None:
+            self._report()
+            self._take(self._inbox.get())
+        outcome, error = self._outcome, self._calls.error
+        has_result = outcome.ending is not Ending.SIGNALLED and not isinstance(error, LighthouseUnreachable)
+        self._link.report(self._round.number, self._steps.last_step, has_result=has_result)
+        self._calls.end(outcome)
+        if outcome.signal is not None:
+            self._exit(SIGNAL_BASE + outcome.signal)
+        elif error is not None:
+            raise error
+        else:
+            self._exit(DONE if outcome.ending is Ending.SUCCEEDED else self._failure_code)
+
+    def _rendezvous(self) -> Rendezvous:
+        plan, share = self.cluster.plan, self._share
+        if share.nodes == 1:
+            return StandaloneRendezvous(self.run_id, plan.workers, UNLIMITED_RESTARTS)
+        options = NodeOptions(
+            self.run_id,
+            self.name,
+            f"node{self.launcher.node_rank}",
+            plan.workers,
+            RunLimits(share.nodes, share.nodes, 0.0, UNLIMITED_RESTARTS),
+            share.node_rank,
+            join_timeout_s=plan.quorum_timeout_s,
+            connect_timeout_s=plan.quorum_timeout_s,
+            keep_alive_s=KEEP_ALIVE_S,
+            replica=HostedReplica("train", self.group, plan.quorum_timeout_s),
+        )
+        return LighthouseRendezvous(
+            options, WHERE, lambda observer: cast("Any", _NodeMembership(self, observer)), self.connect, {}
+        )
+
+    def _report(self) -> None:
+        if self._outcome is None:
+            self._link.report(self._round.number, self._steps.last_step)
+
+    def _take(self, event: core.Event | Rank) -> None:
+        if isinstance(event, Rank):
+            self._worker_exited(event)
+        elif isinstance(event, core.Joined):
+            self._joined(event)
+        else:
+            self._step(event)
+
+    def _joined(self, event: core.Joined) -> None:
+        ranks = {worker.number: worker.group_rank for worker in self.workers}
+        has_stepped = self._steps.last_step is not None
+        why = self._steps.begin_round(event.round.restart_count, ranks, list(ranks.values()))
+        if self._round.number and not why:
+            has_failed = event.round.restart_count > self._round.restart_count
+            why = self._link.forbids_restart(has_stepped=has_stepped, has_failed=has_failed)
+        self._step(core.NotJoined(why, Ending.FAILED) if why else event)
+
+    def _worker_exited(self, worker: Rank) -> None:
+        cause = worker.exit_cause
+        assert cause is not None
+        code = SIGNAL_BASE + cause.signal if cause.signal else cause.exit_code
+        if code and self._core.phase is core.Phase.RUNNING:
+            self._failure_code = code
+        kind = ExitKind.ERROR if code else ExitKind.CLEAN
+        self._step(core.WorkerExited(worker.local_rank, Exit(kind, cause.exit_code, text=str(cause))))
+        self._check_stopped()
+
+    def _step(self, event: core.Event) -> None:
+        for effect in self._core.step(event):
+            match effect:
+                case core.Join():
+                    self._calls.join()
+                case core.StartWorkers():
+                    self._start(effect.round)
+                case core.StopWorkers():
+                    self._stop(effect)
+                case core.CountFailure():
+                    self._calls.count_failure(effect.text)
+                case core.Leave():
+                    self._calls.leave()
+                case core.AwaitOthers():
+                    self._calls.await_others(inf)
+                case core.Say():
+                    self.cluster.line(f"{self.name}: {effect.text}")
+                case core.End():
+                    self.cluster.line(f"{self.name}: {effect.outcome.ending.name} {effect.outcome.text}")
+                    self._outcome = effect.outcome
+
+    def _start(self, round_: Round) -> None:
+        self._round, self._failure_code, size = round_, FAILED, self.cluster.plan.workers
+        attempt = f"{self.run_id}#{round_.restart_count} {round_.master_port}"
+        provenance = Provenance(self.launcher.launch_id, self.group, attempt, round_.restart_count > 0)
+        self.workers = [Rank(self, at, round_.group_rank * size + at, provenance) for at in range(size)]
+        for worker in self.workers:
+            self.cluster.judge.rank_starts(worker)
+
+    def _stop(self, stop: core.StopWorkers) -> None:
+        for worker in self.workers:
+            if worker.is_alive:
+                self.cluster.judge.terminates(worker, stop.because)
+                worker.receive_signal(stop.signal or signal.SIGTERM)
+        if not self._is_stopping:
+            self._is_stopping = True
+            self._kill_alarm = self.cluster.clock.after(SHUTDOWN_TIMEOUT_S, self.computer.do, self._kill)
+        self._check_stopped()
+
+    def _kill(self) -> None:
+        for worker in self.workers if self._is_stopping else ():
+            worker.die()
+
+    def _check_stopped(self) -> None:
+        if self._is_stopping and not any(worker.is_alive for worker in self.workers):
+            self._is_stopping = False
+            self.cluster.clock.cancel(self._kill_alarm)
+            self._inbox.put(core.WorkersStopped())
+
+    def _raised(self, error: Exception) -> None:
+        self.cluster.line(f"{self.name}: {type(error).__name__}: {error}")
+        if not isinstance(error, ProcGuardError):
+            self.cluster.judge.bug(error)
+        self._exit(code_for(error))
+
+    def _exit(self, code: int) -> None:
+        self.cluster.clock.after(0.0, self.die, code)

@@ -1,0 +1,280 @@
+"""Runs one job on its nodes, and injects its faults."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import signal
+from collections import Counter
+from collections.abc import Callable, Sequence
+from math import inf
+from random import Random
+from typing import cast
+
+from procguard.lighthouse.events import Effect, Event, Log, MessageReceived
+from procguard.wire.messages import Leave, StopScope
+from sim.clock import VirtualClock
+from sim.collective import Fabric
+from sim.fleet import Result
+from sim.groups import Places
+from sim.invariants import OWN_ERRORS, Findings
+from sim.jobs.agent import Agent
+from sim.jobs.invariants import Judge
+from sim.jobs.launcher import Launcher
+from sim.jobs.plan import QUORUM_TIMEOUT_S, Fault, JobPlan, Kind
+from sim.jobs.rank import Checkpoint, Rank
+from sim.jobs.system import virtual_system
+from sim.lighthouse import Lighthouse, WatchedCore
+from sim.listening import numbering
+from sim.member import Sees, World
+from sim.network import Network, Path
+from sim.tasks import Computer
+
+EXIT_S = 8 * QUORUM_TIMEOUT_S
+"""Every launcher exits this soon after the last fault. Without a lighthouse, each restart takes a timeout."""
+Process = Launcher | Agent | Rank
+
+
+class Cluster:
+    """The nodes, their network, their shared file system and the lighthouse."""
+
+    def __init__(self, plan: JobPlan, trace: Callable[[str], None] | None = None) -> None:
+        self.plan, self.clock, self.random = plan, VirtualClock(), Random(f"cluster {plan.seed}")
+        self.findings = Findings(self.clock, trace)
+        self.line = self.findings.line
+        self.judge = Judge(self)
+        self.network = Network(self.clock, Random(f"network {plan.seed}"))
+        fabrics = [Fabric(self.clock, self.random) for _ in range(plan.ranks)]
+        places = Places(self.clock, self.random, self._path)
+        self.world = World(self.clock, self.network, fabrics, places, numbering(), cast("Sees", self.judge))
+        self.lighthouse = Lighthouse(self.clock, self.network, plan.settings, 1, self._stepped, self._turned)
+        self.checkpoint: Checkpoint | None = None
+        self.launchers: list[Launcher] = []
+        """All that were ever started."""
+        self._paths = [self._path() for _ in range(plan.nodes)]
+        self._faults = list(plan.faults)
+        self._launches = self._pending_starts = 0
+        self._pauses: Counter[Computer | None] = Counter()
+        """By process. None stands for the lighthouse."""
+        self._quiet_at = 0.0
+
+    def run(self) -> Result:
+        """Run until all launchers have exited, or until the first violation."""
+        self.line(str(self.plan))
+        try:
+            if not self.plan.is_embedded:
+                self.lighthouse.start()
+            self._launch()
+            if self.plan.launches_again and not self.findings.violations:
+                self._faults, self.checkpoint = [], None
+                self.clock.run_until(max(self._quiet_at, self.clock.now + self.random.choice([0.1, 20.0])))
+                self.judge.begin_launch(must_finish=True)
+                self._launch()
+        except Exception as error:  # noqa: BLE001  # a bug, with the seed that shows it
+            self.judge.bug(error)
+        findings, clock, ranks = self.findings, self.clock, self.plan.replicas * self.plan.ranks
+        result = Result(
+            self.plan.seed, list(findings.violations), findings.digest(), ranks, clock.events, clock.now,
+            self.judge.commit_count, 0,
+        )  # fmt: skip
+        findings.mute()
+        for launcher in self.launchers:
+            launcher.die(vanished=True)
+        return result
+
+    def reached(self, step: int) -> None:
+        """Schedule the faults that wait for this step."""
+        for fault in [each for each in self._faults if each.step <= step]:
+            self._faults.remove(fault)
+            self.clock.after(fault.delay_s, self._inject, fault, self._launches)
+
+    def kill_lighthouse(self) -> None:
+        self.line("the lighthouse exits")
+        self.judge.lighthouse_exits()
+        self.lighthouse.kill()
+
+    def _launch(self) -> None:
+        self._launches += 1
+        for node_rank in range(self.plan.nodes):
+            self._start_later(self.random.choice([0.1, 0.1, 2.0]) * self.random.random(), node_rank)
+        self.reached(0)
+        began_at = self.clock.now
+        while (self._pending_starts or self._live_launchers()) and not self.findings.violations:
+            if self.clock.now > max(began_at, self._quiet_at) + EXIT_S:
+                self.judge.launchers_hang(self._live_launchers())
+            self.clock.run_until(self.clock.now + 0.5)
+
+    def _start_later(self, delay_s: float, node_rank: int, *, is_restart: bool = False) -> None:
+        self._pending_starts += 1
+        self.clock.after(delay_s, self._start, node_rank, is_restart)
+
+    def _start(self, node_rank: int, is_restart: bool) -> None:
+        self._pending_starts -= 1
+        if is_restart and self.plan.nodes == 1:  # running the only launcher again is a new launch
+            self._launches += 1
+            self.judge.begin_launch(must_finish=False)
+        elif is_restart and not any(not each.was_signaled for each in self._live_launchers()):
+            return  # the scheduler does not replace a node of a job that has ended
+        if self._paths[node_rank].vanished:
+            self._paths[node_rank] = self._path()
+        launch_id = f"launch{self._launches if self.plan.shares_launch_id else -self.world.numbers()}"
+        self.launchers.append(Launcher(self, node_rank, self._paths[node_rank], launch_id))
+        self.line(f"{self.launchers[-1].name}: starts {launch_id}")
+
+    def _path(self) -> Path:
+        return Path(0.0005, 0.002, 0.0, self.network.random)
+
+    def _stepped(self, core: WatchedCore, event: Event, effects: tuple[Effect, ...], now: float) -> None:
+        if isinstance(event, MessageReceived) and isinstance(event.message, Leave):
+            self.judge.lighthouse_hears_leave(event.message.token)
+        for effect in effects:
+            if isinstance(effect, Log):
+                self.line(f"lighthouse: {effect.text}")
+
+    def _turned(self, core: WatchedCore) -> None:
+        if core.counters[OWN_ERRORS]:
+            self.findings.report("no-bug", "the lighthouse has raised an error")
+
+    # --- processes
+
+    def _live_launchers(self) -> list[Launcher]:
+        return [each for each in self.launchers if each.is_alive]
+
+    def _processes(self, launchers: Sequence[Launcher]) -> list[Process]:
+        agents = [agent for each in launchers for agent in each.agents.values() if agent.is_alive]
+        return [*launchers, *agents, *[rank for each in agents for rank in each.workers if rank.is_alive]]
+
+    # --- faults
+
+    def _inject(self, fault: Fault, launch: int) -> None:
+        launchers = self._live_launchers()
+        if not launchers or launch != self._launches:
+            return
+        self.line(f"FAULT {fault}")
+        self._quiet_at = max(self._quiet_at, self.clock.now + (fault.length_s if fault.length_s < inf else 0))
+        random, kind = Random(fault.target), fault.kind
+        everything = self._processes(launchers)
+        ranks = [each for each in everything if isinstance(each, Rank)]
+        node, rank = random.choice(launchers), random.sample(ranks, min(1, len(ranks)))
+        victims: dict[Kind, Sequence[Process]] = {
+            Kind.KILL_RANK: rank,
+            Kind.KILL_ALL_RANKS: ranks,
+            Kind.KILL_AGENT: [each.agent for each in rank],
+            Kind.KILL_LAUNCHER: [node],
+            Kind.KILL_NODE: [node],
+            Kind.PAUSE_SOME: random.sample(everything, random.randint(1, len(everything))),
+            Kind.PAUSE_REPLICA: [each for each in ranks if each.name == rank[0].name],
+            Kind.PAUSE_ALL_RANKS: ranks,
+            Kind.PAUSE_NODE: self._processes([node]),
+            Kind.PAUSE_ALL_NODES: everything,
+            Kind.PAUSE_EVERYTHING: everything,
+            Kind.PAUSE_LIGHTHOUSE: [],
+        }
+        if kind is Kind.KILL_LIGHTHOUSE:
+            self._restart_lighthouse(fault.length_s)
+        elif kind.name.startswith("KILL"):
+            self._kill(fault, victims[kind])
+        elif kind in victims:
+            self._pause(fault, victims[kind], by_signal=random.random() < 0.5)
+        elif kind in (Kind.HOLD_CONNECTIONS, Kind.RESET_CONNECTIONS, Kind.PARTITION):
+            self._disconnect(fault, node)
+        elif kind is Kind.SIGNAL:
+            self._faults.clear()
+            for launcher in launchers:
+                self.judge.dooms(self._processes([launcher]))
+                launcher.receive_signal(signal.SIGTERM)
+        elif rank and not self._pauses[None]:
+            self.judge.drains(rank[0], whole_job=kind is Kind.STOP_JOB)
+            self.lighthouse.drain(rank[0], StopScope.JOB if kind is Kind.STOP_JOB else StopScope.GROUP)
+
+    def _kill(self, fault: Fault, victims: Sequence[Process]) -> None:
+        for victim in victims:
+            self.line(f"  kills {victim.label if isinstance(victim, Rank) else victim.name}")
+            if isinstance(victim, Launcher):
+                self.judge.dooms(self._processes([victim]))
+                victim.path.vanished = fault.kind is Kind.KILL_NODE
+                victim.die(vanished=victim.path.vanished)
+                if fault.length_s < inf:
+                    self._start_later(fault.length_s, victim.node_rank, is_restart=True)
+            else:
+                self.judge.dooms(victim.workers if isinstance(victim, Agent) else [victim])
+                victim.die()
+
+    def _restart_lighthouse(self, down_s: float) -> None:
+        if not self.lighthouse.is_up or self._pauses[None]:
+            return
+        self.kill_lighthouse()
+        if not self.plan.is_embedded:
+            self.judge.disconnects(self._live_launchers(), down_s, is_outage=True)
+            self.clock.after(down_s, self.lighthouse.start)
+        for launcher in self._live_launchers():
+            if launcher.hosts_lighthouse:
+                launcher.restart_lighthouse()
+
+    def _pause(self, fault: Fault, victims: Sequence[Process], *, by_signal: bool) -> None:
+        """SIGSTOP leaves the listeners running. A suspended node, or a frozen container, stops them too."""
+        is_node = fault.kind in (Kind.PAUSE_NODE, Kind.PAUSE_ALL_NODES, Kind.PAUSE_EVERYTHING)
+        by_signal = by_signal and not is_node
+        has_host = any(isinstance(each, Launcher) and each.hosts_lighthouse for each in victims)
+        computers: list[Computer | None] = []
+        if fault.kind in (Kind.PAUSE_LIGHTHOUSE, Kind.PAUSE_EVERYTHING) or (is_node and has_host):
+            computers.append(None)
+            self.judge.disconnects(self._live_launchers(), fault.length_s, is_outage=True)
+        for victim in victims:
+            computers.append(victim.computer)
+            if not isinstance(victim, Launcher):
+                victim.is_stopped = victim.is_stopped or by_signal
+                is_rank = isinstance(victim, Rank)
+                listeners = victim.listeners if is_rank else [each.listener for each in victim.memberships]  # type: ignore[union-attr]
+                computers += [] if by_signal else [each.computer for each in listeners]
+        names = [each.label if isinstance(each, Rank) else each.name for each in victims]
+        self.line(f"  {'stops' if by_signal else 'freezes'} {', '.join(names)}")
+        self.judge.pauses(victims, fault.length_s)
+        self._pauses.update(computers)
+        for computer in computers:
+            computer.stop() if computer else self.lighthouse.pause()
+        self.clock.after(fault.length_s, self._resume, victims, computers)
+
+    def _resume(self, victims: Sequence[Process], computers: list[Computer | None]) -> None:
+        self.line("a pause ends")
+        self._pauses.subtract(computers)
+        for victim in victims:
+            if not isinstance(victim, Launcher) and not self._pauses[victim.computer]:
+                victim.is_stopped = False
+        for computer in self.random.sample(computers, len(computers)):
+            if not self._pauses[computer]:
+                computer.go_on() if computer else self.lighthouse.go_on(0.0)
+
+    def _disconnect(self, fault: Fault, node: Launcher) -> None:
+        """An embedded lighthouse stays reachable from its own node."""
+        is_outage = fault.kind is not Kind.PARTITION or node.hosts_lighthouse
+        node_ranks = range(self.plan.is_embedded, self.plan.nodes) if is_outage else [node.node_rank]
+        paths = [self._paths[node_rank] for node_rank in node_ranks]
+        self.line(f"  of nodes {list(node_ranks)}")
+        launchers = [each for each in self._live_launchers() if each.node_rank in node_ranks]
+        self.judge.disconnects(launchers, fault.length_s, is_outage=len(paths) == self.plan.nodes)
+        if fault.kind is Kind.RESET_CONNECTIONS:
+            for socket in self.network.sockets:
+                if socket.path in paths and socket.connection is not None:
+                    socket.connection.cut(0.001, 0.001)
+        self._block(paths, 1)
+        self.clock.after(fault.length_s, self._block, paths, -1)
+
+    def _block(self, paths: list[Path], change: int) -> None:
+        for path in paths:
+            path.blocked = [count + change for count in path.blocked]
+
+
+def run(plan: JobPlan, trace: Callable[[str], None] | None = None) -> Result:
+    """Run a job without logging."""
+    level, collects = logging.root.manager.disable, gc.isenabled()
+    logging.disable(logging.CRITICAL)
+    gc.disable()
+    cluster = Cluster(plan, trace)
+    try:
+        with virtual_system(cluster.clock):
+            return cluster.run()
+    finally:
+        if collects:
+            gc.enable()
+        logging.disable(level)

@@ -1,0 +1,140 @@
+"""One node's ``procguard-run --replicas``: the real ``Supervision`` and ``Reporter`` in a simulated loop."""
+
+from __future__ import annotations
+
+import signal
+from typing import TYPE_CHECKING, Any, cast
+
+from procguard.agent.embedded_lighthouse import CHECK_S
+from procguard.agent.replicas import core, link
+from procguard.agent.replicas.layout import shares
+from procguard.agent.replicas.reporter import Reporter
+from procguard.agent.replicas.supervisor import AGENT_EXIT_S, LINGER_S
+from procguard.client.departure import read_departure
+from procguard.exit_codes import LOST_PEERS
+from sim.jobs.agent import SHUTDOWN_TIMEOUT_S, Agent
+from sim.jobs.system import File, Queue, Socket
+from sim.lighthouse import Disk
+from sim.network import Path
+from sim.tasks import Computer, Task
+
+if TYPE_CHECKING:
+    from sim.jobs.cluster import Cluster
+
+LOOK_INTERVAL_S = 0.5
+"""Longer than the real one, which keeps a run cheap."""
+
+
+class Launcher:
+    """One launcher process, from its start to its exit."""
+
+    def __init__(self, cluster: Cluster, node_rank: int, path: Path, launch_id: str) -> None:
+        plan = cluster.plan
+        self.cluster, self.node_rank, self.path, self.launch_id = cluster, node_rank, path, launch_id
+        self.name = f"launcher{node_rank}#{cluster.world.numbers()}"
+        self.hosts_lighthouse = plan.is_embedded and node_rank == 0
+        self.computer, self.inbox = Computer(cluster.clock), Queue()
+        self.started_at = cluster.clock.now
+        self.was_signaled = False
+        self.agents: dict[str, Agent] = {}
+        found = shares(plan.replicas, plan.nodes, node_rank, (), plan.workers)
+        self._shares = {str(share.replica): share for share in found}
+        self._directory: dict[str, bytes] = {}
+        if self.hosts_lighthouse:
+            cluster.lighthouse.start(Disk.NONE)
+        self._socket = Socket(cluster.network, path)
+        self._task = Task(self.computer, self._run, cluster.judge.bug)
+
+    @property
+    def is_alive(self) -> bool:
+        return not self.computer.dead
+
+    def file(self, name: str) -> File:
+        return File(self._directory, name)
+
+    def receive_signal(self, number: int) -> None:
+        self.was_signaled = True
+        self.inbox.put(number)
+
+    def restart_lighthouse(self) -> None:
+        self.cluster.clock.after(CHECK_S, self.computer.do, self.cluster.lighthouse.start)
+
+    def die(self, *, vanished: bool = False) -> None:
+        """Exit. The kernel kills its agents and its lighthouse."""
+        if not self.is_alive:
+            return
+        self.computer.die()
+        self._socket.close()
+        for agent in self.agents.values():
+            agent.die(vanished=vanished)
+        if self.hosts_lighthouse:
+            self.cluster.kill_lighthouse()
+
+    def _run(self) -> None:
+        code = self._supervise()
+        if self.hosts_lighthouse and self.cluster.plan.nodes > 1:
+            self._task.sleep(LINGER_S)
+        self.cluster.judge.launcher_exits(self, code)
+        self.cluster.clock.after(0.0, self.die)
+
+    def _supervise(self) -> int:
+        plan, clock = self.cluster.plan, self.cluster.clock
+        settings = core.Settings(
+            "train",
+            self.launch_id,
+            plan.replicas,
+            list(self._shares),
+            plan.nodes,
+            self.node_rank,
+            may_be_late=plan.nodes > 1 and not plan.shares_launch_id,
+            hosts_lighthouse=self.hosts_lighthouse,
+            stop_timeout_s=SHUTDOWN_TIMEOUT_S + AGENT_EXIT_S,
+            quorum_timeout_s=plan.quorum_timeout_s,
+        )
+        supervision, reporter = core.Supervision(settings, clock.now), Reporter(self._socket)
+        while True:
+            for name in self._shares:
+                supervision.observe(name, self._status(name))
+            received = self._socket.received
+            reporter.exchange(supervision)
+            if self._socket.received > received:
+                self.cluster.judge.launcher_hears(self)
+            for effect in supervision.step(clock.now):
+                if isinstance(effect, core.Exit):
+                    return effect.code
+                self._perform(effect)
+            self._directory.pop(link.FINISHED, None)
+            if supervision.forbids_restarts:
+                self._directory[link.FINISHED] = b""
+            if not supervision.has_started and clock.now - self.started_at > plan.quorum_timeout_s:
+                return LOST_PEERS
+            self._take(supervision, self.inbox.get(LOOK_INTERVAL_S))
+
+    def _link(self, name: str) -> link.SupervisorLink:
+        return link.SupervisorLink(cast("Any", self.file(f"{name}.json")))
+
+    def _status(self, name: str) -> core.AgentStatus:
+        departure = read_departure(cast("Any", self.file(f"{name}.departure")))
+        return core.AgentStatus(*self._link(name).read(), departure)
+
+    def _take(self, supervision: core.Supervision, event: tuple[str, int] | int | None) -> None:
+        if isinstance(event, int):
+            supervision.signaled(event)
+            for agent in self.agents.values():
+                agent.receive_signal(event)
+        elif event is not None:
+            name, code = event
+            self.cluster.judge.agent_exits(self.agents[name], code)
+            supervision.observe(name, self._status(name))
+            supervision.agent_exited(name, code, f"exit code {code}")
+
+    def _perform(self, effect: core.StartAgent | core.StopAgent | core.Say) -> None:
+        if isinstance(effect, core.Say):
+            self.cluster.judge.launcher_says(self, effect.text)
+        elif isinstance(effect, core.StartAgent):
+            self._link(effect.group).clear()
+            self.agents[effect.group] = Agent(self, self._shares[effect.group])
+        elif effect.force:
+            self.cluster.clock.after(0.0, self.agents[effect.group].die)
+        else:
+            self.agents[effect.group].receive_signal(signal.SIGHUP)

@@ -1,0 +1,175 @@
+"""Derives a job from a seed: its layout, its training script and its faults."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum
+from math import inf
+from random import Random
+from typing import NamedTuple
+
+from procguard.wire.messages import Settings
+
+QUORUM_TIMEOUT_S = 120.0
+"""This and the other configurable timeouts are shorter than their defaults, which keeps a run cheap."""
+LAYOUTS = {(2, 1): 5, (3, 1): 2, (1, 1): 1, (2, 2): 5, (3, 3): 1, (1, 2): 2, (2, 4): 3}
+"""Weights by the number of replicas and of nodes."""
+LENGTHS_S = {(0.2, 4.0): 62, (4.0, 12.0): 22, (12.0, 35.0): 12, (35.0, 0.8 * QUORUM_TIMEOUT_S): 4}
+"""Weights by the range of a fault's length."""
+
+
+class Kind(Enum):
+    KILL_RANK = "kill a rank"
+    KILL_ALL_RANKS = "kill all ranks"
+    KILL_AGENT = "kill an agent"
+    KILL_LAUNCHER = "kill a launcher"
+    KILL_NODE = "power off a node"
+    KILL_LIGHTHOUSE = "kill the lighthouse"
+    PAUSE_SOME = "pause some processes"
+    PAUSE_REPLICA = "pause the ranks of a replica"
+    PAUSE_ALL_RANKS = "pause all ranks"
+    PAUSE_NODE = "pause a node"
+    PAUSE_ALL_NODES = "pause all nodes"
+    PAUSE_EVERYTHING = "pause all nodes and the lighthouse"
+    PAUSE_LIGHTHOUSE = "pause the lighthouse"
+    HOLD_CONNECTIONS = "hold all connections to the lighthouse"
+    RESET_CONNECTIONS = "reset all connections to the lighthouse"
+    PARTITION = "cut a node off from the lighthouse"
+    DRAIN = "drain a replica"
+    STOP_JOB = "drain the whole job"
+    SIGNAL = "send SIGTERM to all launchers"
+
+
+WEIGHTS = dict.fromkeys(Kind, 2) | {Kind.KILL_RANK: 7, Kind.KILL_LIGHTHOUSE: 4, Kind.PARTITION: 4}
+WEIGHTS |= {Kind.STOP_JOB: 1, Kind.SIGNAL: 1, Kind.KILL_LAUNCHER: 1, Kind.KILL_NODE: 1}
+
+
+class Fault(NamedTuple):
+    """Begins ``delay_s`` after the first commit of ``step``, or after the start for step 0.
+
+    Attributes:
+        length_s: how long it lasts, or the time until a killed launcher or lighthouse is started again.
+        target: seeds the choice of its victims.
+    """
+
+    kind: Kind
+    step: int
+    delay_s: float = 0.0
+    length_s: float = 0.0
+    target: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.kind.value}, {self.length_s:.2f} s"
+
+
+class Script(NamedTuple):
+    """A training script that follows the manual.
+
+    Attributes:
+        stops_early_at: it breaks out of its loop after committing this step. 0: never.
+        save_every: it saves a checkpoint this often, and resumes from it. 0: only at the end.
+        start_s: the longest time before it creates its Manager.
+        save_s: the time to save the final checkpoint, before ``shutdown()``.
+        exit_s: the longest time between ``shutdown()`` and its exit.
+        stop_scope: what stops on SIGTERM. Empty: the signal terminates the process.
+        stopped_exit_code: after a requested stop.
+    """
+
+    steps: int = 8
+    stops_early_at: int = 0
+    save_every: int = 0
+    start_s: float = 0.5
+    save_s: float = 0.1
+    exit_s: float = 0.1
+    calls_shutdown: bool = True
+    stop_scope: str = ""
+    stopped_exit_code: int = 0
+
+
+@dataclass(frozen=True)
+class JobPlan:
+    """All that a run depends on. It also serves as the trainers' ``member.Plan``.
+
+    Attributes:
+        workers: per replica and node.
+        is_embedded: the launcher of node 0 runs the lighthouse.
+        shares_launch_id: the scheduler gives all nodes of a launch one ID.
+        launches_again: the job is started a second time after its end, with an empty checkpoint directory.
+    """
+
+    seed: int
+    replicas: int = 2
+    nodes: int = 1
+    workers: int = 1
+    is_embedded: bool = False
+    shares_launch_id: bool = False
+    launches_again: bool = False
+    script: Script = Script()  # noqa: RUF009  # immutable
+    faults: tuple[Fault, ...] = ()
+    settings: Settings = Settings(0.5, 2.0, 5.0, 0.5, 10.0, 45.0)  # noqa: RUF009
+    min_replicas: int = 1
+    step_s: float = 0.5
+    timeout_s: float = 10.0
+    quorum_timeout_s: float = QUORUM_TIMEOUT_S
+    progress_timeout_s: float = 0.0
+    check_state_every: int = 0
+    evaluate_every: int = 0
+
+    @property
+    def ranks(self) -> int:
+        return self.workers * max(1, self.nodes // self.replicas)
+
+    def can_stand(self, name: str) -> bool:
+        return True
+
+    def job_of(self, name: str) -> str:
+        return "train"
+
+
+def plan_of(seed: int) -> JobPlan:
+    """Return the job of a seed."""
+    random = Random(f"job {seed}")
+    ((replicas, nodes),) = random.choices(list(LAYOUTS), list(LAYOUTS.values()))
+    script = _script(random)
+    faults = [_fault(random, script.stops_early_at or script.steps) for _ in range(random.randint(1, 4))]
+    # An outage that exceeds the quorum timeout may end the job, and consecutive faults act as one.
+    scale = min(1.0, 0.8 * QUORUM_TIMEOUT_S / sum(each.length_s for each in faults))
+    faults = [each._replace(length_s=scale * each.length_s) for each in faults]
+    if faults[0].kind in (Kind.KILL_LAUNCHER, Kind.KILL_NODE) and random.random() < 0.3:
+        faults[0] = faults[0]._replace(length_s=inf)
+    return JobPlan(
+        seed,
+        replicas,
+        nodes,
+        workers=random.choice([1, 2] if nodes <= replicas else [1, 1, 1, 1, 2]),
+        is_embedded=random.random() < 0.4,
+        shares_launch_id=random.random() < 0.5,
+        launches_again=random.random() < 0.2,
+        script=script,
+        faults=tuple(faults),
+        settings=JobPlan.settings._replace(standing_lease_s=random.choice([0.0, 5.0, 5.0, 45.0])),
+        step_s=random.choice([0.3, 0.6, 1.0]),
+    )
+
+
+def _script(random: Random) -> Script:
+    steps = random.randint(6, 10) * random.choice([1, 1, 2])
+    return Script(
+        steps,
+        stops_early_at=random.choice([0, 0, 0, steps - 2]),
+        save_every=random.choice([0, 3]),
+        start_s=random.choice([0.5, 0.5, 0.5, 3.0, 15.0]),
+        save_s=random.choice([0.1, 0.1, 0.1, 2.0, 14.0]),
+        exit_s=random.choice([0.1, 0.1, 0.1, 2.0, 14.0]),
+        calls_shutdown=random.random() < 0.85,
+        stop_scope=random.choice(["", "", "group", "job"]),
+        stopped_exit_code=random.choice([0, 143]),
+    )
+
+
+def _fault(random: Random, last_step: int) -> Fault:
+    (kind,) = random.choices(list(WEIGHTS), list(WEIGHTS.values()))
+    (lengths_s,) = random.choices(list(LENGTHS_S), list(LENGTHS_S.values()))
+    step = random.randint(last_step - 1, last_step) if random.random() < 0.35 else random.randrange(last_step)
+    delay_s = random.choice([0.001, 0.5, 1.0, 3.0]) * random.random()
+    return Fault(kind, step, delay_s, random.uniform(*lengths_s), random.getrandbits(32))

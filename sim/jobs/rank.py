@@ -1,0 +1,123 @@
+"""One worker: the real ``Replica`` under a training script that follows the manual."""
+
+from __future__ import annotations
+
+import signal
+from random import Random
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
+
+from procguard.client.departure import DepartureFile
+from procguard.client.step.replica import Replica
+from procguard.exit_codes import code_for
+from procguard.wire.messages import Cause, CauseKind, Provenance
+from sim.member import Machine, TrainerProcess
+
+if TYPE_CHECKING:
+    from sim.jobs.agent import Agent
+
+
+class Checkpoint(NamedTuple):
+    step: int
+    weights: int
+    progress: dict[str, int]
+
+
+class Rank(TrainerProcess):
+    """One process of the script.
+
+    Attributes:
+        attempt: equal on all ranks that were started together.
+        has_completed: its training loop ended without a requested stop.
+        has_stopped: its training loop ended on request.
+        exit_cause: how it exited.
+    """
+
+    def __init__(self, agent: Agent, local_rank: int, group_rank: int, provenance: Provenance) -> None:
+        self.agent, self.cluster, self.local_rank = agent, agent.cluster, local_rank
+        cluster = self.cluster
+        self.attempt, self._provenance = provenance.attempt, provenance
+        self.started_at = self.step_began_at = cluster.clock.now
+        self.has_completed = self.has_stopped = self._handles_signals = False
+        self.exit_cause: Cause | None = None
+        self._script = cluster.plan.script
+        machine, random = Machine(cluster.clock, agent.launcher.path), Random(cluster.random.random())
+        super().__init__(
+            cluster.world, machine, provenance.group, cluster.plan, random, agent.worker_ended, group_rank,
+            provenance.attempt,
+        )  # fmt: skip
+
+    @property
+    def step(self) -> int:
+        return self.state[0]
+
+    def die(self, cause: Cause = Cause(CauseKind.PROCESS_EXIT, signal=9), *, vanished: bool = False) -> None:  # noqa: B008
+        if self.is_alive:
+            self.exit_cause = cause
+            self.cluster.judge.rank_exits(self, cause)
+            super().die(cause, vanished=vanished)
+
+    def receive_signal(self, number: int) -> None:
+        """Deliver a signal once the process runs."""
+
+        def deliver() -> None:
+            if number == signal.SIGTERM and self._handles_signals:
+                self.ask_to_stop(self._script.stop_scope)
+            else:
+                self.die(Cause(CauseKind.PROCESS_EXIT, signal=number))
+
+        self.world.clock.after(0.0, self.computer.do, deliver)
+
+    def _train(self) -> None:
+        script, judge = self._script, self.cluster.judge
+        self.task.sleep(script.start_s * self.random.uniform(0.2, 1.0))
+        self.departure = DepartureFile(cast("Any", self.agent.departure_file), self._provenance)
+        self.hello = self.client._requests.hello = self.hello._replace(provenance=self.departure.provenance)
+        replica = self._create_replica()
+        self._handles_signals = bool(script.stop_scope)
+        if script.save_every and (saved := self.cluster.checkpoint) is not None:
+            self.weights = saved.weights
+            replica.load_state_dict(saved.progress)
+        self.has_completed = self._loop(replica)
+        self.has_stopped = not self.has_completed
+        judge.loop_ended(self)
+        if replica.steps_begun() and replica.participating_rank() == 0:
+            self.task.sleep(script.save_s)
+            self._save_checkpoint(replica)
+        if script.calls_shutdown or self.has_stopped:
+            replica.shutdown()
+            self._handles_signals = False
+        self.task.sleep(script.exit_s * self.random.uniform(0.2, 1.0))
+        self.departure._note_exit(self.attempt)
+        self.pg.has_left = True
+        self._exit(0 if self.has_completed else script.stopped_exit_code)
+
+    def _loop(self, replica: Replica) -> bool:
+        """Train, and return whether training is complete."""
+        script = self._script
+        while replica.current_step() < script.steps:
+            if replica.should_stop():
+                return False
+            commits, self.step_began_at = self.commits, self.world.clock.now
+            self._step(replica)
+            if self.commits == commits:
+                continue
+            self.agent.stepped(self, self.step)
+            if self.step == script.stops_early_at:
+                break
+            if script.save_every and self.step % script.save_every == 0 and replica.participating_rank() == 0:
+                self._save_checkpoint(replica)
+        return not replica.should_stop()
+
+    def _save_checkpoint(self, replica: Replica) -> None:
+        if self.group_rank == 0:
+            self.cluster.judge.saves(self)
+            self.cluster.checkpoint = Checkpoint(self.step, self.weights, replica.state_dict())
+
+    def _raised(self, error: Exception) -> None:
+        self.cluster.judge.raised(self, error)
+        if self.membership is not None:
+            self.membership.report_uncaught(error)
+        self._exit(code_for(error))
+
+    def _exit(self, code: int) -> None:
+        self.world.clock.after(0.0, self.die, Cause(CauseKind.PROCESS_EXIT, exit_code=code))

@@ -1,0 +1,208 @@
+"""What the launcher's and the agent's own code needs from the operating system, in virtual time."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from itertools import count
+from math import inf
+from pathlib import PurePosixPath
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import patch
+
+from procguard.agent import round_calls, standalone
+from procguard.agent.replicas import reporter
+from procguard.client import departure
+from procguard.client.membership import lighthouse_client
+from procguard.client.membership.session import ToLighthouse
+from procguard.client.rendezvous import lighthouse_rendezvous
+from procguard.client.rendezvous.conversation import RECEIVE_MAX, Conversation
+from procguard.client.rendezvous.session import NodeSession
+from procguard.wire import codec
+from sim.clock import Alarm, VirtualClock
+from sim.network import MemberEnd, Network, Path
+from sim.tasks import Computer, Task
+
+
+def current_task() -> Task:
+    assert Task.current is not None
+    return Task.current
+
+
+class File:
+    """The methods of ``pathlib.Path`` that status files use, on a directory in memory."""
+
+    def __init__(self, directory: dict[str, bytes], name: str) -> None:
+        self._directory, self._name = directory, name
+
+    def with_name(self, name: str) -> File:
+        return File(self._directory, name)
+
+    def with_suffix(self, suffix: str) -> File:
+        return self.with_name(PurePosixPath(self._name).stem + suffix)
+
+    def exists(self) -> bool:
+        return self._name in self._directory
+
+    def read_bytes(self) -> bytes:
+        if not self.exists():
+            raise FileNotFoundError(self._name)
+        return self._directory[self._name]
+
+    def read_text(self, encoding: str) -> str:
+        return self.read_bytes().decode(encoding)
+
+    def write_bytes(self, content: bytes) -> None:
+        self._directory[self._name] = content
+
+    def write_text(self, text: str, encoding: str) -> None:
+        self.write_bytes(text.encode(encoding))
+
+    def replace(self, target: File) -> None:
+        target.write_bytes(self._directory.pop(self._name))
+
+    def unlink(self, missing_ok: bool) -> None:
+        self._directory.pop(self._name, None)
+
+
+class Condition:
+    """``threading.Condition`` for tasks, which need no lock."""
+
+    def __init__(self) -> None:
+        self._waiting: list[Task] = []
+
+    def __enter__(self) -> None: ...
+
+    def __exit__(self, *error: object) -> None: ...
+
+    def wait(self, timeout_s: float = inf) -> None:
+        task, waiting = current_task(), self._waiting
+        waiting.append(task)
+        if not task.wait_until(lambda: waiting is not self._waiting, task.computer.clock.now + timeout_s):
+            waiting.remove(task)
+
+    def notify_all(self) -> None:
+        waiting, self._waiting = self._waiting, []
+        for task in waiting:
+            task.wake()
+
+
+class Queue:
+    """``queue.SimpleQueue`` for tasks."""
+
+    def __init__(self) -> None:
+        self._items: deque[Any] = deque()
+        self._news = Condition()
+
+    def put(self, item: object) -> None:
+        self._items.append(item)
+        self._news.notify_all()
+
+    def get(self, timeout_s: float = inf) -> Any:
+        """Return the next item, or None after the timeout."""
+        if not self._items:
+            self._news.wait(timeout_s)
+        return self._items.popleft() if self._items else None
+
+
+class Socket(MemberEnd):
+    """A connection to the lighthouse on which a task can block."""
+
+    def __init__(self, network: Network, path: Path) -> None:
+        self._news = Condition()
+        self.received = 0
+        self.on_input: Callable[[], None] = self._news.notify_all
+        super().__init__(network, path, lambda: self.on_input())  # noqa: PLW0108  # it may be replaced
+
+    def receive(self, count_max: int) -> list[bytes]:
+        frames = super().receive(count_max)
+        self.received += len(frames)
+        return frames
+
+    def wait(self, timeout_s: float, fds: object = ()) -> list[int]:
+        if not self.talking.incoming:
+            self._news.wait(timeout_s)
+        return []
+
+
+class _JobThread:
+    def __init__(self, name: str) -> None:
+        self._jobs = Queue()
+        self.call = self._jobs.put
+        Task(current_task().computer, self._run, _reraise)
+
+    def close(self, timeout_s: float) -> None:
+        """Its task ends with its process."""
+
+    def _run(self) -> None:
+        while True:
+            self._jobs.get()()
+
+
+class _Conversation(Conversation):
+    """Takes the turns of the rendezvous thread on the clock."""
+
+    def __init__(self, session: NodeSession, transport: Socket) -> None:
+        self.session, self.called_off, self.callbacks = session, "", []
+        self.news: Any = Condition()
+        self._told_of, self._is_over = None, False
+        self._socket, transport.on_input = transport, self.wake
+        self._computer: Computer = current_task().computer
+        self._alarm: Alarm | None = None
+
+    def wake(self, at: float = 0.0) -> None:
+        self._computer.clock.cancel(self._alarm)
+        self._alarm = self._computer.clock.at(at, self._computer.do, self._turn) if at < inf else None
+
+    def close(self) -> None:
+        self._is_over = True
+        self._socket.close()
+
+    def _turn(self) -> None:
+        if self._is_over:
+            return
+        for effect in self._take_in(self._socket.receive(RECEIVE_MAX), self._computer.clock.now):
+            if isinstance(effect, ToLighthouse):
+                self._socket.send(codec.encode(effect.message))
+            else:
+                self._socket.reconnect()
+        self.called_off = self.session.called_off
+        if self.called_off and self.session.round is not self._told_of:
+            self._told_of = self.session.round
+            for callback in self.callbacks:
+                callback()
+        self.news.notify_all()
+        self.wake(self.session.next_deadline())
+
+
+def _reraise(error: Exception) -> None:
+    def fail() -> None:
+        raise error
+
+    current_task().computer.clock.after(0.0, fail)
+
+
+@contextmanager
+def virtual_system(clock: VirtualClock) -> Iterator[None]:
+    """Replace the clock, threads and ports of the modules that do not take them as arguments."""
+    ports, time = count(30_000), SimpleNamespace(monotonic=clock)
+
+    def held_port() -> SimpleNamespace:
+        return SimpleNamespace(port=next(ports), close=lambda: None)
+
+    replacements: list[tuple[object, str, object]] = [
+        (lighthouse_rendezvous, "time", time),
+        (lighthouse_rendezvous, "Conversation", _Conversation),
+        (lighthouse_rendezvous, "HeldPort", held_port),
+        (standalone, "HeldPort", held_port),
+        (round_calls, "JobThread", _JobThread),
+        (reporter, "time", time),
+        (departure, "atexit", SimpleNamespace(register=lambda *call: None)),
+        (lighthouse_client, "_probe", lambda host, port: "simulated"),
+    ]
+    with ExitStack() as stack:
+        for module, name, replacement in replacements:
+            stack.enter_context(patch.object(module, name, replacement))
+        yield

@@ -1,0 +1,44 @@
+"""Whole jobs in the simulator keep their state and exit with the right code."""
+
+from __future__ import annotations
+
+import pytest
+from click.testing import CliRunner
+
+from sim.__main__ import main
+from sim.jobs.cluster import run
+from sim.jobs.plan import Fault, JobPlan, Kind, Script, plan_of
+
+
+def trace_of(plan):
+    lines = []
+    assert run(plan, lines.append).violations == []
+    return "\n".join(lines)
+
+
+@pytest.mark.parametrize("seed", range(1, 9))
+def test_a_random_job_keeps_the_invariants(seed):
+    result = run(plan_of(seed))
+    assert result.violations == [] and result.commits
+
+
+def test_a_seed_always_gives_the_same_run():
+    assert run(plan_of(3)).digest == run(plan_of(3)).digest
+
+
+@pytest.mark.parametrize("kind", [Kind.PAUSE_ALL_NODES, Kind.RESET_CONNECTIONS, Kind.KILL_LIGHTHOUSE])
+def test_replicas_that_span_nodes_finish_without_a_restart(kind):
+    plan = JobPlan(1, nodes=4, script=Script(steps=12), faults=(Fault(kind, step=2, length_s=25.0),))
+    trace = trace_of(plan)
+    assert (trace.count("starts as"), trace.count("EXITS with 0")) == (4, 4)
+
+
+def test_a_job_that_loses_all_ranks_resumes_and_reports_the_loss():
+    kill = Fault(Kind.KILL_ALL_RANKS, step=7, delay_s=0.1)
+    trace = trace_of(JobPlan(1, workers=2, script=Script(steps=9, save_every=4), faults=(kill,)))
+    assert "The job lost 3 steps in total" in trace and "EXITS with 0" in trace
+
+
+def test_the_command_line_traces_a_combined_schedule():
+    result = CliRunner().invoke(main, ["--combined", "--seed", "2", "--trace"])
+    assert result.exit_code == 0 and "EXITS with" in result.output
