@@ -203,7 +203,7 @@ class Core:
             return
         member = slot.member
         if member.live:
-            peer_step = member.launch.peer_step(member) if member.launch else 0
+            peer_step = member.launch.replaceable_below(member) if member.launch else 0
             self._outbox.send(peer, LookedUp(member.incarnation, member.group_address, peer_step))
         else:
             self.members.tell_to_rejoin(peer, slot, member.incarnation)

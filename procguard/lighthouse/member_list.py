@@ -112,7 +112,8 @@ class MemberList:
         if slot is not None and slot.member.live and slot.member.incarnation == leave.incarnation:
             slot.step = slot.member.step = leave.step
             self.launches.departed(slot.member, leave.reason)
-            self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=slot.member.stop_reason), now)
+            text = "after an error" if leave.reason is LeaveReason.FAILED else slot.member.stop_reason
+            self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text), now)
         elif slot is not None and not slot.member.live:  # it was evicted after its last step
             slot.member.step = max(slot.member.step, leave.step)
             self.launches.departed(slot.member, leave.reason)

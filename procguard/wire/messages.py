@@ -625,7 +625,7 @@ class LookedUp(NamedTuple):
     incarnation: Incarnation
     group_address: Text
     peer_step: UInt63 | None = None
-    """The newest step that another live replica of the job holds. None from an earlier release."""
+    """Below this step, another live replica can replace this one's state. None from an earlier release."""
 
 
 class Ack(NamedTuple):

@@ -42,6 +42,8 @@ from procguard.wire.outcome_messages import (
 SILENCE_S, SILENCE_OF_NODES_S = 5.0, 60.0
 """After this long without an answer, a launcher evaluates the record itself. With several nodes it waits
 longer, because only the lighthouse knows about the others."""
+LATE_EXIT_S = 10.0
+"""This long after the job has finished, a launcher names the replicas that it is still waiting for."""
 _RESULTS = (DONE, USAGE, DO_NOT_RETRY, UNFIT_NODE)
 
 
@@ -140,6 +142,7 @@ class Supervision:
         self._is_unsupported = False
         self._signal: int | None = None
         self._lost_before = self._lost_shown = 0
+        self._name_late_at: float | None = None
         self.forbids_restarts = False
         """Whether agents must leave failed workers down, because the job has ended."""
 
@@ -215,6 +218,7 @@ class Supervision:
             if view.lost_steps > self._lost_shown:
                 yield Say(f"The job lost {view.lost_steps - self._lost_shown} steps: it {view.last_loss}")
                 self._lost_shown = view.lost_steps
+            yield from self._name_late_groups(view, now)
         serial = self._serial
         for name, group in self._groups.items():
             yield from self._maintain(name, group, status, now)
@@ -224,6 +228,18 @@ class Supervision:
                 yield from self._exit(SIGNAL_BASE + self._signal, view)
             elif (code := self._exit_code(status)) is not None and not self._must_deliver(view, now):
                 yield from self._exit(code, view)
+
+    def _name_late_groups(self, view: OutcomeView, now: float) -> Iterator[Effect]:
+        if view.outcome is not JobOutcome.FINISHED:
+            self._name_late_at = None
+        elif self._name_late_at is None:
+            self._name_late_at = now + LATE_EXIT_S
+        elif now >= self._name_late_at:
+            self._name_late_at = inf
+            if names := [name for name, group in self._groups.items() if group.state is _State.RUNNING]:
+                yield Say(
+                    f"The job finished at step {view.step}. Waiting for replicas to exit: {', '.join(names)}"
+                )
 
     def _current_status(self, now: float) -> LaunchStatus | None:
         """Return the answer to the current report, or a local one if none will come. Otherwise None."""
@@ -257,7 +273,7 @@ class Supervision:
                 yield self._start(name, group)
         elif group.state is _State.RUNNING and status is not None and name in status.obsolete:
             group.state, group.kill_at = _State.STOPPING, now + self._settings.stop_timeout_s
-            yield Say(f"Stopping replica {name}: the job ended before it recovered")
+            yield Say(f"Stopping replica {name}: the job has ended without it")
             yield StopAgent(name)
         elif group.state is _State.PARKED and view is not None and _continues(view, group):
             yield Say(f"Restarting replica {name}: the job has continued")
@@ -345,7 +361,9 @@ class Supervision:
                     f"Training finished at step {view.step}, but no replica exited successfully afterward"
                 )
             elif failed and self._signal is None:
-                yield Say(f"The job finished, but {failed} of the replicas on this node failed")
+                yield Say(
+                    f"The job finished, but {failed} of the replicas on this node failed or were stopped"
+                )
         elif view.outcome is JobOutcome.RUNNING and self._signal is None:
             yield Say(f"The job continues on other nodes, at step {view.step}")
         elif view.step:

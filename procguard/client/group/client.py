@@ -5,7 +5,7 @@ answered for a while is followed by a look at the lighthouse for where the serve
 from any thread; ``lost`` ends it, from any thread too.
 
 That lookup also rejoins the job after an eviction. A rank whose other ranks never come raises, which
-restarts the group. It does so early only if another replica holds a newer state.
+restarts the group. It does so early only if another replica can replace its state.
 """
 
 from __future__ import annotations
@@ -291,7 +291,7 @@ class GroupClient:
             self._wakeup.close()
 
     def _is_replaceable(self) -> bool:
-        """Return whether a restart loses nothing, because another replica is ahead of this one."""
+        """Return whether a restart loses nothing, because another replica can replace its state."""
         return self._member is not None and (self._member.peer_step or 0) > self._step
 
     def _check_rejoin(self, wait: _Wait) -> None:

@@ -111,7 +111,7 @@ class LighthouseClient:
 
     @property
     def peer_step(self) -> int | None:
-        """The newest step that another replica holds, if the last ``lookup`` was answered."""
+        """``LookedUp.peer_step``, if the last ``lookup`` was answered."""
         return self._requests.peer_step
 
     def begin_round(self, number: int) -> None:

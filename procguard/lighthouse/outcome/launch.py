@@ -31,6 +31,8 @@ class Launch:
     Attributes:
         members: the latest member of each replica group.
         holders: the members of the last quorum by replica ID, or the members that they rejoined as.
+        synced: the holders that were up to date once, and have been in every quorum since.
+        companions: those of them that a finisher has left behind. They may repeat its last steps.
         nodes: by node rank.
         informed: the groups whose launcher exits knowing that the job has ended.
         has_trained: this lighthouse has formed a quorum for it.
@@ -42,6 +44,8 @@ class Launch:
         self.record = JobRecord()
         self.members: dict[str, Member] = {}
         self.holders: dict[str, Member] = {}
+        self.synced: set[Member] = set()
+        self.companions: set[Member] = set()
         self.nodes: dict[int, Node] = {}
         self.informed: set[str] = set()
         self.has_trained = False
@@ -75,6 +79,14 @@ class Launch:
         return max(
             [peer.step for peer in self.holders.values() if peer is not member and _is_safe(peer)], default=0
         )
+
+    def replaceable_below(self, member: Member) -> int:
+        """Return the step below which restarting this replica loses nothing.
+
+        A peer at the same step may be blocked as well, unless all of its ranks are requesting a quorum.
+        """
+        peers = [peer for peer in self.holders.values() if peer is not member and _is_safe(peer)]
+        return max([peer.step + (peer.request is not None) for peer in peers], default=0)
 
     def depends_on(self, member: Member) -> bool:
         """Return whether ending this replica's processes could destroy the only up-to-date state.

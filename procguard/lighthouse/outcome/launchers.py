@@ -8,7 +8,7 @@ from procguard.exit_codes import DONE
 from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.member_list import MemberList
-from procguard.lighthouse.outcome.launch import Launch, Node
+from procguard.lighthouse.outcome.launch import SUSPICION_S, Launch, Node
 from procguard.lighthouse.outcome.record import GRACEFUL, GROUPS_KEPT_MAX, JobRecord
 from procguard.wire.outcome_messages import GroupReport, JobOutcome, LaunchReport, LaunchStatus, OutcomeView
 
@@ -84,10 +84,11 @@ class Launchers:
             return group.is_restart or now - launch.ended_at > self._join_timeout_s
         if not launch.is_holder(member):
             return True
+        if not member.live and now - max(member.state_since, launch.ended_at) > SUSPICION_S:
+            return True  # it was evicted at the last step, and has had time to save
         finishers = {each.group for each in view.departures}
-        if member.step < view.step - 1 and finishers.isdisjoint(
-            [each.group for each in launch.holders.values()]
-        ):
+        is_far_behind = member.step < view.step - 1 and member not in launch.companions
+        if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
             return True  # the job went back, and then the replica that it had given up on finished after all
         return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))
 

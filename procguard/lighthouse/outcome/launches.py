@@ -126,7 +126,8 @@ class Launches:
         launch = member.launch
         if launch is None or member.has_exited:
             return
-        reason = reason or _UNSTATED[member.stops]
+        missed_drain = bool(member.stop_reason) and member.stop_told_at is None
+        reason = reason or _UNSTATED[0 if missed_drain else member.stops]
         was_holder, member.has_exited = launch.is_holder(member), True
         record = launch.current_record()
         if was_holder and reason is not LeaveReason.FAILED and member.step == record.step - 1:
@@ -135,6 +136,8 @@ class Launches:
                 # A peer committed one more step while it failed. That step never reached the others.
                 launch.holders = {name: each for name, each in launch.holders.items() if each not in ahead}
                 record.resumed(member.step)
+        if was_holder and reason is LeaveReason.FINISHED:
+            launch.companions = launch.synced
         attempt = (member.provenance or _UNKNOWN).attempt
         record.depart(Departure(member.group, reason, member.step, attempt))
 
@@ -148,6 +151,8 @@ class Launches:
         if launch.has_trained and launch is job.launch:
             reached = max(reached, job.health.progress.step)  # heartbeats miss a rollback by the script
         is_retry = step == reached - 1 and any(map(launch.is_holder, members))
+        if launch.record.is_final and step < reached:
+            is_retry |= any(each in launch.companions and launch.is_holder(each) for each in members)
         continues = is_retry or any(each.round > 1 and each.step >= reached for each in participants)
         if not continues and launch.record.is_final:
             if any(member.provenance or member.health.report for member in members):
@@ -211,6 +216,9 @@ class Launches:
             start = Start(launch.previous_step, loss=text)
             self._outbox.log(f"Job {job.job_id} {text}", job.job_id, level=logging.WARNING)
         launch.holders = {member.replica_id: member for member in members}
+        launch.synced = {each for each in members if 0 < step <= each.step or each in launch.synced}
+        if not record.is_final:
+            launch.companions = set()
         launch.has_trained, launch.previous_step, launch.waiting_since = True, 0, inf
         for member in members:
             if member.launch is not launch:

@@ -288,3 +288,11 @@ def test_the_replacement_of_a_finisher_is_stopped_and_does_not_undo_the_success(
     replacement.agent_exits("b", 129, has_result=False)
     run(replacement)
     assert replacement.exit_code == 0
+
+
+def test_a_replica_that_stays_evicted_at_the_last_step_is_named_and_eventually_stopped(job, launcher):
+    job.silence("b")
+    leaves(launcher, "a")
+    run(launcher, seconds=620)
+    assert launcher.console.count("Waiting for replicas to exit: b") == 1
+    assert launcher.count(StopAgent("b")) == 1

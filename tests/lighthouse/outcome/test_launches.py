@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from procguard.wire.messages import Blocked, Cause, CauseKind, LeaveReason, Rejected, Rejoin
+from procguard.wire.messages import Blocked, Cause, CauseKind, LeaveReason, Rejected, Rejoin, StopScope
 from procguard.wire.outcome_messages import JobOutcome
 from procguard.wire.snapshot_messages import MemberState
 from tests.lighthouse.outcome.launch_scenario import LaunchScenario
+from tests.lighthouse.trainer import JOB
 
 JOIN_TIMEOUT_S = 60.0
 
@@ -254,3 +255,44 @@ def test_a_holder_whose_connection_was_reset_gets_time_to_reconnect(wait_s, goes
     job.advance(wait_s)
     job.ask("b")
     assert (job.outcome.lost_steps > 0) is goes_back
+
+
+@pytest.mark.parametrize("was_up_to_date", [True, False])
+def test_a_replica_that_fell_behind_within_the_quorum_repeats_the_last_steps(was_up_to_date):
+    job = LaunchScenario()
+    job.start("a", "b")
+    behind = 5 * was_up_to_date
+    for ahead in (5, 6, 7):
+        with job.one_batch():
+            job.ask("a", step=ahead)
+            job.ask("b", step=behind)
+        assert job.answer("b") is not None
+    job.leave("a", 8, LeaveReason.FINISHED)
+    directive = job.request("b", step=behind).directive
+    assert bool(directive and directive.is_late) is not was_up_to_date
+    assert job.outcome[:4] == (JobOutcome.FINISHED, 8, True, 0)
+
+
+def test_a_drain_that_never_reached_the_replica_does_not_make_its_exit_a_stop():
+    job = job_without_b()
+    member = job.core.members.jobs[JOB].members["a"]
+    job.core.members.stop_wanted(member, StopScope.GROUP, "requested by ann")
+    job.finish("a", LeaveReason.UNSTATED)
+    assert job.outcome.outcome is JobOutcome.FINISHED
+
+
+def test_a_peer_at_the_same_step_replaces_a_replica_only_while_it_requests_a_quorum():
+    job = LaunchScenario()
+    job.start("a", "b")
+    job.train("a", "b", until=10)
+    member = job.core.members.jobs[JOB].members["a"]
+    assert member.launch.replaceable_below(member) == 10
+    job.ask("b", step=10)
+    assert member.launch.replaceable_below(member) == 11
+
+
+def test_a_rollback_names_a_replica_that_left_after_an_error():
+    job = job_without_b()
+    job.finish("a", LeaveReason.FAILED)
+    job.start("b", attempt=1)
+    assert "replica a: left (after an error)" in job.request("b").directive.loss
