@@ -51,6 +51,7 @@ from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted
 from procguard.process.exits import ExitKind, Stop, StopReason
 from procguard.process.stop_signals import stop_signals
 from procguard.system.signals import signal_name, signal_number
+from procguard.wire.messages import LeaveReason
 
 _log = logging.getLogger(__name__)
 
@@ -150,7 +151,9 @@ class LocalElasticAgent:
         self._signal_names = ",".join(signals_to_handle)
         self._ending_signals = {signal_number(name, "signals_to_handle") for name in signals_to_handle}
         self._forwarded = {signal_number(name, "forward_signals") for name in forward_signals}
-        self._steps = StepWatch(progress_timeout, stalled_restarts)
+        self._steps = StepWatch(
+            progress_timeout, stalled_restarts, follows_rollbacks=self._supervisor.is_present
+        )
         self._in_vain = ""
         self._readiness = Readiness(node_check, node_check_timeout, os.environ)
         self._run_id = self._rendezvous.run_id if self._rendezvous else run_id or f"run-{uuid4().hex[:12]}"
@@ -491,6 +494,7 @@ class LocalElasticAgent:
         if stop.signal is None:
             self._investigator.stop_begins(self._pids(), stop.because, has_failed=has_failed)
         self._ends.stop_begins(time.time())
+        self._supervisor.interrupt(LeaveReason.FAILED if stop.signal is None else LeaveReason.STOPPED)
 
         def stopped(unkillable: list[int]) -> None:
             self._kill_at = -inf
@@ -518,6 +522,7 @@ class LocalElasticAgent:
         files = self._preparation.files(round_)
         self._ends.begin(round_, files)
         self._hook.begin_round()
+        self._supervisor.interrupt(None)
         self._investigator.begin_round(round_, self._group.workers)
         self._write_record()
         ranks = ", ".join(str(worker.global_rank) for worker in self._group.workers)

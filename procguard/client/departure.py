@@ -17,6 +17,8 @@ from procguard.client import uncaught
 from procguard.wire.messages import LeaveReason, Provenance, StopScope
 from procguard.wire.outcome_messages import Departure
 
+INTERRUPTION_SUFFIX = ".interruption"
+"""Of the file in which the agent names the reason for a signal that it sends."""
 _STOPS = {StopScope.GROUP: LeaveReason.STOPPED, StopScope.JOB: LeaveReason.JOB_STOPPED}
 
 
@@ -54,6 +56,7 @@ class DepartureFile:
         self.provenance = provenance
         self._path = path if provenance and provenance.group else None
         self._pid = os.getpid()
+        self._is_stopping = False
         if self._path is None or provenance is None:
             return
         self._exit_path = self._path.with_suffix(".exited")
@@ -62,11 +65,25 @@ class DepartureFile:
             self.provenance = provenance._replace(exited_attempt=self._exit_path.read_text(encoding="utf-8"))
         atexit.register(self._note_exit, provenance.attempt)
 
-    def state(self, reason: LeaveReason, step: int) -> None:
-        """State why this replica leaves."""
-        if self._path is not None and self.provenance is not None:
-            departure = Departure(self.provenance.group, reason, step, self.provenance.attempt)
-            self._write(self._path, msgspec.json.encode(departure))
+    def state(self, reason: LeaveReason, step: int) -> LeaveReason:
+        """State why this replica leaves, and return that reason.
+
+        A script cannot tell its agent's signal from a scheduler's, so the agent's reason takes precedence.
+        """
+        if self._path is None or self.provenance is None:
+            return reason
+        if not self._is_stopping:
+            with suppress(OSError, KeyError):
+                signaled = LeaveReason[
+                    self._path.with_suffix(INTERRUPTION_SUFFIX).read_text(encoding="utf-8")
+                ]
+                reason = (
+                    signaled if signaled is LeaveReason.FAILED or reason is LeaveReason.FINISHED else reason
+                )
+        self._is_stopping = reason in _STOPS.values()
+        departure = Departure(self.provenance.group, reason, step, self.provenance.attempt)
+        self._write(self._path, msgspec.json.encode(departure))
+        return reason
 
     def state_peer_finished(self, step: int) -> None:
         """Pass on that the job has finished. A lighthouse of an earlier release tells no launcher."""

@@ -230,3 +230,12 @@ time.sleep(1000)
     _, errors = running.communicate()
     assert running.returncode == 1
     assert "FAILED after 1 restart" in errors
+
+
+@pytest.mark.parametrize(("last_steps", "stalled"), [([80, 10, 20, 30], 0), ([50, 50, 50, 50], 3)])
+def test_a_group_that_went_back_makes_progress_by_passing_its_previous_attempt(last_steps, stalled):
+    steps = Steps(follows_rollbacks=True)
+    for attempt, step in enumerate(last_steps):
+        steps.report(StepReport(1, step, False))
+        count = steps.end_round({1: 0}, was_restart=attempt > 0, has_failed=True)
+    assert count == stalled

@@ -6,8 +6,9 @@ from contextlib import suppress
 
 import pytest
 
-from procguard.client.departure import leave_reason
-from procguard.wire.messages import LeaveReason, StopScope
+from procguard.agent.replicas.link import SupervisorLink
+from procguard.client.departure import DepartureFile, leave_reason, read_departure
+from procguard.wire.messages import LeaveReason, Provenance, StopScope
 
 
 @pytest.mark.parametrize(
@@ -32,3 +33,25 @@ def test_the_reason_of_a_shutdown_in_a_finally_block(finished, stop, error, expe
         finally:
             reason = leave_reason(finished, stop)
     assert reason is expected
+
+
+@pytest.mark.parametrize(
+    ("signaled", "stated", "expected"),
+    [
+        (None, LeaveReason.FINISHED, LeaveReason.FINISHED),
+        (LeaveReason.STOPPED, LeaveReason.FINISHED, LeaveReason.STOPPED),
+        (LeaveReason.STOPPED, LeaveReason.JOB_STOPPED, LeaveReason.JOB_STOPPED),
+        (LeaveReason.FAILED, LeaveReason.JOB_STOPPED, LeaveReason.FAILED),
+    ],
+)
+def test_the_reason_for_an_agents_signal_takes_precedence(tmp_path, signaled, stated, expected):
+    statement = DepartureFile(path := tmp_path / "0.departure", Provenance("launch", "0"))
+    SupervisorLink(tmp_path / "0.json").interrupt(signaled)
+    assert statement.state(stated, 5) is read_departure(path).reason is expected
+
+
+def test_a_stop_that_began_before_the_agents_signal_remains_one(tmp_path):
+    statement = DepartureFile(tmp_path / "0.departure", Provenance("launch", "0"))
+    statement.state(LeaveReason.STOPPED, 5)
+    SupervisorLink(tmp_path / "0.json").interrupt(LeaveReason.FAILED)
+    assert statement.state(LeaveReason.STOPPED, 5) is LeaveReason.STOPPED

@@ -8,6 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from procguard.agent.replicas.budget import RestartBudget
+from procguard.client.departure import INTERRUPTION_SUFFIX
+from procguard.wire.messages import LeaveReason
 
 VARIABLE = "PROCGUARD_REPLICA_STATUS"
 BUDGET_VARIABLE = "PROCGUARD_REPLICA_RESTARTS"
@@ -58,6 +60,13 @@ class SupervisorLink:
                 partial = self._path.with_suffix(".partial")
                 partial.write_text(json.dumps(self._reported), encoding="utf-8")
                 partial.replace(self._path)
+
+    def interrupt(self, reason: LeaveReason | None) -> None:
+        """Tell the trainers why the agent is about to signal them. None withdraws that for new trainers."""
+        if self._path is not None:
+            with suppress(OSError):
+                path = self._path.with_suffix(INTERRUPTION_SUFFIX)
+                path.write_text("" if reason is None else reason.name, encoding="utf-8")
 
     def clear(self) -> None:
         """Forget the status of the previous agent."""

@@ -135,6 +135,7 @@ class Supervisor:
             job.max_restarts,
             job.refills,
             stop_timeout_s,
+            job.quorum_timeout_s,
         )
         self._began_at = self._logged_at = time.monotonic()
         self._core = Supervision(settings, self._began_at)

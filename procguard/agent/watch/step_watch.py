@@ -39,6 +39,7 @@ class StepWatch:
     Args:
         timeout: for a step. ``auto`` learns it, with a minimum of ``FLOOR_S``. None does too, but only warns.
         vain_restarts_max: so many restarts in a row may bring no new step; 0: any number.
+        follows_rollbacks: see ``Steps``.
     """
 
     def __init__(
@@ -46,13 +47,15 @@ class StepWatch:
         timeout: float | str | None,
         vain_restarts_max: int,
         clock: Callable[[], float] = time.monotonic,
+        *,
+        follows_rollbacks: bool = False,
     ) -> None:
         self._clock = clock
         is_learned = timeout == "auto"
         self._is_wanted = bool(timeout)
         self._timeout = LearnedTimeout(FLOOR_S, None if is_learned or not timeout else float(timeout))
         self._vain_restarts_max = vain_restarts_max
-        self._steps = Steps()
+        self._steps = Steps(follows_rollbacks=follows_rollbacks)
         self._restart_count = 0
         self._lock = threading.Lock()
         self._told: Lateness | None = None

@@ -48,9 +48,14 @@ def parse(line: bytes) -> Report | None:
 
 
 class Steps:
-    """Those of one node, from round to round."""
+    """Those of one node, from round to round.
 
-    def __init__(self) -> None:
+    Args:
+        follows_rollbacks: a round makes progress by passing the previous round, rather than all earlier ones.
+    """
+
+    def __init__(self, *, follows_rollbacks: bool = False) -> None:
+        self._follows_rollbacks = follows_rollbacks
         self.last: dict[int, int] = {}
         """By pid, in this round."""
         self.paused: set[int] = set()
@@ -102,6 +107,8 @@ class Steps:
             self._vain_count = 0
         elif was_restart and has_failed and not self._speakers.isdisjoint(ranks.values()):
             self._vain_count += 1
+        if self._follows_rollbacks:
+            self._best = max(self.last.values(), default=self._best)
         self.last, self.paused, self._timed, self._is_further = {}, set(), set(), False
         return self._vain_count
 

@@ -288,7 +288,7 @@ class Membership:
     def leave(self, step: int, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
         """Leave in good order and close everything; ``quorum`` raises from now on, also one in progress."""
         _memberships.discard(self)
-        self.announce(reason, step)
+        reason = self._departure.state(reason, step)
         if self._group is not None:
             self._group.close()
         if not self._client.leave(step, LEAVE_TIMEOUT_S, reason):
