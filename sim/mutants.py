@@ -696,7 +696,7 @@ MUTANTS = (
     ),
     Mutant(
         "a silent node is evicted with the only state",
-        "lighthouse.rendezvous.requests:RendezvousRequests.postpones_eviction",
+        "lighthouse.rendezvous.requests:RendezvousRequests._spares",
         "holder.launch.depends_on(holder)",
         "False",
         _only_replica_is_cut_off,
