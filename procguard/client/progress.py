@@ -139,7 +139,8 @@ class Supervisors:
         self.set_paused(manager, False)
 
     def start_thread(self) -> None:
-        if self._has_guard and self._thread is None:
+        is_needed = self._has_guard or (self.agent.is_present and self.managers)
+        if is_needed and self._thread is None:
             thread = self._thread = threading.Thread(target=self._run, name="procguard-progress", daemon=True)
             thread.start()
 
@@ -153,10 +154,13 @@ class Supervisors:
             self.tick()
 
     def tick(self) -> None:
-        """Send the guard a heartbeat if the program has progressed, paused or is waiting for peers."""
+        """Report a wait for peers. The guard also gets a heartbeat after progress, and during a pause."""
         has_progressed, self.has_progressed = self.has_progressed, False
         is_paused = bool(self._pauses if self.is_idle else self._pauses - {self})
-        if has_progressed or is_paused or any(each.phase is Phase.COLLECTIVE for each in self._managers()):
+        is_waiting = any(each.phase is Phase.COLLECTIVE for each in self._managers())
+        if is_waiting and not has_progressed:
+            self.agent.waiting()
+        if self._has_guard and (has_progressed or is_paused or is_waiting):
             _heartbeat().keep_alive(may_begin=False)
 
 
@@ -181,7 +185,7 @@ class ManagerProgress:
         self._supervisors.agent.step(number)
 
     def enter(self, phase: Phase) -> None:
-        """Record a sign of progress. ``procguard-run`` also times collectives, to detect a hung job."""
+        """Record a sign of progress. Waits in collectives are too frequent to report each as a pause."""
         self._supervisors.has_progressed = True
         last, self.phase = self.phase, phase
         if phase in _PAUSES or last in _PAUSES:

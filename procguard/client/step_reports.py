@@ -52,6 +52,11 @@ class StepReports:
             self._progress_at[may_begin] = now
             self._tell(b'%s"paused":%d' % (b'"progress":1,' if may_begin else b"", self.is_paused))
 
+    def waiting(self) -> None:
+        """Report that this process is waiting for other processes in a Manager's collective."""
+        if self._path:
+            self._tell(b'"waiting":1')
+
     def pause(self, is_paused: bool) -> None:
         """From now on there are no steps, for a good reason; or there are again."""
         told, self.is_paused = self.is_paused, is_paused

@@ -239,3 +239,17 @@ def test_a_group_that_went_back_makes_progress_by_passing_its_previous_attempt(l
         steps.report(StepReport(1, step, False))
         count = steps.end_round({1: 0}, was_restart=attempt > 0, has_failed=True)
     assert count == stalled
+
+
+@pytest.mark.parametrize(("waiting", "is_hung"), [([1, 2], False), ([1], True)])
+def test_a_replica_whose_ranks_all_wait_for_a_peer_is_not_hung(waiting, is_hung):
+    now, lates = 100.0, []
+    watch = StepWatch(8.0, 3, lambda: now)
+    for pid in (1, 2):
+        watch.hear(StepReport(pid, 15, False))
+    for _ in range(30):
+        now += 1.0
+        for pid in waiting:
+            watch.hear(parse(b'{"pid":%d,"waiting":1}' % pid))
+        lates.append(watch.look())
+    assert any(late and not late.is_early for late in lates) is is_hung

@@ -179,7 +179,8 @@ class RankMember:
         )
         quorum = membership.quorum(participant, timeout_s, goes_on=this.reuses and not this.broken)
         self._rounds.formed()
-        check_restart(quorum)
+        if last is None or quorum is not last.quorum:
+            check_restart(quorum)
         return quorum
 
     def vote(self, step: int, commits: bool, timeout_s: float) -> bool:

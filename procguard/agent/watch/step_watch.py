@@ -10,12 +10,14 @@ import time
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
-from procguard.agent.watch.steps import CollectivesReport, Report, Steps
+from procguard.agent.watch.steps import CollectivesReport, Report, Steps, WaitReport
 from procguard.system.learned_timeout import LearnedTimeout
 
 FLOOR_S = 60.0
 STARTUP_TIMES = 2.0
 """After a restart, the first step may take this many times the longest earlier startup, plus the timeout."""
+WAITING_S = 2.0
+"""A worker counts as waiting for this long after it has said so."""
 EARLY = 0.75
 """At this part of the timeout the stacks are taken: the agents of all nodes do so before the first of them
 ends anything."""
@@ -57,6 +59,7 @@ class StepWatch:
         self._vain_restarts_max = vain_restarts_max
         self._steps = Steps(follows_rollbacks=follows_rollbacks)
         self._restart_count = 0
+        self._waiting_at: dict[int, float] = {}
         self._lock = threading.Lock()
         self._told: Lateness | None = None
         self._began_at = self._progress_at = clock()
@@ -98,7 +101,16 @@ class StepWatch:
         """Process a worker's report, or the PID of a worker that has set a timer."""
         now = self._clock()
         with self._lock:
-            if isinstance(report, int):
+            if isinstance(report, WaitReport):
+                self._waiting_at[report.pid] = now
+                # If all workers wait, another replica is late, and this one may hold the only good state.
+                is_timed, is_progress = (
+                    False,
+                    all(
+                        now - self._waiting_at.get(pid, -WAITING_S) < WAITING_S for pid in self._steps.active
+                    ),
+                )
+            elif isinstance(report, int):
                 is_progress, is_timed = self._steps.timer_set(report), False
                 if is_progress:
                     self._timeout.happened(now)
@@ -174,7 +186,7 @@ class StepWatch:
             count = self._steps.end_round(ranks, was_restart=was_restart, has_failed=has_failed)
             self._restart_count = restart_count
             self._timeout.begin()
-            self._told = None
+            self._told, self._waiting_at = None, {}
             self._began_at = self._progress_at = self._clock()
             self._has_started = self._has_collectives = False
             self._should_start = self._is_timed_by_collectives or self._steps.are_expected_from(next_ranks)

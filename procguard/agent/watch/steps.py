@@ -31,13 +31,21 @@ class CollectivesReport(NamedTuple):
     has_steps: bool
 
 
-Report = StepReport | CollectivesReport
+class WaitReport(NamedTuple):
+    """A worker is waiting in a Manager's collective. It repeats this for as long as it does."""
+
+    pid: int
+
+
+Report = StepReport | CollectivesReport | WaitReport
 
 
 def parse(line: bytes) -> Report | None:
     """None: the line is about something else."""
     try:
         fields = json.loads(line)
+        if "waiting" in fields:
+            return WaitReport(int(fields["pid"]))
         if "collectives" in fields:
             return CollectivesReport(int(fields["pid"]), bool(fields["has_steps"]))
         step = int(fields["step"]) if "step" in fields else None

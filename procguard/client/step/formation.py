@@ -85,6 +85,7 @@ class Formation:
         self.checks_steps = False
         """All members of the configured quorum can check step numbers in collectives."""
         self._rounds = 0
+        self._checked: Quorum | None = None
         self._configured = 0
         self._rank = membership.group_rank
 
@@ -105,7 +106,9 @@ class Formation:
             if self._is_quarantined(quorum):
                 self._machine.adopt_trial(this, quorum)
                 return
-            check_restart(quorum)
+            if quorum is not self._checked:  # a group reuses a standing quorum in many rounds
+                check_restart(quorum)
+                self._checked = quorum
             if not self._abort.install(quorum):
                 _log.info("A member of quorum %s failed or left; requesting a new quorum", quorum.quorum_id)
             elif self._configure(this, quorum, plan := self._plan(this, quorum)):

@@ -227,12 +227,13 @@ class Quarantines:
         """Return whether to let a member heal instead of failing its probe. Trial steps use its own state.
 
         Its non-finite gradients are excluded from the average, so each such probe heals it. Its errors would
-        cost the job steps, so for those only the last probe does.
+        cost the job steps, so it heals only once: at the last probe, or at the first if they are non-finite.
         """
         quarantine = member.health.quarantine
         assert quarantine is not None
         if quarantine.blame.fault is Fault.ERROR:
-            is_due = quarantine.strikes >= self._options.quarantine_probes
+            is_nonfinite = member.health.report is not None and member.health.report.nonfinite_steps > 0
+            is_due = is_nonfinite or quarantine.strikes >= self._options.quarantine_probes
             return is_due and not member.health.has_healed_for_errors and _has_source(job, member)
         is_due = member.health.strikes <= self._options.quarantine_probes
         return quarantine.blame.fault is Fault.NONFINITE and is_due and _has_source(job, member)

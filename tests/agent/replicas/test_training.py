@@ -99,3 +99,4 @@ def test_a_job_that_lost_all_replicas_says_so_and_a_stop_exits_with_143(training
     code, errors = training.end("stop")
     assert code == 143, errors
     assert "steps in total" in errors
+    assert errors.count("Job 'default' lost") <= len(RANKS)
