@@ -57,6 +57,7 @@ class Judge:
         self.line, self._report = cluster.line, cluster.findings.report
         self.commit_count = 0
         self._lighthouse_knew_at: float = inf
+        self._is_step_forgotten: bool = True
         self._formed_at: dict[int, float] = {}
         self._stale: set[Rank] = set()
         """Ranks that were paused within a step, and committed it after the job had finished."""
@@ -74,6 +75,8 @@ class Judge:
         self._is_ending = self._has_job_stopped = self._was_stop_requested = False
         self._unreported = ""
         self._warned: set[str] = set()
+        self._witnesses: set[Launcher] = set()
+        """The launchers whose replicas committed the newest step."""
         self._informed: set[Launcher] = set()
         self._was_delivered = self._has_forked = False
         self.lighthouse_exits()
@@ -105,9 +108,10 @@ class Judge:
         if code == DONE and any(rank.has_completed for rank in agent.workers):
             self._informed.add(agent.launcher)
 
-    def launcher_hears(self, launcher: Launcher) -> None:
-        """A launcher has exchanged a report for an answer."""
-        if not self._cluster.lighthouse.is_up:
+    def launcher_hears(self, launcher: Launcher, epoch: int) -> None:
+        """A launcher has exchanged a report for an answer of the lighthouse with this epoch."""
+        core = self._cluster.lighthouse.core
+        if core is None or core.epoch != epoch:
             return
         if launcher in self._informed:
             self._lighthouse_knows_success = self._was_delivered = True
@@ -122,6 +126,7 @@ class Judge:
 
     def lighthouse_exits(self) -> None:
         self._lighthouse_knew_at, self._lighthouse_knows_success = inf, False
+        self._is_step_forgotten = True
 
     # --- last-copy
 
@@ -172,10 +177,16 @@ class Judge:
             self._unreported = f"the job went back from step {self._step} to step {rank.step - 1}"
             self._step, self._is_ending = rank.step, False
             self.line(self._unreported)
-            if self._warned:
+            is_unknowable = self._is_step_forgotten and not any(each.is_alive for each in self._witnesses)
+            if self._warned or is_unknowable:
                 self._unreported = ""
                 self._warned.clear()
-        self._step = max(self._step, rank.step)
+            self._witnesses.clear()
+        if rank.step > self._step:
+            self._step, self._is_step_forgotten = rank.step, not self._cluster.lighthouse.is_up
+            self._witnesses.clear()
+        if rank.step == self._step:
+            self._witnesses.add(rank.agent.launcher)
         self._cluster.reached(rank.step)
 
     def launcher_says(self, launcher: Launcher, text: str) -> None:

@@ -97,8 +97,8 @@ class Launcher:
                 supervision.observe(name, self._status(name))
             received = self._socket.received
             reporter.exchange(supervision)
-            if self._socket.received > received:
-                self.cluster.judge.launcher_hears(self)
+            if self._socket.received > received and supervision._status is not None:
+                self.cluster.judge.launcher_hears(self, supervision._status.epoch)
             for effect in supervision.step(clock.now):
                 if isinstance(effect, core.Exit):
                     return effect.code

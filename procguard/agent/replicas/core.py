@@ -366,6 +366,8 @@ class Supervision:
                 )
         elif view.outcome is JobOutcome.RUNNING and self._signal is None:
             yield Say(f"The job continues on other nodes, at step {view.step}")
+        elif view.outcome is JobOutcome.RUNNING and self._settings.nodes > 1:
+            yield Say(f"This node was stopped on request at step {view.step}")
         elif view.step:
             how = "was stopped on request" if code == STOPPED or self._signal else "failed"
             yield Say(f"The job {how} at step {view.step}, before it finished")

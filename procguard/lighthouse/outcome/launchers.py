@@ -61,7 +61,10 @@ class Launchers:
     def _launch_of(self, report: LaunchReport, now: float) -> Launch | None:
         """Return a launcher's launch, or None while the node may be late or begin a second run."""
         launches, latest = self._launches, self._launches.latest.get(report.job_id)
-        is_unknown = launches.find(report.job_id, report.launch_id) is None
+        named = launches.find(report.job_id, report.launch_id)
+        if named is not None and report.known is None and _is_requeued(named, now):
+            launches.forget(report.job_id, report.launch_id)
+        is_unknown = named is None
         is_new = is_unknown and report.known is None
         if is_new and report.may_be_late and latest is not None and _missed_end(latest, report):
             latest.waiting_since = min(latest.waiting_since, now)
@@ -118,6 +121,12 @@ def _exits_informed(view: OutcomeView, report: LaunchReport, others_run: bool) -
     """Return whether a launcher has seen the job to its end. Otherwise its replacement is late."""
     is_settled = not others_run or any(each.exit_code == DONE for each in view.departures)
     return view.is_final and is_settled and all(group.exit_code is not None for group in report.groups)
+
+
+def _is_requeued(launch: Launch, now: float) -> bool:
+    """Return whether a new launcher with this launch's ID resumes the job. A scheduler keeps the ID."""
+    is_stopped = launch.current_record().outcome(is_running=True) is JobOutcome.STOPPED
+    return is_stopped and not launch.is_running(now)
 
 
 def _missed_end(launch: Launch, report: LaunchReport) -> bool:

@@ -66,6 +66,10 @@ class Launches:
         """Let ``launch_id`` refer to a launch."""
         _keep(self._by_id, (job_id, launch_id), launch, IDS_KEPT_MAX)
 
+    def forget(self, job_id: str, launch_id: str) -> None:
+        """Make ``launch_id`` unknown again."""
+        del self._by_id[job_id, launch_id]
+
     def open(self, job_id: str, launch_id: str) -> Launch:
         """Return the launch with this ID. An unknown ID continues the latest launch, or begins the next."""
         launch = self.find(job_id, launch_id)

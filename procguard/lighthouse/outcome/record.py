@@ -8,7 +8,7 @@ The lighthouse keeps this record. A launcher evaluates a copy if it cannot reach
 
 from __future__ import annotations
 
-from procguard.exit_codes import DONE, FAILED
+from procguard.exit_codes import DONE, FAILED, STOPPED
 from procguard.wire.messages import LeaveReason, clipped
 from procguard.wire.outcome_messages import Departure, GroupReport, JobOutcome, OutcomeView
 
@@ -85,6 +85,8 @@ class JobRecord:
             last = Departure(report.group, LeaveReason.FAILED, 0)
         elif stated is not None and last.reason is not LeaveReason.FINISHED:
             last = stated
+        elif stated is None and last.reason is LeaveReason.FINISHED and report.exit_code == STOPPED:
+            last = last._replace(reason=LeaveReason.STOPPED)  # a signal handler exited without shutdown()
         reason = (
             LeaveReason.FINISHED if report.exit_code == DONE and last.reason not in STOPS else last.reason
         )

@@ -296,3 +296,32 @@ def test_a_replica_that_stays_evicted_at_the_last_step_is_named_and_eventually_s
     run(launcher, seconds=620)
     assert launcher.console.count("Waiting for replicas to exit: b") == 1
     assert launcher.count(StopAgent("b")) == 1
+
+
+def test_a_requeued_job_trains_under_the_id_of_its_stopped_launch(job, launcher):
+    for group in "ab":
+        leaves(launcher, group, LeaveReason.JOB_STOPPED)
+    run(launcher)
+    assert launcher.exit_code == 143
+    run(Launcher(job))
+    job.start("a", "b", attempt=1)
+    job.train("a", "b", start=40, until=50)
+    assert (job.outcome.step, job.outcome.is_final) == (50, False)
+
+
+def test_a_signal_handler_that_exits_with_0_does_not_finish_the_job(job, launcher):
+    launcher.core.signaled(15)
+    for group in "ab":
+        job.finish(group, LeaveReason.UNSTATED)
+        launcher.agent_exits(group, 143, has_result=False)
+    run(launcher)
+    assert (launcher.exit_code, job.outcome.outcome.name) == (143, "STOPPED")
+
+
+def test_a_signaled_node_does_not_claim_that_the_job_stopped(job):
+    nodes = two_nodes(job)
+    training(*nodes, launch_ids=("first", "other"))
+    nodes[1].core.signaled(15)
+    leaves(nodes[1], "b", LeaveReason.STOPPED, code=143)
+    run(*nodes)
+    assert "This node was stopped on request" in nodes[1].console
