@@ -192,9 +192,10 @@ class Cluster:
             self.line(f"  kills {victim.label if isinstance(victim, Rank) else victim.name}")
             if isinstance(victim, Launcher):
                 self.judge.dooms(self._processes([victim]))
+                is_replaced = fault.length_s < inf and not self.judge.has_delivered(victim)
                 victim.path.vanished = fault.kind is Kind.KILL_NODE
                 victim.die(vanished=victim.path.vanished)
-                if fault.length_s < inf:
+                if is_replaced:
                     self._start_later(fault.length_s, victim.node_rank, is_restart=True)
             else:
                 self.judge.dooms(victim.workers if isinstance(victim, Agent) else [victim])

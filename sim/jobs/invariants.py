@@ -18,6 +18,8 @@ if TYPE_CHECKING:
     from sim.jobs.cluster import Cluster, Process
     from sim.jobs.launcher import Launcher
 
+TURN_S = 0.6
+"""A launcher reports an exit in the turn after it, and an answer that it reads may be a turn old."""
 BRIEF_S = 6.0
 """If a part of a replica is absent for less than this, no timeout expires even with the time to reconnect."""
 
@@ -57,6 +59,7 @@ class Judge:
         self.line, self._report = cluster.line, cluster.findings.report
         self.commit_count = 0
         self._lighthouse_knew_at: float = inf
+        self._success_known_at: float = inf
         self._is_step_forgotten: bool = True
         self._formed_at: dict[int, float] = {}
         self._stale: set[Rank] = set()
@@ -77,7 +80,7 @@ class Judge:
         self._warned: set[str] = set()
         self._witnesses: set[Launcher] = set()
         """The launchers whose replicas committed the newest step."""
-        self._informed: set[Launcher] = set()
+        self._informed: dict[Launcher, float] = {}
         self._was_delivered = self._has_forked = False
         self.lighthouse_exits()
 
@@ -106,18 +109,24 @@ class Judge:
 
     def agent_exits(self, agent: Agent, code: int) -> None:
         if code == DONE and any(rank.has_completed for rank in agent.workers):
-            self._informed.add(agent.launcher)
+            self._informed.setdefault(agent.launcher, self._clock.now)
 
     def launcher_hears(self, launcher: Launcher, epoch: int) -> None:
         """A launcher has exchanged a report for an answer of the lighthouse with this epoch."""
-        core = self._cluster.lighthouse.core
+        core, now = self._cluster.lighthouse.core, self._clock.now
+        delivers = now > self._informed.get(launcher, inf) + TURN_S / 2
+        self._was_delivered = self._was_delivered or delivers
         if core is None or core.epoch != epoch:
             return
-        if launcher in self._informed:
-            self._lighthouse_knows_success = self._was_delivered = True
-            self._lighthouse_knew_at = min(self._lighthouse_knew_at, self._clock.now)
-        elif self._lighthouse_knows_success and launcher.agents:
-            self._informed.add(launcher)
+        if delivers:
+            self._success_known_at = min(self._success_known_at, now)
+            self._lighthouse_knew_at = min(self._lighthouse_knew_at, now)
+        elif now > self._success_known_at + TURN_S and launcher.agents:
+            self._informed.setdefault(launcher, now)
+
+    def has_delivered(self, launcher: Launcher) -> bool:
+        """Return whether only its exit remains. Starting it again then equals a deliberate second launch."""
+        return launcher in self._informed and not any(agent.is_alive for agent in launcher.agents.values())
 
     def lighthouse_hears_leave(self, token: bytes) -> None:
         ranks = [rank for attempt in self._attempts.values() for rank in attempt.ranks]
@@ -125,7 +134,7 @@ class Judge:
             self._lighthouse_knew_at = min(self._lighthouse_knew_at, self._clock.now)
 
     def lighthouse_exits(self) -> None:
-        self._lighthouse_knew_at, self._lighthouse_knows_success = inf, False
+        self._lighthouse_knew_at = self._success_known_at = inf
         self._is_step_forgotten = True
 
     # --- last-copy
@@ -241,7 +250,7 @@ class Judge:
             self._report("last-copy", f"{self._unreported}, and no launcher reported it")
 
     def _can_know(self, launcher: Launcher) -> bool:
-        if launcher in self._informed or self._lighthouse_knows_success:
+        if launcher in self._informed or self._success_known_at < inf:
             return True
         has_witness = any(each.is_alive for each in self._informed)
         return has_witness and self._cluster.lighthouse.is_up and self._lighthouse_knew_at < inf
