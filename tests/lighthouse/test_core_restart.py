@@ -266,6 +266,17 @@ class TestFirstQuorumAfterRestart:
         scenario.ask("n")
         scenario.expect_quorum("n")
 
+    def test_nobody_waits_for_claimed_members_that_have_all_rejoined(self) -> None:
+        scenario = trained("a", "b")
+        scenario.restart()
+        scenario.advance(3.0)
+        scenario.silence("a", "b")
+        scenario.advance(5.0)
+        scenario.rejoin("a")
+        scenario.rejoin("b")
+        scenario.ask("a", "b")
+        scenario.expect_quorum("a", "b")
+
     def test_a_new_quorum_ends_the_wait_for_claimed_members(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()

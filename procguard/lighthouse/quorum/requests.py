@@ -370,10 +370,13 @@ def _can_stand(participants: Sequence[Participant]) -> bool:
 
 
 def _is_gone(job: Job) -> bool:
-    """Whether all members of the quorum before have ended for certain, so that none may come back."""
+    """Return whether each member of the previous quorum has ended for certain or has already rejoined."""
     members = job.previous.members if job.previous else ()
+    live = {member.replica_id for member in job.live()}
     return all(
-        job.has_ended(*member) and job.cause_of_end(*member).kind in ENDED_FOR_CERTAIN for member in members
+        job.has_ended(name, incarnation)
+        and (name in live or job.cause_of_end(name, incarnation).kind in ENDED_FOR_CERTAIN)
+        for name, incarnation in members
     )
 
 
