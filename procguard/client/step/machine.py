@@ -139,6 +139,11 @@ class Round:
         """The state was not read before this step and cannot be read during it."""
         return self.terms.allow_heal and self.snapshot is None and not self.may_read_state
 
+    @property
+    def failed_while_behind(self) -> bool:
+        """The training loop failed before it had healed, perhaps because of the state that it must replace."""
+        return self.behind and self.error is not None and not isinstance(self.error, ProcGuardError)
+
     def fail(self, error: Exception) -> bool:
         """Record an error. Returns False if the round has already failed or concluded."""
         with self._lock:
@@ -217,7 +222,8 @@ class StepMachine:
                 this.standing = True
                 this.number, this.quorum, this.plan = last.number, last.quorum, last.plan
                 this.contributors = last.contributors
-        this.blocks = not self.options.use_async_quorum or (self._heals_first and not this.reuses)
+        heals_first = self._heals_first or (last is not None and last.failed_while_behind)
+        this.blocks = not self.options.use_async_quorum or (heals_first and not this.reuses)
         return this
 
     def begin(self, this: Round, now: float) -> None:

@@ -110,6 +110,8 @@ class HealthMonitor:
         if report is not None:
             asks = Participant(*asks[:-1])
         is_new = record.request is None or record.request.round != asks.round
+        if is_new and record.must_heal and record.request is not None:
+            record.must_heal = asks.step == record.request.step and not (report and report.has_healed)
         record.request, record.report = asks, report
         if is_new:
             record.asked_at = now
@@ -146,6 +148,10 @@ class HealthMonitor:
         if now < health.form_at:
             self._timers.start(Timer.BACKOFF, job, now, health.form_at - now)
             return Deferral.BACKOFF
+        if healers := [member for member in members if member.health.must_heal]:
+            source_step = max([member.step for member in members if member not in healers], default=-1)
+            for member in healers:
+                member.health.must_heal = member.step <= source_step
         # A replica whose step was committed in no quorum counts as behind its peers, and heals.
         return [
             member.request._replace(committed_in=0) if member.health.must_heal else member.request
@@ -176,7 +182,6 @@ class HealthMonitor:
         health.progress.formed(step, len(quorum.participants), now, after_failure=has_failed)
         for member in [job.members[each.replica_id] for each in quorum.participants]:
             if member.health.must_heal or member.health.readmitted_at >= health.formed_at:
-                member.health.must_heal = False
                 for slot in member.slots.values():
                     slot.nonfinite_steps = 0  # those were of the state that it now replaces
         health.quorum, health.formed_at = quorum, now

@@ -98,7 +98,7 @@ class MemberHealth:
     has_healed_for_errors: bool = False
     """It was readmitted in order to heal, and has not committed a step since."""
     must_heal: bool = False
-    """It cannot be quarantined, so the next quorum makes it load a peer's state instead."""
+    """It cannot be quarantined, so quorums make it load a peer's state instead, until it has done so."""
     forced_heal_at: float = -inf
     readmitted_at: float = -inf
     quarantine: Quarantine | None = None

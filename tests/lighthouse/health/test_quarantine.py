@@ -148,12 +148,21 @@ def test_a_replica_that_cannot_be_quarantined_heals_once_instead(fault):
     healed = []
     for _ in range(8):
         if fault == "errors":
-            job.fail(b=ERROR)
+            job.fail(b={**ERROR, "has_healed": bool(healed)})
         else:
             job.vitals("b", nonfinite_steps=3)
             job.commit()
         healed += [each.replica_id for each in job.quorum.participants if not each.committed_in]
     assert (job.members, healed) == ("ab", ["b"])
+
+
+def test_a_forced_heal_is_repeated_until_the_state_is_loaded():
+    job = TrainingJob("ab", min_replicas=2)
+    job.commit(2)
+    job.fail(6, b=ERROR)
+    assert [each.committed_in for each in job.quorum.participants] == [1, 0]
+    job.fail(b={**ERROR, "has_healed": True})
+    assert [each.committed_in for each in job.quorum.participants] == [1, 1]
 
 
 def test_the_job_never_shrinks_below_min_replicas():
