@@ -76,6 +76,30 @@ def test_the_default_store_outlives_rank_0_and_is_empty_for_each_new_group(run):
     assert (job.returncode, output) == (0, "the store answers 1\n" * 2), errors
 
 
+@pytest.mark.parametrize("order", ["own,default", "default,own"])
+def test_a_script_can_open_its_own_store_on_the_master_port(run, order):
+    pytest.importorskip("torch")
+    script = """\
+import os, sys
+import torch.distributed as dist
+rank, address = int(os.environ["RANK"]), (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+for kind in sys.argv[1].split(","):
+    if kind == "own":
+        store = dist.TCPStore(*address, 2, rank == 0)
+    else:
+        dist.init_process_group("gloo")
+        dist.barrier()
+store.set(str(rank), "set")
+assert store.get(str(1 - rank)) == b"set"
+dist.barrier()
+dist.destroy_process_group()
+"""
+    options = "--nproc-per-node=2", f"--master-port={free_ports()}"
+    job = run(script, *options, arguments=(order,), GLOO_SOCKET_IFNAME="lo")
+    errors = job.communicate(timeout=120)[1]
+    assert job.returncode == 0, errors
+
+
 def test_a_program_without_a_store_can_listen_on_the_master_port(run):
     script = """\
 import os, socket

@@ -16,6 +16,7 @@ DECODED_BYTES_MAX = 16 << 20
 _WAITS = re.compile(r"/torch/distributed/(distributed_c10d|rendezvous)\.py|/procguard/client/(step|group)/")
 _COMMUNICATION = re.compile(
     r"\A(Dist(Network|Backend|Store)Error|ReplicaGroupLost|CollectiveError|QuorumTimeout):"
+    r"(?!.*failed to (listen|bind))"
     r"|\ARuntimeError: .*(gloo/transport|Gloo connectFullMesh|NCCL communicator was aborted)"
 )
 _TIMEOUT = re.compile(r"timed out|timeout", re.IGNORECASE)

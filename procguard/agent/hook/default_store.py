@@ -36,7 +36,7 @@ class DefaultStore:
     def __init__(self, settings: dict[str, Any]) -> None:
         self._agent, self._prefix = settings["store"], settings["prefix"]
         self._port = int(os.environ["MASTER_PORT"])
-        self._is_searching = False
+        self._is_searching = self._has_opened = False
 
     def install(self) -> None:
         if C10D in sys.modules:
@@ -72,9 +72,22 @@ class DefaultStore:
         def initialize_as_client(store: Any, *args: Any, **kwargs: Any) -> None:
             given = {**dict(zip(STORE_PARAMETERS, args)), **kwargs}  # noqa: B905 - workers may run Python 3.9
             is_default = given.get("port") == self._port and given.get("master_listen_fd") is None
-            if is_default and given.get("is_master") and given.get("multi_tenant") and self._hand_over(given):
-                args, kwargs = (), {**given, "is_master": False}
-            initialize(store, *args, **kwargs)
+            if not (is_default and given.get("is_master")):
+                initialize(store, *args, **kwargs)
+                return
+            if (given.get("multi_tenant") and self._hand_over(given)) or not try_serve(store, given):
+                initialize(store, **{**given, "is_master": False})
+            self._has_opened = True
+
+        def try_serve(store: Any, given: dict[str, Any]) -> bool:
+            """Returns False if this worker's earlier store has the port. Under torchrun, they are one store."""
+            try:
+                initialize(store, **given)
+            except RuntimeError as error:
+                if self._has_opened and "address already in use" in str(error).lower():
+                    return False
+                raise
+            return True
 
         def rendezvous_with_new_keys(*args: Any, **kwargs: Any) -> Iterator[Any]:
             for store, rank, world_size in rendezvous(*args, **kwargs):
