@@ -108,6 +108,7 @@ PURE = {
     "lighthouse.quorum.standing",
     "lighthouse.timers",
     "slurm.core",
+    "snapshots.schedule",
     "system.deadlines",
     "system.learned_timeout",
     "system.signals",

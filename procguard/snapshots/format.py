@@ -1,0 +1,153 @@
+"""The records that describe a snapshot or a checkpoint. ``docs/reference/checkpoint-format.md`` defines them.
+
+Later releases must read what is written here. Add only fields with defaults, or raise ``FORMAT``.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections import Counter, OrderedDict
+from collections.abc import Iterable, Iterator
+from math import prod
+from typing import Any, NamedTuple
+
+from msgspec import Struct
+
+from procguard.errors import CheckpointError
+
+FORMAT = 1
+MAPPINGS: dict[str, Any] = {"dict": dict, "OrderedDict": OrderedDict, "Counter": Counter}
+SEQUENCES: dict[str, Any] = {"list": list, "tuple": tuple}
+
+KeyPath = tuple[str | int, ...]
+
+
+class Damaged(CheckpointError):
+    """A file of a checkpoint is missing, truncated, or does not match its checksum."""
+
+
+class Job(Struct, frozen=True):
+    """Identifies a running job. Replicas may know their lighthouse under different ``places``."""
+
+    name: str
+    places: tuple[str, ...]
+
+    def is_same(self, other: Job) -> bool:
+        return self.name == other.name and not set(self.places).isdisjoint(other.places)
+
+
+class Chunk(Struct, frozen=True, omit_defaults=True):
+    """A box of a tensor, stored in row-major order."""
+
+    key: str
+    group: int
+    """The lowest of the ranks that share the tensor. Other ranks may have another tensor under this key."""
+    dtype: str
+    offsets: tuple[int, ...]
+    sizes: tuple[int, ...]
+    start: int
+    length: int
+    is_spare: bool = False
+    """In memory only: another node writes the same chunk."""
+    crc32: int = 0
+    record: tuple[int, int] = (0, 0)
+    """On disk only: the start and length of the ``torch.save`` archive around the bytes."""
+
+
+class Part(Struct, frozen=True):
+    """One rank's share of a snapshot."""
+
+    snapshot: str
+    """The same on all ranks, and different for every other state."""
+    step: int
+    rank: int
+    ranks: int
+    replica: str
+    is_symmetric: bool
+    """All ranks train the same model, unlike pipeline stages, so any part's state can serve another rank."""
+    state: Any
+    """The state with references in place of its tensors; see ``decode``."""
+    chunks: tuple[Chunk, ...]
+
+
+class TensorNode(NamedTuple):
+    """The fields that follow the tag ``"tensor"`` in ``Part.state``."""
+
+    key: str
+    group: int
+    dtype: str
+    shape: list[int]
+    sharding: list[int | None] | None
+    """For a DTensor, the tensor dimension that each mesh dimension shards, or None where it replicates."""
+
+
+def decode(node: Any, load: Any) -> Any:
+    """Rebuild a state. ``load(tag, fields)`` returns the value of a tensor or NumPy node."""
+    if not isinstance(node, list):
+        return node
+    tag, *fields = node
+    if tag in SEQUENCES:
+        return SEQUENCES[tag](decode(each, load) for each in fields)
+    if tag in MAPPINGS:
+        pairs = zip(fields[::2], fields[1::2], strict=True)
+        return MAPPINGS[tag]({decode(key, load): decode(value, load) for key, value in pairs})
+    if tag in ("bytes", "str"):
+        raw = base64.b64decode(fields[0])
+        return raw if tag == "bytes" else raw.decode("utf-8", "surrogatepass")
+    if tag in ("int", "float"):
+        return int(fields[0], 16) if tag == "int" else float(fields[0])
+    return load(tag, fields)
+
+
+def skeleton(part: Part) -> Any:
+    """Return a part's state with a ``TensorNode`` for each array, and Python numbers for NumPy's."""
+
+    def load(tag: str, fields: list[Any]) -> Any:
+        return TensorNode(*fields) if tag == "tensor" else decode(fields[0], load)
+
+    return decode(part.state, load)
+
+
+def leaves(value: Any, path: KeyPath = ()) -> Iterator[tuple[KeyPath, Any]]:
+    """Flatten a skeleton as ``torch.distributed.checkpoint`` flattens a state dict."""
+    if isinstance(value, dict):
+        for key, each in value.items():
+            yield from leaves(each, (*path, str(key)))
+    elif not isinstance(value, TensorNode) and _is_container(value):
+        for index, each in enumerate(value):
+            yield from leaves(each, (*path, index))
+    else:
+        yield path, value
+
+
+def _is_container(value: Any, has_mappings: bool = True) -> bool:
+    """DCP descends into a list with tensors or mappings. A tuple is stored whole, unless it has tensors."""
+    if isinstance(value, TensorNode):
+        return True
+    if isinstance(value, dict):
+        return has_mappings or any(_is_container(each, False) for each in value.values())
+    if isinstance(value, (list, tuple)):
+        return any(_is_container(each, has_mappings and isinstance(value, list)) for each in value)
+    return False
+
+
+def chunks_by_tensor(parts: Iterable[Part]) -> dict[tuple[str, int], list[tuple[int, Chunk]]]:
+    """Return the distinct chunks of each ``(key, group)``, with the rank whose part holds them."""
+    found: dict[tuple[str, int], dict[tuple[int, ...], tuple[int, Chunk]]] = {}
+    for part in parts:
+        for chunk in part.chunks:
+            found.setdefault((chunk.key, chunk.group), {}).setdefault(chunk.offsets, (part.rank, chunk))
+    return {tensor: list(chunks.values()) for tensor, chunks in found.items()}
+
+
+def missing_tensor(parts: list[Part]) -> str | None:
+    """Return the key of a tensor that the parts refer to and do not hold completely, if there is one."""
+    sizes = {
+        tensor: sum(prod(chunk.sizes) for _, chunk in chunks)
+        for tensor, chunks in chunks_by_tensor(parts).items()
+    }
+    for part in parts:
+        for _, node in leaves(skeleton(part)):
+            if isinstance(node, TensorNode) and sizes.get((node.key, node.group), 0) != prod(node.shape):
+                return node.key
+    return None

@@ -1,0 +1,223 @@
+"""``SnapshotKeeper``: holds a node's snapshots in ``procguard-run``, and writes them if trainers cannot.
+
+Trainers connect to a Unix socket in a private directory and receive the descriptors of the slots. From then
+on they write to the slots without involving the keeper. Each message is a small JSON object:
+
+    keeper:   {"protocol": 1, "node": ID}
+    trainer:  {"directory": PATH, "ranks": N}
+    keeper:   N times {}, each with the descriptors of one local rank
+    trainer:  {"stopped": true}   it exits because a stop was requested
+    keeper:   {"restart": true}   the SIGTERM that follows is not a preemption
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+from uuid import uuid4
+
+from procguard.errors import ProcGuardError
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.owners import check_owner
+from procguard.snapshots.slots import SLOTS_MAX, Overwritten, Slot, Snapshot, snapshots_in
+from procguard.system.files import opened
+
+VARIABLE = "PROCGUARD_SNAPSHOTS"
+PROTOCOL = 1
+MESSAGE_BYTES_MAX = 1 << 16
+CONNECT_TIMEOUT_S = 60.0
+GRACE_S = 3.0
+"""How long trainers get to save a newer step, and other nodes to stage their parts."""
+STALL_S = 60.0
+POLL_S = 0.05
+
+_log = logging.getLogger(__name__)
+
+
+class SnapshotKeeper:
+    """The launcher's side. It holds no memory until a trainer with a ``checkpoint_dir`` connects.
+
+    Attributes:
+        environment: the variables by which trainers find the keeper.
+        stop_requested: whether a trainer has announced that it exits on request.
+    """
+
+    def __init__(self) -> None:
+        self.environment = {VARIABLE: ""}
+        self.stop_requested = False
+        self._node = uuid4().hex
+        self._lock = threading.Lock()
+        self._slots: dict[Path, list[Slot]] = {}
+        self._connections: set[socket.socket] = set()
+        self._closing = threading.Event()
+        self._writer: threading.Thread | None = None
+        self._progress_at = 0.0
+        self._stack = ExitStack()
+        try:
+            path = f"{self._stack.enter_context(TemporaryDirectory(prefix='procguard_snapshots_'))}/socket"
+            self._server = self._stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+            with _address(path) as address:
+                self._server.bind(address)
+            self._server.listen(socket.SOMAXCONN)
+        except OSError as error:
+            _log.warning("Snapshots will not outlive the workers: %s", error)
+            return
+        self._stack.callback(self._server.shutdown, socket.SHUT_RDWR)  # wakes accept()
+        self.environment = {VARIABLE: path}
+        threading.Thread(target=self._accept, name="procguard-snapshots", daemon=True).start()
+
+    def workers_stop(self, *, for_good: bool) -> None:
+        """Call before signaling the workers. If they will not restart, begin to write the newest snapshot."""
+        if for_good:
+            self._begin_writing()
+            return
+        for connection in tuple(self._connections):
+            with suppress(OSError):
+                _send(connection, {"restart": True})
+
+    def close(self) -> None:
+        """Write the newest snapshot unless it is on disk, and free the memory."""
+        self._closing.set()
+        self._progress()
+        writer = self._begin_writing()
+        while writer.is_alive() and time.monotonic() - self._progress_at < STALL_S:
+            writer.join(POLL_S)
+        if writer.is_alive():
+            _log.error("Abandoning the last checkpoint: the disk made no progress for %.0f s", STALL_S)
+        else:
+            for slots in self._slots.values():
+                for slot in slots:
+                    slot.close()
+        with suppress(OSError):
+            self._stack.close()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                connection, _ = self._server.accept()
+                threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
+
+    def _serve(self, connection: socket.socket) -> None:
+        with connection, suppress(OSError, ValueError, KeyError, TypeError):
+            _send(connection, {"protocol": PROTOCOL, "node": self._node})
+            request = _receive(connection)[0]
+            with self._lock:
+                slots = self._slots.setdefault(Path(request["directory"]), [])
+                slots += [Slot() for _ in range(request["ranks"] * SLOTS_MAX - len(slots))]
+            self._connections.add(connection)
+            for first in range(0, request["ranks"] * SLOTS_MAX, SLOTS_MAX):
+                _send(connection, {}, [slot.descriptor for slot in slots[first : first + SLOTS_MAX]])
+            while True:
+                if _receive(connection)[0].get("stopped"):
+                    self.stop_requested = True
+        self._connections.discard(connection)
+
+    def _begin_writing(self) -> threading.Thread:
+        if self._writer is None:
+            self._writer = threading.Thread(target=self._write_all, name="procguard-checkpoint", daemon=True)
+            self._writer.start()
+        return self._writer
+
+    def _write_all(self) -> None:
+        """Write once while workers may hang until they are killed, and once more when they are gone."""
+        is_last = self._closing.wait(GRACE_S)
+        while True:
+            for path, slots in tuple(self._slots.items()):
+                try:
+                    self._write(CheckpointDirectory(path), snapshots_in(slots))
+                except Overwritten:
+                    pass  # the workers are still training, and will save a newer step
+                except (OSError, ProcGuardError) as error:
+                    _log.error("Could not write the newest snapshot to %s: %s", path, error)
+            if is_last:
+                return
+            is_last = self._closing.wait()
+
+    def _write(self, directory: CheckpointDirectory, snapshots: list[Snapshot]) -> None:
+        if not snapshots or directory.has_reached(snapshots[0].step):
+            return
+        check_owner(directory.path, snapshots[0].contents.job)
+        # Another node may lack the newest snapshot, but then it has the one before.
+        if not any(each.write(directory, self._progress) for each in snapshots):
+            time.sleep(GRACE_S)
+            is_saved = directory.has_reached(min(each.step for each in snapshots))
+            if not is_saved and not snapshots[0].write_alone(directory, self._progress):
+                _log.warning("Wrote this node's part of step %d to %s", snapshots[0].step, directory.path)
+                return
+        _log.warning("Saved the newest snapshot as %s", directory.place(directory.steps()[0]))
+
+    def _progress(self) -> None:
+        self._progress_at = time.monotonic()
+
+
+class KeeperLink:
+    """A trainer's connection to the keeper of its node. Raises ``OSError`` if there is none."""
+
+    def __init__(self, path: str) -> None:
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        try:
+            self._socket.settimeout(CONNECT_TIMEOUT_S)
+            with _address(path) as address:
+                self._socket.connect(address)
+            greeting = _receive(self._socket)[0]
+            if greeting["protocol"] != PROTOCOL:
+                raise ConnectionError("procguard-run is from another release")
+        except OSError:
+            self._socket.close()
+            raise
+        self.node: str = greeting["node"]
+
+    def slots(self, directory: Path, ranks: int, on_restart: Callable[[], None]) -> list[list[Slot]]:
+        """Return the slots of each rank on this node. ``on_restart`` is later called on another thread."""
+        _send(self._socket, {"directory": str(directory), "ranks": ranks})
+        slots = [[Slot(each) for each in _receive(self._socket)[1]] for _ in range(ranks)]
+        self._socket.settimeout(None)
+        threading.Thread(
+            target=self._listen, args=(on_restart,), name="procguard-keeper", daemon=True
+        ).start()
+        return slots
+
+    def announce_stop(self) -> None:
+        """Tell the launcher not to restart this trainer."""
+        with suppress(OSError):
+            _send(self._socket, {"stopped": True})
+
+    def close(self) -> None:
+        with suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+        self._socket.close()
+
+    def _listen(self, on_restart: Callable[[], None]) -> None:
+        with suppress(OSError):
+            while True:
+                if _receive(self._socket)[0].get("restart"):
+                    on_restart()
+
+
+@contextmanager
+def _address(path: str) -> Iterator[str]:
+    """Yield an alias of a path that fits the 108 bytes of a socket address."""
+    with opened(os.path.dirname(path), os.O_PATH) as directory:
+        yield f"/proc/self/fd/{directory}/{os.path.basename(path)}"
+
+
+def _send(connection: socket.socket, message: Any, descriptors: Sequence[int] = ()) -> None:
+    socket.send_fds(connection, [json.dumps(message).encode()], descriptors)
+
+
+def _receive(connection: socket.socket) -> tuple[Any, list[int]]:
+    content, descriptors, _, _ = socket.recv_fds(connection, MESSAGE_BYTES_MAX, SLOTS_MAX)
+    if not content:
+        raise ConnectionError("the other process closed the connection")
+    for descriptor in descriptors:
+        os.set_inheritable(descriptor, False)
+    return json.loads(content), descriptors

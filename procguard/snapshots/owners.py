@@ -1,0 +1,91 @@
+"""Keeps two running jobs out of one checkpoint directory.
+
+Each replica locks a file of its own that names its job. The kernel releases the lock when the process exits,
+so a crash leaves nothing to clean up. POSIX locks work on NFS, and forked data loaders do not inherit them.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import logging
+import os
+import socket
+from contextlib import suppress
+from pathlib import Path
+from uuid import uuid4
+
+import msgspec
+
+from procguard.errors import UsageError
+from procguard.snapshots.format import Job
+
+OWNERS = ".procguard-owners"
+
+_log = logging.getLogger(__name__)
+
+
+class _Owner(msgspec.Struct):
+    job: Job
+    host: str
+    pid: int
+
+
+_held: dict[Path, _Owner] = {}
+"""This process's files. It must not open them again, because closing any descriptor releases the lock."""
+os.register_at_fork(after_in_child=_held.clear)
+
+
+def check_owner(directory: Path, job: Job) -> list[Path]:
+    """Return the files of owners that have exited. Raises ``UsageError`` if another job is running."""
+    stale = []
+    for path in (directory / OWNERS).glob("*.json"):
+        if (owner := _held.get(path) or _running_owner(path)) is None:
+            stale.append(path)
+        elif not owner.job.is_same(job):
+            raise UsageError(
+                f"checkpoint_dir {str(directory)!r} is in use by {owner.job.name} (process {owner.pid} on "
+                f"{owner.host}); stop that job, or choose another directory"
+            )
+    return stale
+
+
+class Ownership:
+    """Marks a directory as used by a job until ``close``. Raises ``UsageError`` or ``OSError``."""
+
+    def __init__(self, directory: Path, job: Job) -> None:
+        self._path = directory / OWNERS / f"{uuid4().hex}.json"
+        self._path.parent.mkdir(parents=True, exist_ok=True)
+        unlisted = self._path.with_suffix(".new")  # until it is locked, it would look stale
+        self._file = unlisted.open("xb", buffering=0)
+        owner = _held[self._path] = _Owner(job, socket.gethostname(), os.getpid())
+        try:
+            self._file.write(msgspec.json.encode(owner))
+            try:
+                fcntl.lockf(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError as error:
+                _log.warning("Cannot lock %s, so other jobs are not kept out of it: %s", directory, error)
+            unlisted.rename(self._path)
+            for path in check_owner(directory, job):
+                with suppress(OSError):
+                    path.unlink()
+        except BaseException:
+            unlisted.unlink(missing_ok=True)
+            self.close()
+            raise
+
+    def close(self) -> None:
+        if _held.pop(self._path, None):
+            with suppress(OSError):
+                self._path.unlink()
+            self._file.close()
+
+
+def _running_owner(path: Path) -> _Owner | None:
+    with suppress(OSError, msgspec.DecodeError), path.open("rb") as file:
+        try:
+            fcntl.lockf(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError as error:
+            if error.errno in (errno.EACCES, errno.EAGAIN):
+                return msgspec.json.decode(file.read(), type=_Owner)
+    return None

@@ -1,0 +1,127 @@
+"""Decides when a rank takes a snapshot, into which buffer, and when it writes a checkpoint. Pure.
+
+After each step, every rank casts a ``Vote``, and all ranks act on the maximum of each field. A rank votes
+only after its previous copy has ended. The newest snapshot is therefore complete on all ranks before any rank
+reuses the buffer of the one before it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from datetime import timedelta
+from math import inf
+from typing import NamedTuple
+
+OVERHEAD = 0.03
+"""The fraction of training time that snapshots may cost."""
+RETRY_S = 60.0
+COSTS_KEPT = 3
+
+
+class Vote(NamedTuple):
+    """A rank's view after a step."""
+
+    is_early: bool = False
+    """A snapshot now would exceed the overhead."""
+    wants_checkpoint: bool = False
+    is_writing: bool = False
+    copy_failed: bool = False
+    lacks_memory: bool = False
+    stops: bool = False
+
+
+class Plan(NamedTuple):
+    """What all ranks do at a step boundary."""
+
+    release: int | None = None
+    """A buffer to give up."""
+    copy_to: int | None = None
+    writes: bool = False
+    """Write a checkpoint: from ``copy_to``, or without that from the live tensors."""
+
+
+class Schedule:
+    """One rank's schedule.
+
+    Args:
+        buffers: the buffer numbers, beginning with the one to overwrite first.
+        snapshot_every: steps between snapshots; None adapts the interval, and 0 copies only for checkpoints.
+        saved_at: when the newest checkpoint was written, or the job started.
+    """
+
+    def __init__(
+        self,
+        buffers: list[int],
+        snapshot_every: int | None,
+        checkpoint_every: int | timedelta,
+        saved_at: float,
+    ) -> None:
+        self.buffers = buffers
+        self._snapshot_every, self._checkpoint_every = snapshot_every, checkpoint_every
+        self._unallocated = set(buffers)
+        self._pinned: int | None = None
+        """The buffer from which some rank may still be writing."""
+        self._last = Plan()
+        self._costs: deque[float] = deque(maxlen=COSTS_KEPT)
+        self._voted_at = self._copied_at = saved_at
+        self._due_at = saved_at + self._interval_s
+
+    @property
+    def _interval_s(self) -> float:
+        every = self._checkpoint_every
+        return every.total_seconds() if isinstance(every, timedelta) else inf
+
+    def measured(self, cost_s: float) -> None:
+        """Record the training time that the last snapshot cost."""
+        self._costs.append(cost_s)
+
+    def request_checkpoint(self) -> None:
+        """Write a checkpoint as soon as possible."""
+        self._due_at = -inf
+
+    def write_failed(self, now: float) -> None:
+        """Retry before the next interval, if that is long."""
+        self._due_at = min(self._due_at, now + RETRY_S)
+
+    def vote(self, step: int, now: float, *, leads: bool) -> Vote:
+        """Return the fields that depend on time. Only the replica that ``leads`` writes checkpoints."""
+        self._voted_at = now
+        if isinstance(self._checkpoint_every, int) and step % self._checkpoint_every == 0:
+            self.request_checkpoint()
+        if self._snapshot_every is not None:
+            is_early = self._snapshot_every == 0 or step % self._snapshot_every != 0
+        else:
+            cost_s = sum(self._costs) / max(1, len(self._costs))
+            is_early = cost_s > OVERHEAD * (now - self._copied_at)
+        return Vote(is_early, leads and now >= self._due_at)
+
+    def decide(self, agreed: Vote) -> Plan:
+        """Return the plan for the combined votes of all ranks."""
+        last, release = self._last, None
+        if last.copy_to is not None and (agreed.copy_failed or agreed.lacks_memory):
+            self.buffers.remove(last.copy_to)
+            if agreed.lacks_memory:  # the buffers that were never allocated would not fit either
+                release = last.copy_to
+                self.buffers = [each for each in self.buffers if each not in self._unallocated]
+                self._unallocated.clear()
+            else:
+                self.buffers.insert(0, last.copy_to)
+            if last.writes:
+                self._pinned = None
+                self.request_checkpoint()
+        if not agreed.is_writing:
+            self._pinned = None
+        writes = agreed.wants_checkpoint and not agreed.is_writing
+        copy_to = self.free_buffer() if writes or not agreed.is_early or self._unallocated else None
+        if copy_to is not None:
+            self.buffers = [*(each for each in self.buffers if each != copy_to), copy_to]
+            self._unallocated.discard(copy_to)
+            self._copied_at = self._voted_at
+        if writes:
+            self._pinned, self._due_at = copy_to, self._voted_at + self._interval_s
+        self._last = Plan(release, copy_to, writes)
+        return self._last
+
+    def free_buffer(self) -> int | None:
+        """Return the oldest buffer from which no rank is writing."""
+        return next((each for each in self.buffers if each != self._pinned), None)

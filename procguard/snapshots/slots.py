@@ -1,0 +1,177 @@
+"""Snapshot buffers: anonymous files in memory that live as long as any process holds them.
+
+A slot has a header page, the bytes of the chunks, and an index. The header is cleared before a copy and set
+after it, so a trainer that dies in between leaves an empty slot.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from procguard.errors import CheckpointError
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.format import Chunk, Job, Part, missing_tensor
+
+SLOTS_MAX = 3
+DATA_START = 4096
+PIECE_BYTES = 4 << 20
+GROWTH_BYTES = 64 << 20
+RESUMES_MAX = 2
+"""Resumes without a completed step, after which a snapshot is suspected of crashing the trainer."""
+_HEADER = struct.Struct("<QQ16s")
+"""The start and length of the index, and a value that is unique to each copy."""
+_RESUMES = struct.Struct("<Q")
+
+
+class Overwritten(CheckpointError):
+    """The trainer reused a slot while it was being read."""
+
+
+class Index(msgspec.Struct, frozen=True):
+    """A part, and what another process needs to know to write it."""
+
+    part: Part
+    neighbors: tuple[int, ...]
+    """The ranks on this node, among which replicated tensors are divided."""
+    job: Job
+    keep: int
+
+
+class Slot:
+    """One buffer of one rank. Only that rank writes to it."""
+
+    def __init__(self, descriptor: int | None = None) -> None:
+        self.descriptor = os.memfd_create("procguard-snapshot") if descriptor is None else descriptor
+
+    def reserve(self, size: int, spare_bytes: Callable[[], int]) -> None:
+        """Allocate memory now, so that a lack of it raises ``MemoryError`` and not SIGBUS during a copy."""
+        while (present := os.fstat(self.descriptor).st_size) < size:
+            if size - present > (spare := spare_bytes()):  # other processes allocate at the same time
+                raise MemoryError(f"it needs {size >> 20} MiB, and {max(0, spare) >> 20} MiB are spare")
+            try:
+                os.posix_fallocate(self.descriptor, present, min(GROWTH_BYTES, size - present))
+            except OSError as error:
+                raise MemoryError(str(error)) from None
+
+    def clear(self) -> None:
+        """Mark the slot as empty."""
+        os.pwrite(self.descriptor, bytes(_HEADER.size + _RESUMES.size), 0)
+
+    def seal(self, index: Index, start: int) -> None:
+        """Write the index behind the chunks, and mark the slot as complete."""
+        content = msgspec.json.encode(index)
+        if os.pwrite(self.descriptor, content, start) != len(content):
+            raise MemoryError("the index of the snapshot does not fit")
+        os.pwrite(self.descriptor, _HEADER.pack(start, len(content), os.urandom(16)), 0)
+
+    def content(self) -> Held | None:
+        """Return the complete part in this slot, if there is one."""
+        header = self.header()
+        if len(header) < _HEADER.size or not any(header):
+            return None
+        start, length, _ = _HEADER.unpack(header)
+        content = os.pread(self.descriptor, length, start)
+        if self.header() != header:
+            return None
+        return Held(self, header, msgspec.json.decode(content, type=Index))
+
+    def header(self) -> bytes:
+        return os.pread(self.descriptor, _HEADER.size, 0)
+
+    @property
+    def resumes(self) -> int:
+        """How often a trainer has resumed from this slot without completing a step."""
+        content = os.pread(self.descriptor, _RESUMES.size, _HEADER.size)
+        return int.from_bytes(content, "little")
+
+    @resumes.setter
+    def resumes(self, count: int) -> None:
+        os.pwrite(self.descriptor, _RESUMES.pack(count), _HEADER.size)
+
+    def release(self) -> None:
+        """Return the memory. Mappings of the slot must not be used afterward."""
+        os.ftruncate(self.descriptor, 0)
+
+    def close(self) -> None:
+        os.close(self.descriptor)
+
+
+class Held(NamedTuple):
+    """A complete part in a slot."""
+
+    slot: Slot
+    header: bytes
+    contents: Index
+
+    def read(self, chunk: Chunk) -> Iterator[bytes]:
+        """Yield the bytes of a chunk. Raises ``Overwritten``."""
+        for done in range(0, chunk.length, PIECE_BYTES):
+            piece = os.pread(self.slot.descriptor, min(PIECE_BYTES, chunk.length - done), chunk.start + done)
+            if self.slot.header() != self.header:
+                raise Overwritten(f"the snapshot of step {self.contents.part.step} was replaced")
+            yield piece
+
+
+class Snapshot(NamedTuple):
+    """The parts of one snapshot that a node holds, by rank."""
+
+    name: str
+    step: int
+    held: dict[int, Held]
+
+    @property
+    def parts(self) -> list[Part]:
+        return [each.contents.part for each in self.held.values()]
+
+    @property
+    def contents(self) -> Index:
+        return next(iter(self.held.values())).contents
+
+    @property
+    def is_suspect(self) -> bool:
+        return any(each.slot.resumes >= RESUMES_MAX for each in self.held.values())
+
+    def write(self, directory: CheckpointDirectory, on_progress: Callable[[], None] = lambda: None) -> bool:
+        """Stage this node's parts. Returns whether the checkpoint is complete."""
+        done = [
+            directory.write(each.contents.part, partial(_report, each, on_progress), each.contents.keep)
+            for each in self.held.values()
+        ]
+        return any(done)
+
+    def write_alone(
+        self, directory: CheckpointDirectory, on_progress: Callable[[], None] = lambda: None
+    ) -> bool:
+        """Write a checkpoint without the other nodes, which works if no tensor is sharded across nodes."""
+        if not self.contents.part.is_symmetric or missing_tensor(self.parts):
+            return False
+        name, done = f"{self.name}-from-{min(self.held)}", False
+        for each in self.held.values():
+            chunks = tuple(replace(chunk, is_spare=False) for chunk in each.contents.part.chunks)
+            part = replace(each.contents.part, snapshot=name, chunks=chunks)
+            done = directory.write(part, partial(_report, each, on_progress), each.contents.keep, self.held)
+        return done
+
+
+def snapshots_in(slots: Iterable[Slot]) -> list[Snapshot]:
+    """Return the snapshots that all ranks of this node completed, in the order of preference."""
+    found: dict[tuple[str, int], dict[int, Held]] = {}
+    for held in filter(None, (slot.content() for slot in slots)):
+        part = held.contents.part
+        found.setdefault((part.snapshot, part.step), {})[part.rank] = held
+    snapshots = [Snapshot(name, step, held) for (name, step), held in found.items()]
+    complete = [each for each in snapshots if each.held.keys() >= set(each.contents.neighbors)]
+    return sorted(complete, key=lambda each: (each.is_suspect, -each.step))
+
+
+def _report(held: Held, on_progress: Callable[[], None], chunk: Chunk) -> Iterator[bytes]:
+    for piece in held.read(chunk):
+        on_progress()
+        yield piece
