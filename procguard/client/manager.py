@@ -199,7 +199,7 @@ class Manager(Replica):
                 transport,
                 load_state_dict,
                 state_dict,
-                partial(join, options, host),
+                partial(self._join, options, host),
                 state_check=state_check,
             )
         except BaseException:
@@ -210,6 +210,9 @@ class Manager(Replica):
         self._stop_timer = stop_timer(
             options.stop_at, partial(self._request_stop, scope, "the job is approaching its time limit")
         )
+
+    def _join(self, options: ManagerOptions, host: str, observer: FailureObserver) -> Membership:
+        return join(options, host, observer)
 
     def shutdown(self, wait: bool = True, *, finished: bool | None = None) -> None:
         """Leave the job gracefully. The other replicas continue without waiting.

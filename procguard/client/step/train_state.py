@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -58,6 +58,11 @@ class TrainState:
             if not callable(function):
                 raise UsageError(f"{what} of {key!r} is {function!r}; use a function")
         self._parts[key] = StateFns(load, save)
+
+    @property
+    def registered(self) -> Mapping[str, StateFns]:
+        """The parts by key."""
+        return self._parts
 
     def commit(self, quorum_id: int, batches: int) -> None:
         """A step was committed in that quorum, out of so many batches."""
