@@ -50,6 +50,7 @@ from procguard.errors import LighthouseUnreachable, NodeUnfit, SignalException, 
 from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted
 from procguard.process.exits import ExitKind, Stop, StopReason
 from procguard.process.stop_signals import stop_signals
+from procguard.snapshots.keeper import SnapshotKeeper
 from procguard.system.signals import signal_name, signal_number
 from procguard.wire.messages import LeaveReason
 
@@ -243,6 +244,8 @@ class LocalElasticAgent:
             self._hook, self._steps, share, self._hostname, self._inbox.put, self._record
         )
         stack.callback(self._investigator.close)
+        self._snapshots = SnapshotKeeper()
+        stack.callback(self._snapshots.close)  # after the workers have exited
         self._workers = Workers(folder, self._inbox.put, self._on_agent_death)
         stack.callback(self._workers.close)
         self._standby = Standby(self._hook, self._record, self._preloaded) if self._is_warm else None
@@ -456,6 +459,13 @@ class LocalElasticAgent:
         self._step(core.WorkerHangs(rank, f"local rank {rank} {hang.why}", is_stuck=hang.is_stuck))
 
     def _step(self, event: core.Event) -> None:
+        ends_round = (
+            isinstance(event, (core.WorkerExited, core.CalledOff)) and self._core.phase is Phase.RUNNING
+        )
+        if (
+            ends_round and self._snapshots.stop_requested
+        ):  # the workers saved a checkpoint; do not restart them
+            event = core.Signalled(signal_number("SIGTERM", "signal"))
         for effect in self._core.step(event):
             self._perform(effect)
         self._group.state = self._core.state
@@ -509,6 +519,7 @@ class LocalElasticAgent:
         self._stopping, self._say_at = stop, now + WAITING_S
         if now >= self._kill_at:  # a second stop gives no more time
             self._kill_at = now + timeout_s
+        self._snapshots.workers_stop(for_good=stop.for_good)
         self._workers.begin_stop(Stop(reason, stop.because), timeout_s, stopped, signal=stop.signal)
 
     # --- a round's workers ---
@@ -537,6 +548,7 @@ class LocalElasticAgent:
         if any(name in os.environ for name in given):  # the job's own replicas meet elsewhere
             given = {}
         variables = {SIGNALS: self._signal_names, **given, **self._live.worker_environment}
+        variables |= self._snapshots.environment
         try:
             self._start_workers(self._preparation.starts(round_, self._group.workers, files, variables))
             self._console.show(self._group.workers, files)
