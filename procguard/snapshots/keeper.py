@@ -94,8 +94,8 @@ class SnapshotKeeper:
         if writer.is_alive():
             _log.error("Abandoning the last checkpoint: the disk made no progress for %.0f s", STALL_S)
         else:
-            for slots in self._slots.values():
-                for slot in slots:
+            while self._slots:
+                for slot in self._slots.popitem()[1]:
                     slot.close()
         with suppress(OSError):
             self._stack.close()

@@ -17,6 +17,8 @@ except ModuleNotFoundError as error:
         name="torch",
     ) from None
 
+from procguard.adapters.torch.checkpointing.checkpointer import Checkpointer
+from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus
 from procguard.adapters.torch.ddp import DistributedDataParallel
 from procguard.adapters.torch.elastic_loader import ElasticLoader
 from procguard.adapters.torch.elastic_sampler import ElasticSampler
@@ -26,9 +28,12 @@ from procguard.adapters.torch.optimizer import Optimizer
 from procguard.adapters.torch.preparation import prepare
 from procguard.adapters.torch.prepared import PreparedModel
 from procguard.adapters.torch.sampler import DistributedSampler
+from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.client.manager import Manager, WorldSizeMode
 
 __all__ = [
+    "CheckpointStatus",
+    "Checkpointer",
     "DistributedDataParallel",
     "DistributedSampler",
     "ElasticLoader",
@@ -40,6 +45,7 @@ __all__ = [
     "PreparedModel",
     "ProcessGroupGloo",
     "ProcessGroupNCCL",
+    "TrainingManager",
     "WorldSizeMode",
     "prepare",
 ]

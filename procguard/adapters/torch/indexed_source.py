@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+import torch
 from torch.utils.data import BatchSampler, DataLoader, RandomSampler, SequentialSampler
 
 from procguard.adapters.torch.batch_order import Place, ReadAhead
@@ -50,7 +51,9 @@ class IndexedSource:
         self._kept = {place: batch for place, batch in self._kept.items() if place >= wanted}
         self._ahead.aim(wanted, max(1, self.sampler.manager.num_participants()), self._kept)
         if self._batches is None:
-            self._batches = iter(self._loader)
+            # The iterator draws a seed. A job that was not interrupted draws it only before its first step.
+            with torch.random.fork_rng([], enabled=self.sampler.manager.current_step() > 0):
+                self._batches = iter(self._loader)
         while wanted not in self._kept:
             try:
                 batch = next(self._batches)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from datetime import timedelta
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -12,6 +13,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
+from procguard.adapters.torch.checkpointing.manager_state import ManagerState
+from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.ddp import wrapper_of
 from procguard.adapters.torch.elastic_loader import ElasticLoader
 from procguard.adapters.torch.indexed_source import COPIED
@@ -19,8 +22,9 @@ from procguard.adapters.torch.optimizer import Optimizer, Schedule
 from procguard.adapters.torch.parallelism import Parallelism, fsdp_modules, parallelism_of
 from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, foreign_parameter
 from procguard.adapters.torch.trainer_manager import PATIENCE, join_for_trainer, process_group_for
+from procguard.adapters.torch.training_manager import TrainingManager
+from procguard.adapters.torch.worker_signals import surviving_sigterm
 from procguard.client.checkpoint.shards import is_dtensor, local
-from procguard.client.manager import Manager
 from procguard.errors import UsageError
 
 DEFAULTS: dict[str, Any] = {
@@ -45,13 +49,18 @@ def prepare(
     shuffle_buffer: int = 0,
     open_shards: int | None = None,
     skip_bad_batches: bool = False,
+    checkpoint_dir: str | os.PathLike[str] | None = None,
+    checkpoint_every: int | timedelta | None = None,
+    keep_checkpoints: int | None = None,
+    snapshot_every: int | None = None,
+    snapshot_buffers: int | None = None,
     **manager_arguments: Any,
-) -> tuple[Manager, PreparedModel, Optimizer, Any]:
+) -> tuple[TrainingManager, PreparedModel, Optimizer, Any]:
     """Join a fault-tolerant job. Call on every rank, from the main thread.
 
     ::
 
-        manager, model, optimizer, loader = prepare(model, optimizer, loader)
+        manager, model, optimizer, loader = prepare(model, optimizer, loader, checkpoint_dir="checkpoints")
         while loader.epoch < 10:
             for inputs, labels in loader:
                 optimizer.zero_grad()
@@ -60,7 +69,8 @@ def prepare(
         manager.shutdown()
 
     Each replica is a separate ``torch.distributed`` world. Gradients are averaged over all ranks of all
-    replicas, and a replica that joins loads the model, optimizer and scheduler from a peer.
+    replicas, and a replica that joins loads the model, optimizer and scheduler from a peer. A job with
+    one replica needs no lighthouse.
 
     Args:
         model: a plain module, a module in torch's DDP, or a module under ``fully_shard``, tensor parallelism,
@@ -77,6 +87,15 @@ def prepare(
         seed_micro_batches: seed the random number generators for each batch, so that dropout and data
             augmentation do not depend on which rank computes it.
         shuffle_buffer, open_shards, skip_bad_batches: see ``ElasticLoader``.
+        checkpoint_dir: a directory that all ranks share. The job resumes from the newest snapshot or
+            checkpoint, and saves in the background and in ``manager.shutdown()``. SIGTERM and SIGUSR1 then
+            make it save and exit with code 143, unless you pass other ``stop_signals``.
+        checkpoint_every: steps or time between checkpoints on disk. Default: 10 minutes.
+        keep_checkpoints: number of checkpoints to keep. Default: 3.
+        snapshot_every: steps between snapshots in the memory of ``procguard-run``. Default: as often as is
+            possible with 3% of the training time.
+        snapshot_buffers: copies of the state to hold in memory, from 0 to 3. Default: 2, or 3 with
+            ``snapshot_every``.
         manager_arguments: passed to ``Manager``. The defaults are ``min_replica_size=1``,
             ``use_async_quorum=False``, ``check_state_every=1000``, ``on_nonfinite="exclude"`` and a
             ``timeout`` of 10 minutes. Use ``state_dict`` and ``load_state_dict`` for additional state, such
@@ -86,7 +105,9 @@ def prepare(
         The ``Manager``, the wrapped model, the wrapped optimizer, and an ``ElasticLoader`` or None.
 
     Raises:
-        UsageError: the arguments would not train the same model as a single process.
+        UsageError: the arguments would not train the same model as a single process, or
+            ``checkpoint_dir`` belongs to another model or a running job.
+        CheckpointError: all checkpoints in ``checkpoint_dir`` are damaged.
     """
     options: dict[str, Any] = {
         "batches_per_step": batches_per_step,
@@ -108,6 +129,13 @@ def prepare(
     if ranks > 1:
         broadcast_unsharded(model)
     arguments: dict[str, Any] = DEFAULTS | manager_arguments | {"rank": rank, "world_size": ranks}
+    arguments |= {
+        "checkpoint_dir": checkpoint_dir,
+        "checkpoint_every": checkpoint_every,
+        "keep_checkpoints": keep_checkpoints,
+        "snapshot_every": snapshot_every,
+        "snapshot_buffers": snapshot_buffers,
+    }
     group = arguments["pg"] = arguments.get("pg") or process_group_for(device)
     group.confirms_steps = True  # no replica commits while another has gradients left to send
     manager = join_for_trainer(device=device, each_its_own=["model.buffers"], **arguments)
@@ -116,7 +144,14 @@ def prepare(
         manager.register_state_dict_fn("optimizer", optimizer.load_state_dict, optimizer.state_dict)
         elastic = None if loader is None else loader_for(manager, loader, parallelism, **options)
         wrapped = PreparedModel(manager, model, parallelism.local_group, elastic.sampler if elastic else None)
-        return manager, wrapped, PreparedOptimizer(manager, optimizer, scheduler, wrapped), elastic
+        committing = PreparedOptimizer(manager, optimizer, scheduler, wrapped)
+        if manager.has_checkpoints:
+            trained, sampler = (
+                ModelState(model, optimizer, tuple(range(ranks))),
+                elastic.sampler if elastic else None,
+            )
+            manager.start_checkpoints(ManagerState(trained, sampler, {"model": None, "optimizer": None}))
+        return manager, wrapped, committing, elastic
     except BaseException:
         manager.shutdown(wait=False)
         raise
@@ -184,7 +219,11 @@ def broadcast_unsharded(model: nn.Module) -> None:
 
 
 def loader_for(
-    manager: Manager, loader: DataLoader[Any], ranks: Parallelism, seed: int | None = None, **options: Any
+    manager: TrainingManager,
+    loader: DataLoader[Any],
+    ranks: Parallelism,
+    seed: int | None = None,
+    **options: Any,
 ) -> ElasticLoader:
     """Wrap a loader for these ranks. ``options`` are passed to ``ElasticLoader``."""
     sampler: Any = getattr(loader, "sampler", None)
@@ -194,7 +233,7 @@ def loader_for(
         loader = DataLoader(loader.dataset, loader.batch_size, sampler.shuffle, **copied)
     return ElasticLoader(
         manager,
-        loader,
+        surviving_sigterm(loader) if manager.stops_on_sigterm else loader,
         seed=seed or 0,
         group_rank=ranks.data_rank,
         group_world_size=ranks.data_ranks,

@@ -18,6 +18,7 @@ import torch
 
 from procguard.adapters.torch.group import ProcessGroupGloo, ProcessGroupNCCL, TorchProcessGroup
 from procguard.adapters.torch.rank_values import all_gather_values
+from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.client.manager import Manager
 
 PATIENCE = timedelta(minutes=10)
@@ -41,7 +42,7 @@ def join_for_trainer(
     each_its_own: Sequence[str],
     may_differ: Collection[str] = (),
     **arguments: Any,
-) -> Manager:
+) -> TrainingManager:
     """Become a replica that heals before its batch is fetched, as its trainer's counters have to.
 
     Args:
@@ -54,7 +55,7 @@ def join_for_trainer(
         what ``Manager`` raises.
     """
     own: dict[str, Any] = {"timeout": PATIENCE, "use_async_quorum": False}
-    manager = Manager(
+    manager = TrainingManager(
         pg=pg or process_group_for(device),
         load_state_dict=load_state_dict,
         state_dict=state_dict,

@@ -8,13 +8,16 @@ from typing import Any
 import torch
 from torch import nn
 
+from procguard.adapters.torch.checkpointing.manager_state import ManagerState
+from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.ddp import DistributedDataParallel
 from procguard.adapters.torch.elastic_loader import ElasticLoader
 from procguard.adapters.torch.parallelism import Parallelism, fsdp_modules, parallelism_of
 from procguard.adapters.torch.preparation import broadcast_unsharded, join_replica, loader_for
 from procguard.adapters.torch.prepared import PreparedModel
 from procguard.adapters.torch.trainer_manager import join_for_trainer, process_group_for
-from procguard.client.manager import Manager
+from procguard.adapters.torch.training_manager import TrainingManager
+from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.errors import UsageError
 
 
@@ -42,7 +45,7 @@ class TrainerReplica:
         save: Callable[[], Any],
         device: torch.device,
         each_its_own: Sequence[str],
-    ) -> Manager:
+    ) -> TrainingManager:
         """Join the job."""
         arguments: dict[str, Any] = self.arguments | {"rank": self.rank, "world_size": self.ranks}
         group = arguments["pg"] = arguments["pg"] or process_group_for(device)
@@ -64,16 +67,24 @@ class TrainerReplica:
         if self.ranks > 1:
             broadcast_unsharded(model)
 
-    def wrap(self, manager: Manager, model: nn.Module) -> DistributedDataParallel:
+    def wrap(self, manager: TrainingManager, model: nn.Module) -> DistributedDataParallel:
         """Average the gradients of a synchronized model."""
         if self._is_prepared:
             return PreparedModel(manager, model, self.parallelism.local_group, None)
         return DistributedDataParallel(manager, model)
 
-    def loader(self, manager: Manager, loader: Any, seed: int, batches_per_step: int) -> ElasticLoader:
+    def loader(
+        self, manager: TrainingManager, loader: Any, seed: int, batches_per_step: int
+    ) -> ElasticLoader:
         """Divide the data among the replicas and the data-parallel ranks of an inspected model."""
         options = {"seed": seed, "batches_per_step": batches_per_step} | self._loader
         return loader_for(manager, loader, self.parallelism, **options)
+
+    def start_checkpoints(
+        self, manager: TrainingManager, model: ModelState, loader: ElasticLoader, name: str, rest: StateFns
+    ) -> None:
+        """Resume from ``checkpoint_dir``. ``rest`` is the framework's state without ``model``."""
+        manager.start_checkpoints(ManagerState(model, loader.sampler, {DEFAULT_PART: (name, rest)}))
 
     @property
     def _is_prepared(self) -> bool:

@@ -1,0 +1,100 @@
+"""Copies tensors into a slot: some at the step boundary, and the rest during the next step."""
+
+from __future__ import annotations
+
+import logging
+import mmap
+import weakref
+from collections.abc import Callable
+from functools import cache
+from typing import Any
+
+import torch
+
+from procguard.snapshots.format import Chunk
+from procguard.snapshots.slots import Slot
+
+INDEX_BYTES = 64 << 10
+
+_log = logging.getLogger(__name__)
+
+
+class Buffer:
+    """A slot, mapped into this process as one tensor per chunk."""
+
+    def __init__(self, slot: Slot) -> None:
+        self.slot = slot
+        self.chunks: tuple[Chunk, ...] | None = None
+        self.views: dict[str, torch.Tensor] = {}
+        """By key. A chunk that shares the memory of another has no view."""
+        self._unpin: Callable[[], Any] = lambda: None
+
+    def arrange(
+        self, chunks: tuple[Chunk, ...], end: int, spare_bytes: Callable[[], int], pins: bool
+    ) -> None:
+        """Allocate and map the memory for a layout. Raises ``MemoryError``."""
+        self.unmap()
+        self.slot.reserve(end + INDEX_BYTES, spare_bytes)
+        try:
+            memory = mmap.mmap(self.slot.descriptor, end, flags=mmap.MAP_SHARED | mmap.MAP_POPULATE)
+        except OSError as error:
+            raise MemoryError(str(error)) from None
+        whole = torch.frombuffer(memory, dtype=torch.uint8)
+        if pins:
+            self._pin(whole)
+        for chunk in {each.start: each for each in chunks}.values():
+            view = whole[chunk.start : chunk.start + chunk.length].view(getattr(torch, chunk.dtype))
+            self.views[chunk.key] = view.view(chunk.sizes)
+        self.chunks = chunks
+
+    def unmap(self) -> None:
+        self._unpin()
+        self.chunks, self.views = None, {}
+
+    def release(self) -> None:
+        """Return the memory to the system."""
+        self.unmap()
+        self.slot.release()
+
+    def _pin(self, whole: torch.Tensor) -> None:
+        runtime = torch.cuda.cudart()
+        if status := int(runtime.cudaHostRegister(whole.data_ptr(), whole.numel(), 0)):
+            _log.warning("Snapshots are slower, because CUDA could not pin their memory (error %d)", status)
+            return
+        self._unpin = unpin = weakref.finalize(self, lambda: runtime.cudaHostUnregister(whole.data_ptr()))
+        unpin.atexit = False
+
+
+class Copy:
+    """Copies of tensors as they are when this object is created. Any thread can run them."""
+
+    def __init__(self, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
+        self._by_kind: dict[tuple[torch.device, torch.dtype], tuple[list[Any], list[Any]]] = {}
+        for target, source in pairs:
+            targets, sources = self._by_kind.setdefault((source.device, source.dtype), ([], []))
+            targets.append(target)
+            sources.append(source)
+        devices = {device for device, _ in self._by_kind if device.type == "cuda"}
+        self._events = {device: torch.cuda.current_stream(device).record_event() for device in devices}
+
+    @property
+    def uses_cpu(self) -> bool:
+        return not self._events
+
+    def run(self) -> None:
+        """Return when all copies are complete."""
+        with torch.no_grad():
+            for (device, _), (targets, sources) in self._by_kind.items():
+                if device.type != "cuda":
+                    torch._foreach_copy_(targets, sources)  # releases the GIL once, not once per tensor
+                    continue
+                with torch.cuda.stream(stream := _side_stream(device)):
+                    stream.wait_event(self._events[device])
+                    torch._foreach_copy_(targets, sources, non_blocking=True)
+        for device in self._events:
+            _side_stream(device).synchronize()
+
+
+@cache
+def _side_stream(device: torch.device) -> Any:
+    return torch.cuda.Stream(device)

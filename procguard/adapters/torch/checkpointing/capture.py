@@ -1,0 +1,210 @@
+"""Splits a state into its structure and its tensors, and decides which rank holds each tensor."""
+
+from __future__ import annotations
+
+import base64
+import math
+from collections import Counter, OrderedDict
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from procguard.adapters.torch.checkpointing.model_state import ModelState
+from procguard.client.checkpoint.shards import is_dtensor, local
+from procguard.client.checkpoint.stream import DEPTH_MAX
+from procguard.errors import UnsupportedState
+from procguard.snapshots.format import Chunk, KeyPath
+from procguard.snapshots.slots import DATA_START
+
+ALIGNMENT = 64
+EXACT_INTEGER_MAX = 2**53
+
+
+class Form(NamedTuple):
+    """The part of a tensor that a rank has."""
+
+    key: str
+    group: int
+    dtype: torch.dtype
+    offsets: tuple[int, ...]
+    sizes: tuple[int, ...]
+    holders: tuple[int, ...]
+    """The ranks that have the same values."""
+    same_as: str | None
+    """The key under which the same memory appeared before, as tied weights do."""
+
+
+class Source(NamedTuple):
+    """Where the values of a ``Form`` are."""
+
+    tensor: torch.Tensor
+    """The tensor of the state, whose version counts in-place changes."""
+    data: torch.Tensor
+    is_trained: bool
+    """A parameter or its optimizer state, which normally changes only in the optimizer's step."""
+
+
+class _Sharding(NamedTuple):
+    group: int
+    offsets: tuple[int, ...]
+    holders: tuple[int, ...]
+    dimensions: list[int | None]
+
+
+class Capture:
+    """One state, read at a step boundary. Raises ``UnsupportedState``.
+
+    Args:
+        shardings: a cache that is kept between captures.
+
+    Attributes:
+        structure: everything but the contents of arrays, as ``procguard.snapshots.format.decode`` reads it.
+    """
+
+    def __init__(
+        self, state: dict[str, Any], model: ModelState, rank: int, shardings: dict[Any, Any]
+    ) -> None:
+        self._model, self._own, self._shardings = model, (rank,), shardings
+        self.forms: list[Form] = []
+        self.sources: dict[str, Source] = {}
+        self._seen: dict[Any, str] = {}
+        self.structure = self._node(state, ())
+
+    def _node(self, value: Any, path: KeyPath) -> Any:
+        kind = type(value)
+        if isinstance(value, torch.Tensor):
+            return self._tensor(value, path)
+        if len(path) > DEPTH_MAX:
+            raise _unsupported(path[:4], f"it is nested deeper than {DEPTH_MAX} levels, or contains itself")
+        if kind in (dict, OrderedDict, Counter):
+            node = [kind.__name__]
+            for key, each in value.items():
+                if type(key) not in (str, int):
+                    raise _unsupported(path, f"its key {key!r} is neither a str nor an int")
+                node += _scalar(key, path), self._node(each, (*path, key))
+            return node
+        if kind in (list, tuple):
+            return [kind.__name__, *(self._node(each, (*path, index)) for index, each in enumerate(value))]
+        if kind is np.ndarray or isinstance(value, np.generic):
+            return self._numpy(value, path)
+        return _scalar(value, path)
+
+    def _numpy(self, value: Any, path: KeyPath) -> Any:
+        dtype = value.dtype
+        if dtype.kind not in "biufcmMSU":
+            raise _unsupported(path, f"it has the NumPy dtype {dtype}")
+        if isinstance(value, np.generic):
+            plain = value.item() if dtype.kind in "biuf" and dtype != np.longdouble else str(value)
+            return ["numpy_scalar", _scalar(plain, path), dtype.str, value.tobytes().hex()]
+        dense = np.require(value, requirements=["C", "W"])
+        try:
+            tensor = torch.from_numpy(dense)
+        except (TypeError, ValueError):  # PyTorch has no such dtype
+            tensor = torch.from_numpy(dense.reshape(-1).view(np.uint8))
+        return ["ndarray", self._tensor(tensor, path), dtype.str, list(value.shape)]
+
+    def _tensor(self, tensor: torch.Tensor, path: KeyPath) -> Any:
+        key = ".".join(map(str, path))
+        while key in self.sources:  # {"a.b": x, "a": {"b": y}}
+            key += "#"
+        parameter, data, dimensions = self._model.parameter_at(path), tensor, None
+        if is_dtensor(tensor):
+            group, offsets, holders, dimensions = self._sharding(tensor, path)
+            data = local(tensor)
+        else:
+            is_shared = parameter is not None and not is_dtensor(parameter)
+            holders = self._model.shared_by if is_shared else self._own
+            group, offsets = holders[0], (0,) * tensor.dim()
+        is_wrapper = type(data).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+        if data.layout is not torch.strided or data.is_quantized or data.is_meta or is_wrapper:
+            raise _unsupported(path, f"it is not a dense tensor ({type(data).__name__}, {data.layout})")
+        self.sources[key] = Source(tensor, data, parameter is not None)
+        if data.numel():
+            sizes = tuple(data.shape)
+            memory = data.data_ptr(), data.dtype, sizes, data.stride(), data.is_conj(), data.is_neg(), holders
+            first = self._seen.setdefault(memory, key)
+            self.forms.append(
+                Form(key, group, data.dtype, offsets, sizes, holders, None if first == key else first)
+            )
+        return ["tensor", key, group, dtype_name(tensor.dtype), list(tensor.shape), dimensions]
+
+    def _sharding(self, tensor: Any, path: KeyPath) -> _Sharding:
+        mesh, placements = tensor.device_mesh, tuple(tensor.placements)
+        if (key := (mesh, placements, tensor.shape)) not in self._shardings:
+            if any(each.is_partial() for each in placements):
+                raise _unsupported(path, "it is a DTensor with a pending reduction")
+            dimensions = [getattr(each, "dim", None) for each in placements]
+            along = tuple(
+                slice(None) if dimension is None else index
+                for dimension, index in zip(dimensions, mesh.get_coordinate() or (), strict=False)
+            )
+            holders = tuple(sorted(mesh.mesh[along].flatten().tolist()))
+            self._shardings[key] = _Sharding(int(mesh.mesh.min()), offsets_of(tensor), holders, dimensions)
+        sharding: _Sharding = self._shardings[key]
+        return sharding
+
+
+def lay_out(forms: Sequence[Form], rank: int, nodes: Sequence[str]) -> tuple[tuple[Chunk, ...], int]:
+    """Return the chunks that this rank holds, and the end of the last one in a slot.
+
+    Each node holds a replicated tensor once, and one node writes it. All holders reach the same assignment
+    without communicating, because they go through the same tensors in the same order.
+
+    Args:
+        nodes: the node of each rank.
+    """
+    chunks: dict[str, Chunk] = {}
+    held, written = Counter[Any](), Counter[Any]()
+    end = DATA_START
+    for form in sorted(forms, key=lambda each: (each.same_as is not None, each.key)):
+        box = form.key, form.group, dtype_name(form.dtype), form.offsets, form.sizes
+        if form.same_as is not None:
+            if first := chunks.get(form.same_as):
+                chunks[form.key] = Chunk(*box, first.start, first.length, first.is_spare)
+            continue
+        length, holders = math.prod(form.sizes) * form.dtype.itemsize, form.holders
+        _, owner = min((held[holders, each], each) for each in holders if nodes[each] == nodes[rank])
+        _, writer = min((written[holders, nodes[each]], nodes[each]) for each in holders)
+        held[holders, owner] += length
+        written[holders, writer] += length
+        if owner == rank:
+            chunks[form.key] = Chunk(*box, end, length, writer != nodes[rank])
+            end += -(-length // ALIGNMENT) * ALIGNMENT
+    return tuple(chunks.values()), end
+
+
+def offsets_of(tensor: Any) -> tuple[int, ...]:
+    """Return where this rank's shard begins in the whole tensor."""
+    if not is_dtensor(tensor):
+        return (0,) * int(tensor.dim())
+    return tuple(map(int, tensor.__create_chunk_list__()[0].offsets))
+
+
+def dtype_name(dtype: torch.dtype) -> str:
+    return str(dtype).removeprefix("torch.")
+
+
+def _scalar(value: Any, path: KeyPath) -> Any:
+    kind = type(value)
+    if kind is str:
+        if value.isascii():
+            return value
+        return ["str", base64.b64encode(value.encode("utf-8", "surrogatepass")).decode()]
+    if value is None or kind is bool:
+        return value
+    if kind is int:
+        return value if abs(value) <= EXACT_INTEGER_MAX else ["int", hex(value)]
+    if kind is float:
+        return value if math.isfinite(value) else ["float", repr(value)]
+    if kind is bytes:
+        return ["bytes", base64.b64encode(value).decode()]
+    raise _unsupported(path, f"it is a {kind.__module__}.{kind.__qualname__}")
+
+
+def _unsupported(path: KeyPath, problem: str) -> UnsupportedState:
+    return UnsupportedState(
+        f"cannot checkpoint {'.'.join(map(str, path))!r}: {problem}. Use None, bool, int, float, str, bytes, "
+        "lists, tuples, dicts, NumPy arrays, dense tensors and DTensors"
+    )

@@ -1,0 +1,139 @@
+"""What a checkpoint holds of a Manager: everything that heals, under names that are part of the format."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+from typing import Any
+
+from procguard.adapters.torch.batch_schedule import BatchSchedule
+from procguard.adapters.torch.checkpointing.generators import restore_generators
+from procguard.adapters.torch.checkpointing.model_state import ModelState
+from procguard.adapters.torch.checkpointing.reader import Reader
+from procguard.adapters.torch.checkpointing.resume import Resumed
+from procguard.client.checkpoint.state_tree import by_path, is_under, transform
+from procguard.client.step.train_state import DEFAULT_PART, StateFns, TrainState
+
+NAMES = {DEFAULT_PART: "user", "schedule 1": "scheduler", "stream 1": "loader"}
+"""The names of parts in a checkpoint. Other parts keep the key under which they were registered."""
+
+_log = logging.getLogger(__name__)
+
+
+class ManagerState:
+    """The keys ``progress`` and ``state`` of a checkpoint.
+
+    Args:
+        sampler: divides the training data, if ProcGuard does.
+        replaced: by the key of a registered part, None to leave it out because ``model`` covers it, or the
+            name and the functions to use in its place.
+    """
+
+    _state: TrainState
+
+    def __init__(
+        self,
+        model: ModelState,
+        sampler: BatchSchedule | None,
+        replaced: dict[str, tuple[str, StateFns] | None],
+    ) -> None:
+        self.model, self._sampler, self._replaced = model, sampler, replaced
+        self._resumed: Resumed | None = None
+        """Until the first step, because parts may still be registered."""
+        self._unclaimed: set[str] = set()
+
+    def attach(self, state: TrainState, replica: str, may_differ: Collection[str]) -> None:
+        self._state, self._replica, self._may_differ = state, replica, may_differ
+
+    def read(self) -> dict[str, Any]:
+        """Return references to the current values."""
+        parts = {name: functions.save() for name, functions in self._parts().items()}
+        return {"progress": self._state.save_progress() | {"samples": self._samples()}, "state": parts}
+
+    def read_saved(self, reader: Reader) -> dict[str, Any]:
+        """Read the parts that are registered, and verify the others."""
+        saved, parts = reader.skeleton["state"], self._parts()
+        self._unclaimed = saved.keys() - parts.keys()
+        reader.verify({name: saved[name] for name in self._unclaimed})
+        return {
+            "state": {name: self._read_part(reader, name, parts[name]) for name in parts if name in saved}
+        }
+
+    def load(self, resumed: Resumed) -> None:
+        """Apply the result of ``read_saved``."""
+        self._resumed = resumed
+        self.model.load_model(resumed.state)
+        self._load_parts(resumed)  # they may add parameter groups
+        self.model.load_optimizer(resumed.state)
+
+    def _load_parts(self, resumed: Resumed) -> None:
+        values = resumed.state.pop("state")
+        for name, functions in self._parts().items():
+            if name in values:
+                functions.load(values[name])
+            else:
+                _log.warning("The checkpoint has no state %r, which keeps its initial value", name)
+        self._load_progress(resumed.reader.skeleton["progress"])
+
+    def load_registered(self, key: str) -> None:
+        """Load a part that was registered after the resume."""
+        name, parts = self._name(key), self._parts()
+        if self._resumed is not None and name in self._unclaimed:
+            self._unclaimed.remove(name)
+            parts[name].load(self._read_part(self._resumed.reader, name, parts[name]))
+
+    def training_begins(self) -> None:
+        """Restore the generators now, so that what a script draws during its setup does not advance them."""
+        resumed, self._resumed = self._resumed, None
+        if resumed is not None:
+            restore_generators(resumed.state["rng"], resumed.reader.part.step)
+            for name in sorted(self._unclaimed):
+                _log.warning("The state %r of the checkpoint was not registered, and is dropped", name)
+
+    def _name(self, key: str) -> str:
+        if replacement := self._replaced.get(key):
+            return replacement[0]
+        return NAMES.get(key, f"registered {key}" if key in NAMES.values() else key)
+
+    def _parts(self) -> dict[str, StateFns]:
+        parts = {}
+        for key, functions in self._state.registered.items():
+            if key not in self._replaced:
+                parts[self._name(key)] = functions
+            elif replacement := self._replaced[key]:
+                parts[replacement[0]] = replacement[1]
+        return parts
+
+    def _read_part(self, reader: Reader, name: str, functions: StateFns) -> Any:
+        own = functions.save()
+        saved = reader.read(("state", name), own, self.model)
+        if not self._may_differ or reader.part.replica == self._replica:
+            return saved
+        values = by_path({name: own})
+
+        def keep_own(path: str, value: Any) -> Any:
+            return values[path] if path in values and is_under(path, self._may_differ) else value
+
+        return transform({name: saved}, keep_own)[name]
+
+    def _samples(self) -> int | None:
+        """Return the position in the data, in a unit that does not depend on the number of ranks."""
+        if (sampler := self._sampler) is None:
+            return None
+        progress, fixed = self._state.progress, sampler.global_batch
+        return (
+            progress.batches if fixed is None else progress.step * fixed.shares
+        ) * sampler.order.share_size
+
+    def _load_progress(self, saved: dict[str, Any]) -> None:
+        samples, sampler = saved.get("samples"), self._sampler
+        progress = {"batches_committed": saved["step"]} | saved
+        if sampler is not None and samples is not None and sampler.global_batch is None:
+            progress["batches_committed"] = samples // sampler.order.share_size
+        self._state.load_progress(progress)
+        if sampler is not None and samples is not None and samples != self._samples():
+            _log.warning(
+                "The batch size has changed, so the data continues at sample %d instead of %d",
+                self._samples(),
+                samples,
+            )

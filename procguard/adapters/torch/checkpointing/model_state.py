@@ -1,0 +1,132 @@
+"""A model and its optimizer under the names that ``torch.distributed.checkpoint.state_dict`` gives them."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Any
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch.parallelism import ddp_modules
+from procguard.client.checkpoint.shards import is_dtensor
+from procguard.errors import UsageError
+from procguard.snapshots.format import KeyPath, TensorNode
+
+WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module")
+"""The attributes in which ``torch.compile`` and activation checkpointing keep a module."""
+
+
+class ModelState:
+    """The keys ``model`` and ``optimizer`` of a checkpoint, which do not depend on wrappers or sharding.
+
+    Args:
+        shared_by: the ranks that have the same values in the parameters that are not DTensors.
+        weights: has the ``state_dict`` and ``load_state_dict`` to use in place of the model's.
+    """
+
+    def __init__(
+        self, model: nn.Module, optimizer: Any, shared_by: tuple[int, ...], weights: Any = None
+    ) -> None:
+        self.model, self.optimizer, self.shared_by = model, optimizer, shared_by
+        self._weights = weights
+        wrapped = {id(each) for each in ddp_modules(model)}
+        prefixes = [f"{name}.".lstrip(".") for name, each in model.named_modules() if id(each) in wrapped]
+        self._ddp_prefixes = prefixes[::-1]
+        self._names: dict[str, str] = {}
+        self.parameters: dict[str, torch.Tensor] = {}
+        """By name, as of the last ``read``."""
+
+    def read(self) -> dict[str, Any]:
+        """Return references to the current values."""
+        weights = {self._name(key): value for key, value in self._weights_now().items()}
+        named = self.model.named_parameters(remove_duplicate=False)
+        self.parameters = {self._name(key): each for key, each in named}
+        state, names = self.optimizer.state_dict(), self._optimized()
+        by_index = {
+            index: name
+            for group, own in zip(state["param_groups"], names, strict=True)
+            for index, name in zip(group["params"], own, strict=True)
+        }
+        groups = [group | {"params": own} for group, own in zip(state["param_groups"], names, strict=True)]
+        by_name = {by_index.get(index, index): value for index, value in state["state"].items()}
+        kind = type(getattr(self.optimizer, "optimizer", self.optimizer)).__name__  # Accelerate wraps it
+        return {
+            "model": weights,
+            "optimizer": state | {"state": by_name, "param_groups": groups},
+            "optimizer_class": kind,
+        }
+
+    def parameter_at(self, path: KeyPath) -> torch.Tensor | None:
+        """Return the parameter that a path of ``read`` leads to, or whose optimizer state it leads to."""
+        if path[0] == "model":
+            return self.parameters.get(str(path[1]))
+        if path[:2] == ("optimizer", "state"):
+            return self.parameters.get(str(path[2]))
+        return None
+
+    def spans(self, ranks: int) -> bool:
+        """Return whether all ranks train one model together, as opposed to pipeline stages."""
+        meshes = [each.device_mesh.size() for each in self.model.parameters() if is_dtensor(each)]
+        return ranks in (len(self.shared_by), *meshes)
+
+    def difference(self, own: dict[str, Any], saved: dict[str, Any]) -> str | None:
+        """Describe how the skeleton of a saved state differs from the result of ``read``, if it does."""
+        ours, theirs = own["model"], saved["model"]
+        if name := min(ours.keys() ^ theirs.keys(), default=None):
+            return f"only {'this model' if name in ours else 'the checkpoint'} has {name!r}"
+        if own["optimizer_class"] != saved["optimizer_class"]:
+            return f"its optimizer is {saved['optimizer_class']}, not {own['optimizer_class']}"
+        for name, node in theirs.items():
+            shape = list(self.parameters[name].shape) if name in self.parameters else None
+            if isinstance(node, TensorNode) and shape not in (None, node.shape):
+                return f"{name!r} has shape {node.shape} in the checkpoint and {shape} in this model"
+        return None
+
+    def load_model(self, state: dict[str, Any]) -> None:
+        values = self._weights_now()  # carries the module versions that load_state_dict consults
+        for key in values:
+            values[key] = state["model"][self._name(key)]
+        (self._weights or self.model).load_state_dict(values)
+
+    def load_optimizer(self, state: dict[str, Any]) -> None:
+        """Raises ``UsageError`` if the saved optimizer trained other parameters."""
+        saved = state["optimizer"]
+        ours, theirs = self._optimized(), [group["params"] for group in saved["param_groups"]]
+        if list(map(set, ours)) != list(map(set, theirs)):
+            raise UsageError(
+                f"its optimizer has parameter groups of {list(map(len, theirs))} parameters that differ from "
+                f"this optimizer's {list(map(len, ours))}"
+            )
+        indices = {name: index for index, name in enumerate(name for group in ours for name in group)}
+        groups = [
+            group | {"params": [indices[name] for name in own]}
+            for group, own in zip(saved["param_groups"], ours, strict=True)
+        ]
+        by_index = {indices.get(name, name): value for name, value in saved["state"].items()}
+        self.optimizer.load_state_dict(saved | {"state": by_index, "param_groups": groups})
+
+    def _weights_now(self) -> OrderedDict[str, Any]:
+        weights: OrderedDict[str, Any] = (
+            self.model.state_dict(keep_vars=True) if self._weights is None else self._weights.state_dict()
+        )
+        return weights
+
+    def _optimized(self) -> list[list[str]]:
+        names = {id(each): name for name, each in reversed(self.parameters.items())}
+        try:
+            return [[names[id(each)] for each in group["params"]] for group in self.optimizer.param_groups]
+        except KeyError:
+            raise UsageError(
+                "the optimizer has a parameter that is not in the model; put all trained parameters in one "
+                "module, and create the optimizer after fully_shard"
+            ) from None
+
+    def _name(self, key: str) -> str:
+        if key not in self._names:
+            name = key
+            for prefix in self._ddp_prefixes:
+                if name.startswith(f"{prefix}module."):
+                    name = prefix + name.removeprefix(f"{prefix}module.")
+            self._names[key] = ".".join(each for each in name.split(".") if each not in WRAPPERS)
+        return self._names[key]

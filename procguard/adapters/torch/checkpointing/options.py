@@ -1,0 +1,69 @@
+"""The checkpoint arguments that ``prepare``, the frameworks and ``Checkpointer`` share."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass, fields
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+from procguard.errors import UsageError
+from procguard.snapshots.slots import SLOTS_MAX
+
+STOP_SIGNALS = ("SIGTERM", "SIGUSR1")
+
+
+@dataclass(frozen=True)
+class CheckpointOptions:
+    """Validated arguments. Raises ``UsageError``."""
+
+    checkpoint_dir: Path
+    checkpoint_every: int | timedelta = timedelta(minutes=10)
+    keep_checkpoints: int = 3
+    snapshot_every: int | None = None
+    snapshot_buffers: int | None = None
+
+    def __post_init__(self) -> None:
+        every = self.checkpoint_every
+        if not (every > timedelta(0) if isinstance(every, timedelta) else _is_count(every, 1)):
+            raise UsageError(f"checkpoint_every is {every!r}; use a number of steps or a positive timedelta")
+        if not _is_count(self.keep_checkpoints, 1):
+            raise UsageError(f"keep_checkpoints is {self.keep_checkpoints!r}; use an integer of at least 1")
+        if self.snapshot_every is not None and not _is_count(self.snapshot_every, 1):
+            raise UsageError(
+                f"snapshot_every is {self.snapshot_every!r}; use a number of steps, or None to adapt it"
+            )
+        buffers = self.snapshot_buffers
+        if buffers is not None and not (_is_count(buffers, 0) and buffers <= SLOTS_MAX):
+            raise UsageError(
+                f"snapshot_buffers is {buffers!r}; use an integer from 0 to {SLOTS_MAX}, or None"
+            )
+
+    @classmethod
+    def take(cls, arguments: dict[str, Any]) -> CheckpointOptions | None:
+        """Remove the options from ``arguments``. Returns None without a ``checkpoint_dir``."""
+        values = {each.name: arguments.pop(each.name, None) for each in fields(cls)}
+        given = {name: value for name, value in values.items() if value is not None}
+        if (directory := given.pop("checkpoint_dir", None)) is None:
+            if given:
+                raise UsageError(f"{next(iter(given))} requires checkpoint_dir; pass a directory")
+            return None
+        name = os.fspath(directory) if isinstance(directory, (str, os.PathLike)) else None
+        if not isinstance(name, str) or not name or "://" in name or "\0" in name:
+            raise UsageError(f"checkpoint_dir is {directory!r}; use the path of a mounted directory")
+        return cls(Path(name).expanduser().resolve(), **given)
+
+    def buffers(self, has_keeper: bool) -> int:
+        """Return how many snapshots to hold.
+
+        A third buffer keeps two snapshots in rotation while a checkpoint is written, which a fixed interval
+        needs. Without ``procguard-run``, a snapshot only serves the next checkpoint.
+        """
+        default = 2 if self.snapshot_every is None else 3
+        wanted = default if self.snapshot_buffers is None else self.snapshot_buffers
+        return wanted if has_keeper else min(wanted, 1)
+
+
+def _is_count(value: Any, least: int) -> bool:
+    return type(value) is int and value >= least

@@ -1,0 +1,200 @@
+"""Reads a saved state into this rank's layout, whatever the layout of the ranks that saved it."""
+
+from __future__ import annotations
+
+import os
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from math import prod
+from typing import Any
+
+import numpy as np
+import torch
+
+from procguard.adapters.torch.checkpointing.capture import offsets_of
+from procguard.adapters.torch.checkpointing.model_state import ModelState
+from procguard.client.checkpoint.shards import is_dtensor, local
+from procguard.errors import UsageError
+from procguard.snapshots.dcp_files import data_file
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.format import (
+    MAPPINGS,
+    SEQUENCES,
+    Chunk,
+    Damaged,
+    KeyPath,
+    Part,
+    TensorNode,
+    chunks_by_tensor,
+    decode,
+    leaves,
+    skeleton,
+)
+from procguard.snapshots.slots import Snapshot
+from procguard.system.files import opened
+
+PIECE_BYTES = 1 << 20
+"""A piece is still in the CPU's cache when its checksum is computed."""
+
+
+class Reader:
+    """An open snapshot or checkpoint. Reads raise ``Damaged`` or ``OSError``.
+
+    Attributes:
+        part: this rank's part, or one that stands in for it.
+        skeleton: the state of that part, without the contents of its arrays.
+    """
+
+    def __init__(self, parts: list[Part], rank: int, descriptor_of: Callable[[int], int], *, verifies: bool):
+        self.part = next((each for each in parts if each.rank == rank), parts[rank % len(parts)])
+        self.skeleton = skeleton(self.part)
+        self._chunks = chunks_by_tensor(parts)
+        self._descriptor_of, self._verifies = descriptor_of, verifies
+
+    @classmethod
+    def of_snapshot(cls, snapshot: Snapshot, rank: int) -> Reader:
+        return cls(snapshot.parts, rank, lambda holder: snapshot.held[holder].slot.descriptor, verifies=False)
+
+    @classmethod
+    def of_checkpoint(cls, directory: CheckpointDirectory, step: int, rank: int, files: ExitStack) -> Reader:
+        """Open files stay readable if another replica deletes the checkpoint. ``files`` closes them."""
+        descriptors: dict[int, int] = {}
+
+        def descriptor_of(holder: int) -> int:
+            if holder not in descriptors:
+                try:
+                    path = directory.place(step) / data_file(holder)
+                    descriptors[holder] = files.enter_context(opened(path, os.O_RDONLY))
+                except FileNotFoundError as error:
+                    raise Damaged(str(error)) from None
+            return descriptors[holder]
+
+        return cls(directory.read(step)[0], rank, descriptor_of, verifies=True)
+
+    def read(self, path: KeyPath, example: Any, model: ModelState) -> Any:
+        """Return the value at a path of dictionary keys.
+
+        Args:
+            example: the current value, whose DTensors give the layout. The tensors of the model and the
+                optimizer are filled in place.
+        """
+        node = self.part.state
+        for key in path:
+            node = next(value for each, value in _items(node) if each == key)
+        return self._value(node, path, example, model)
+
+    def verify(self, value: Any) -> None:
+        """Check the tensors of a part of the skeleton that will be read later."""
+        for _, node in leaves(value) if self._verifies else ():
+            if isinstance(node, TensorNode):
+                for holder, chunk in self._chunks.get((node.key, node.group), ()):
+                    self._whole(holder, chunk)
+
+    def _value(self, node: Any, path: KeyPath, example: Any, model: ModelState) -> Any:
+        if not isinstance(node, list):
+            return node
+        tag = node[0]
+        if tag in MAPPINGS or tag in SEQUENCES:
+            examples = dict(enumerate(example)) if isinstance(example, (list, tuple)) else example
+            examples = examples if isinstance(examples, dict) else {}
+            items = {
+                key: self._value(each, (*path, key), examples.get(key), model) for key, each in _items(node)
+            }
+            return MAPPINGS[tag](items) if tag in MAPPINGS else SEQUENCES[tag](items.values())
+        if tag == "tensor":
+            saved = TensorNode(*node[1:])
+            return self._fill(saved, _target(saved, example, model.parameter_at(path)))
+        if tag == "ndarray":
+            raw = bytes_of(self._value(node[1], path, None, model))
+            return np.frombuffer(raw, node[2]).reshape(node[3])
+        if tag == "numpy_scalar":
+            dtype = np.dtype(node[2])
+            return np.frombuffer(bytes.fromhex(node[3]), dtype)[0] if dtype.itemsize else dtype.type()
+        return decode(node, None)
+
+    def _fill(self, node: TensorNode, target: torch.Tensor) -> torch.Tensor:
+        data, offsets = local(target).detach(), offsets_of(target)
+        missing = data.numel()
+        for holder, chunk in self._chunks.get((node.key, node.group), ()):
+            spans = [
+                (max(ours, theirs), min(ours + our_size, theirs + their_size))
+                for ours, our_size, theirs, their_size in zip(
+                    offsets, data.shape, chunk.offsets, chunk.sizes, strict=True
+                )
+            ]
+            if any(first >= end for first, end in spans):
+                continue
+            box = _box(data, spans, offsets)
+            is_dense = box.is_cpu and box.is_contiguous() and not (box.is_conj() or box.is_neg())
+            if is_dense and tuple(box.shape) == chunk.sizes and box.dtype == _dtype(chunk.dtype):
+                self._read_into(holder, chunk, bytes_of(box))
+            else:
+                box.copy_(_box(self._whole(holder, chunk), spans, chunk.offsets))
+            missing -= prod(box.shape)
+        if missing:
+            raise Damaged(f"{missing} elements of {node.key!r} are missing")
+        return target
+
+    def _whole(self, holder: int, chunk: Chunk) -> torch.Tensor:
+        tensor = torch.empty(chunk.sizes, dtype=_dtype(chunk.dtype), device="cpu")
+        self._read_into(holder, chunk, bytes_of(tensor))
+        return tensor
+
+    def _read_into(self, holder: int, chunk: Chunk, view: memoryview) -> None:
+        descriptor, done, crc32 = self._descriptor_of(holder), 0, 0
+        while done < len(view):
+            count = os.preadv(descriptor, [view[done : done + PIECE_BYTES]], chunk.start + done)
+            if not count:
+                raise Damaged(f"{data_file(holder)} is truncated")
+            if self._verifies:
+                crc32 = zlib.crc32(view[done : done + count], crc32)
+            done += count
+        if self._verifies and crc32 != chunk.crc32:
+            raise Damaged(f"{chunk.key!r} in {data_file(holder)} does not match its checksum")
+
+
+def _items(node: list[Any]) -> Iterator[tuple[Any, Any]]:
+    if node[0] in SEQUENCES:
+        return enumerate(node[1:])
+    return zip((decode(key, None) for key in node[1::2]), node[2::2], strict=True)
+
+
+def _target(node: TensorNode, example: Any, parameter: Any) -> torch.Tensor:
+    """Return the tensor to fill. Optimizer state may not exist yet, and then follows its parameter."""
+    dtype = _dtype(node.dtype)
+    fits = isinstance(example, torch.Tensor) and list(example.shape) == node.shape
+    if fits and parameter is not None:
+        return example.detach()
+    like = example if fits else parameter
+    if like is not None and node.shape and list(like.shape) == node.shape:
+        if is_dtensor(like) or parameter is not None:  # also keeps the strides, which fused optimizers need
+            return torch.empty_like(like, dtype=dtype, requires_grad=False)
+    elif is_dtensor(like) and node.sharding is not None:
+        from torch.distributed.tensor import Replicate, Shard, empty  # loaded, since a DTensor exists
+
+        mesh = like.device_mesh
+        sharding = node.sharding if len(node.sharding) == mesh.ndim else [None] * mesh.ndim
+        placements = [Replicate() if dimension is None else Shard(dimension) for dimension in sharding]
+        return empty(node.shape, dtype=dtype, device_mesh=mesh, placements=placements)
+    return torch.empty(node.shape, dtype=dtype, device="cpu")
+
+
+def _box(tensor: torch.Tensor, spans: list[tuple[int, int]], offsets: tuple[int, ...]) -> torch.Tensor:
+    for dimension, ((first, end), offset) in enumerate(zip(spans, offsets, strict=True)):
+        if end - first != tensor.shape[dimension]:
+            tensor = tensor.narrow(dimension, first - offset, end - first)
+    return tensor
+
+
+def _dtype(name: str) -> torch.dtype:
+    dtype = vars(torch).get(name)
+    if not isinstance(dtype, torch.dtype):
+        raise UsageError(f"it has tensors of dtype {name!r}, which this version of PyTorch lacks")
+    return dtype
+
+
+def bytes_of(tensor: torch.Tensor) -> memoryview:
+    """Return the memory of a contiguous tensor on the CPU."""
+    flat = tensor.as_strided((tensor.numel(),), (1,))
+    return memoryview(flat.view(torch.uint8).numpy())

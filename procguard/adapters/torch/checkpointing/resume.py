@@ -1,0 +1,145 @@
+"""Chooses the newest state that all ranks can read, and falls back if it is damaged."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Any, NamedTuple
+
+from procguard.adapters.torch.checkpointing.reader import Reader
+from procguard.adapters.torch.rank_group import RankGroup
+from procguard.errors import CheckpointError, UsageError
+from procguard.snapshots.directory import CheckpointDirectory
+from procguard.snapshots.format import Damaged
+from procguard.snapshots.slots import RESUMES_MAX, Slot, Snapshot, snapshots_in
+
+_log = logging.getLogger(__name__)
+
+
+class Candidate(NamedTuple):
+    """A state to resume from. The greatest is tried first."""
+
+    is_trusted: bool
+    step: int
+    snapshot: str
+    """The name of a snapshot in memory, or empty for a checkpoint."""
+
+
+class Resumed(NamedTuple):
+    """What was read."""
+
+    reader: Reader
+    state: dict[str, Any]
+    slot: Slot | None
+    """This rank's slot, if the state came from memory."""
+    damaged: list[int]
+    """The steps of newer checkpoints that could not be read."""
+
+
+class Resumption:
+    """All ranks make the same calls, and raise the same errors.
+
+    Args:
+        slots: those of all ranks on this node.
+    """
+
+    def __init__(self, directory: CheckpointDirectory, ranks: RankGroup, slots: list[Slot]) -> None:
+        self._directory, self._ranks = directory, ranks
+        self._snapshots = {each.name: each for each in snapshots_in(slots)}
+
+    def run(self, read: Callable[[Reader], dict[str, Any]], files: ExitStack) -> Resumed | None:
+        """Call ``read`` with one candidate after the other. Returns None if there is none.
+
+        Raises:
+            CheckpointError: all checkpoints are damaged, or the file system failed.
+            UsageError: from ``read``, or the format is unknown.
+        """
+        damaged: list[int] = []
+        problems: list[str | None] = []
+        while candidates := [
+            each for each in self._candidates() if each.snapshot or each.step not in damaged
+        ]:
+            chosen, snapshot = max(candidates), None
+            where = f"the checkpoint {self._directory.place(chosen.step)}"
+            if chosen.snapshot:
+                snapshot = self._snapshots[chosen.snapshot]
+                where = f"the snapshot of step {chosen.step} in memory"
+            outcome = self._ranks.together(partial(self._attempt, chosen.step, snapshot, read, files))
+            problems = self._ranks.gather(outcome if isinstance(outcome, str) else None)
+            if not isinstance(outcome, str) and not any(problems):
+                if (newest := max(each.step for each in candidates)) > chosen.step:
+                    self._warn(
+                        f"Skipping the snapshot of step {newest}: the last {RESUMES_MAX} restarts from it "
+                        "failed before they completed a step"
+                    )
+                self._warn(f"Resuming from {where}")
+                return Resumed(*outcome, snapshot.held[self._ranks.rank].slot if snapshot else None, damaged)
+            self._warn(f"Skipping {where}, which is damaged: {next(filter(None, problems))}")
+            if snapshot is None:
+                damaged.append(chosen.step)
+            else:
+                del self._snapshots[chosen.snapshot]
+        if problems:  # the model may hold a part of what was read
+            raise CheckpointError(
+                f"all checkpoints in {self._directory.path} are damaged ({next(filter(None, problems))}); "
+                "restore one from a backup, or move them away to train from the start"
+            )
+        return None
+
+    def _attempt(
+        self, step: int, snapshot: Snapshot | None, read: Callable[[Reader], dict[str, Any]], files: ExitStack
+    ) -> tuple[Reader, dict[str, Any]] | str:
+        """Return what was read, or a description of the damage."""
+        rank = self._ranks.rank
+        try:
+            if snapshot is None:
+                reader = Reader.of_checkpoint(self._directory, step, rank, files)
+            else:
+                reader = Reader.of_snapshot(snapshot, rank)
+            return reader, read(reader)
+        except Damaged as error:
+            return str(error)
+        except OSError as error:  # may be transient, so it is no reason to lose steps
+            raise CheckpointError(f"cannot read {self._directory.place(step)}: {error}") from error
+
+    def _candidates(self) -> list[Candidate]:
+        rank, size = self._ranks.rank, self._ranks.size
+        own = [
+            (not each.is_suspect, each.step, each.name)
+            for each in self._snapshots.values()
+            if rank in each.held and each.contents.part.ranks == size
+        ]
+        offers = self._ranks.gather(own)
+        names = set.intersection(*({name for _, _, name in each} for each in offers))
+        in_memory = [
+            min(Candidate(*offer) for each in offers for offer in each if offer[2] == name) for name in names
+        ]
+        if not in_memory and any(self._ranks.gather(bool(self._snapshots))):
+            self._spill()
+        steps = self._ranks.together(partial(self._on_disk, self._directory.steps if rank == 0 else list))
+        return in_memory + [Candidate(True, step, "") for step in self._ranks.gather(steps)[0]]
+
+    def _spill(self) -> None:
+        """Write snapshots that the ranks cannot use in place, because nodes were lost or renumbered."""
+        snapshots, self._snapshots = list(self._snapshots.values()), {}
+        nodes = self._ranks.gather(snapshots and [snapshots[0].name, min(snapshots[0].held)])
+        if not snapshots or nodes.index(nodes[self._ranks.rank]) != self._ranks.rank:
+            snapshots = []  # one rank writes for each node
+        for write in (Snapshot.write, Snapshot.write_alone):
+            try:
+                any(write(each, self._directory) for each in snapshots)
+            except OSError as error:
+                _log.warning("Could not write a snapshot to %s: %s", self._directory.path, error)
+            self._ranks.gather(None)
+
+    def _on_disk(self, steps: Callable[[], list[int]]) -> list[int]:
+        try:
+            return steps()
+        except OSError as error:
+            raise UsageError(f"cannot use checkpoint_dir {str(self._directory.path)!r}: {error}") from None
+
+    def _warn(self, text: str) -> None:
+        if self._ranks.rank == 0:
+            _log.warning("%s", text)

@@ -1,0 +1,565 @@
+"""``Snapshotter``: one rank's snapshots and checkpoints, from the resume to the final write.
+
+Every rank of a replica makes these calls in each step that commits::
+
+    forward, backward     the previous snapshot is copied meanwhile
+    wait()                before anything changes the weights
+    vote()                starts a small collective
+    the update
+    step_ended()          acts on the votes
+"""
+
+from __future__ import annotations
+
+import errno
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from contextlib import ExitStack, suppress
+from functools import partial
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+import torch
+
+from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
+from procguard.adapters.torch.checkpointing.capture import Capture, Form, Source, lay_out
+from procguard.adapters.torch.checkpointing.generators import generator_state
+from procguard.adapters.torch.checkpointing.model_state import ModelState
+from procguard.adapters.torch.checkpointing.options import CheckpointOptions
+from procguard.adapters.torch.checkpointing.reader import Reader, bytes_of
+from procguard.adapters.torch.checkpointing.resume import Resumed, Resumption
+from procguard.adapters.torch.checkpointing.writing import Write
+from procguard.adapters.torch.rank_group import RankGroup
+from procguard.client.checkpoint.device import QueuedWork
+from procguard.errors import CheckpointError, UsageError
+from procguard.exit_codes import SIGNAL_BASE
+from procguard.snapshots import keeper
+from procguard.snapshots.directory import CheckpointDirectory, ReadChunk
+from procguard.snapshots.format import Chunk, Damaged, Job, Part
+from procguard.snapshots.memory import spare_bytes
+from procguard.snapshots.owners import Ownership, check_owner
+from procguard.snapshots.schedule import Schedule, Vote
+from procguard.snapshots.slots import PIECE_BYTES, Index, Slot
+from procguard.system.threads import JobThread
+
+STOPPED = SIGNAL_BASE + 15
+"""The exit code after a requested stop, whichever signal requested it."""
+STALL_S = 30.0
+FINAL_STALL_S = 600.0
+OTHER_WRITER_S = 2.0
+"""How long a replica waits for the one ahead of it to begin or continue the final checkpoint."""
+
+_log = logging.getLogger(__name__)
+
+
+class CheckpointStatus(NamedTuple):
+    """What this rank knows about its saved state. A step and its age are None if there is none."""
+
+    snapshot_step: int | None
+    """The step of the newest snapshot that would outlive this process."""
+    snapshot_age_s: float | None
+    checkpoint_step: int | None
+    """The step of the newest checkpoint that this replica has found or written."""
+    checkpoint_age_s: float | None
+    buffers: int
+    """The number of snapshot buffers in use, which is less than requested if memory is short."""
+    error: str | None
+    """Why the last write failed or is stalled, until a later one succeeds."""
+
+
+class _Taken(NamedTuple):
+    """A snapshot that was begun."""
+
+    step: int
+    buffer: Buffer
+    copied: Future[None]
+    at: float
+
+    def is_sealed(self) -> bool:
+        """Wait for the copy, and return whether the snapshot is valid."""
+        try:
+            self.copied.result()
+        except CheckpointError:
+            return False
+        return True
+
+
+class Snapshotter:
+    """All ranks must create it.
+
+    Args:
+        read: returns the state other than the model, the optimizer and the random number generators.
+        job: None if this replica is the whole job.
+        exits_on_restart: SIGTERM requests a stop, so this process must exit by itself before a restart.
+
+    Attributes:
+        files: holds the files of the resumed checkpoint open.
+    """
+
+    def __init__(
+        self,
+        options: CheckpointOptions,
+        ranks: RankGroup,
+        model: ModelState,
+        read: Callable[[], dict[str, Any]],
+        *,
+        replica: str = "0",
+        job: Job | None = None,
+        exits_on_restart: bool = False,
+    ) -> None:
+        self._options, self._ranks, self._model = options, ranks, model
+        self._read, self._replica, self._exits_on_restart = read, replica, exits_on_restart
+        self.directory = CheckpointDirectory(options.checkpoint_dir)
+        self.files, self._resources = ExitStack(), ExitStack()
+        self._connect(job)
+        self._copier = JobThread("procguard-snapshot")
+        self._resources.callback(self._copier.close, STALL_S)
+        self._is_symmetric = all(ranks.gather(model.spans(ranks.size)))
+        self._shardings: dict[Any, Any] = {}
+        self._layout: tuple[list[Form], tuple[Chunk, ...], int] | None = None
+        self._volatile: set[str] = set()
+        """Trained tensors that were seen to change outside the optimizer's step."""
+        self._versions: list[tuple[str, torch.Tensor, int]] = []
+        self._taken: _Taken | None = None
+        self._newest: _Taken | None = None
+        self._resumed_slot: Slot | None = None
+        self._write: Write | None = None
+        self._is_write_direct = False
+        self._votes: Callable[[], list[int]] | None = None
+        self._own_vote = Vote()
+        self._updates = 0
+        self._cost_s: float | None = None
+        self._checkpoint: tuple[int, float] | None = None
+        self._error: str | None = None
+
+    def _connect(self, job: Job | None) -> None:
+        link, ranks = None, self._ranks
+        if path := os.environ.get(keeper.VARIABLE):
+            try:
+                link = keeper.KeeperLink(path)
+                self._resources.callback(link.close)
+            except OSError as error:
+                _log.warning("Snapshots will not outlive this process: %s", error)
+        nodes, sessions, paths = zip(
+            *ranks.gather([link and link.node, uuid4().hex[:16], self.directory.path.name]), strict=True
+        )
+        if len(set(paths)) > 1:
+            self._resources.close()
+            raise UsageError(
+                f"checkpoint_dir differs between ranks ({sorted(set(paths))}); use one directory"
+            )
+        self._session = sessions[0]
+        self._job = job or Job("a job with one replica", (nodes[0] or self._session,))
+        self._link = link if all(nodes) else None
+        self._nodes = nodes if self._link else ("",) * ranks.size  # a copy is then only a source for the disk
+        self._neighbors = tuple(i for i, node in enumerate(self._nodes) if node == self._nodes[ranks.rank])
+        if self._link is None:
+            self._slots, own = [], [Slot()]
+        else:
+            by_rank = self._link.slots(self.directory.path, len(self._neighbors), self._on_restart)
+            self._slots = [slot for slots in by_rank for slot in slots]
+            own = by_rank[self._neighbors.index(ranks.rank)]
+        for slot in self._slots or own:
+            self._resources.callback(slot.close)
+        self._buffers = [Buffer(slot) for slot in own]
+
+    def _on_restart(self) -> None:
+        if self._exits_on_restart:
+            os._exit(STOPPED)
+
+    # --- the start ----------------------------------------------------------------------------------
+
+    def resume(self, read: Callable[[Reader], dict[str, Any]], load: Callable[[Resumed], None]) -> None:
+        """Load the newest intact state, if there is one, and claim the directory.
+
+        Args:
+            read: reads what the constructor's ``read`` returned.
+            load: applies the state, including the model and the optimizer.
+
+        Raises:
+            UsageError: the directory belongs to another model or job. It was not changed.
+            CheckpointError: no checkpoint is intact.
+        """
+        ranks = self._ranks
+        ranks.together(partial(self._on_rank_0, partial(check_owner, self.directory.path, self._job)))
+        resumption = Resumption(self.directory, ranks, self._slots)
+        resumed = resumption.run(partial(self._read_state, read), self.files)
+        if resumed is not None:
+            if (slot := resumed.slot) is not None:
+                slot.resumes += 1
+                self._resumed_slot = slot
+            ranks.together(partial(self._load, load, resumed))
+        ranks.together(partial(self._on_rank_0, partial(self._claim, resumed)))
+        self._checkpoint = (found := ranks.gather(self._checkpoint)[0]) and tuple(found)
+        self._plan_buffers(resumed)
+
+    def _read_state(self, read: Callable[[Reader], dict[str, Any]], reader: Reader) -> dict[str, Any]:
+        own, part = self._model.read(), reader.part
+        if part.ranks != self._ranks.size and not part.is_symmetric:
+            raise self._foreign(f"it was saved by {part.ranks} ranks with different stages of a model")
+        if difference := self._model.difference(own, reader.skeleton):
+            raise self._foreign(difference)
+        state = {key: reader.read((key,), own.get(key), self._model) for key in (*own, "rng")}
+        if (part.replica, part.rank) != (self._replica, self._ranks.rank):
+            state["rng"] = None
+        return state | read(reader)
+
+    def _load(self, load: Callable[[Resumed], None], resumed: Resumed) -> None:
+        try:
+            load(resumed)
+        except UsageError as error:
+            raise self._foreign(str(error)) from None
+
+    def _foreign(self, why: str) -> UsageError:
+        return UsageError(
+            f"checkpoint_dir {str(self.directory.path)!r} holds the checkpoints of a different model or "
+            f"setup: {why}. Choose another directory, or restore the previous setup"
+        )
+
+    def _on_rank_0(self, function: Callable[[], object]) -> None:
+        try:
+            if self._ranks.rank == 0:
+                function()
+        except OSError as error:
+            raise UsageError(f"cannot use checkpoint_dir {str(self.directory.path)!r}: {error}") from None
+
+    def _claim(self, resumed: Resumed | None) -> None:
+        try:
+            self._resources.callback(Ownership(self.directory.path, self._job).close)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            self._report(f"cannot claim the directory: {error}")
+        for step in resumed.damaged if resumed else ():
+            self.directory.set_aside(step)
+        for step in self.directory.steps()[:1]:
+            with suppress(Damaged):
+                self._checkpoint = step, self.directory.read(step)[1]
+
+    def _plan_buffers(self, resumed: Resumed | None) -> None:
+        """Overwrite the resumed snapshot last, and release the buffers that are not wanted."""
+        order = sorted(range(len(self._buffers)), key=lambda i: self._buffers[i].slot is self._resumed_slot)
+        unused = len(order) - self._options.buffers(self._link is not None)
+        for index in order[:unused]:
+            self._buffers[index].release()
+        if resumed is not None and resumed.slot is not None and unused < len(order):
+            copied: Future[None] = Future()
+            copied.set_result(None)
+            self._newest = _Taken(resumed.reader.part.step, self._buffers[order[-1]], copied, time.time())
+        age_s = max(0.0, time.time() - self._checkpoint[1]) if self._checkpoint else 0.0
+        every = self._options.snapshot_every if self._link else 0
+        self._schedule = Schedule(
+            order[unused:], every, self._options.checkpoint_every, time.monotonic() - age_s
+        )
+
+    # --- each step ----------------------------------------------------------------------------------
+
+    def wait(self) -> None:
+        """Return when the tensors of the state may change."""
+        taken, self._taken = self._taken, None
+        if taken is not None:
+            began = time.perf_counter()
+            if taken.is_sealed():
+                self._newest = taken
+            else:
+                self._own_vote = self._own_vote._replace(copy_failed=True)
+            if self._cost_s is not None:
+                self._schedule.measured(self._cost_s + time.perf_counter() - began)
+        if self._write is not None and self._is_write_direct:
+            self._write.wait(STALL_S)
+            self._is_write_direct = False
+        self._volatile.update(_changed(self._versions))
+        self._versions = []
+
+    def request_checkpoint(self) -> None:
+        """Write a checkpoint after the next step."""
+        self._schedule.request_checkpoint()
+
+    def vote(self, step: int, *, leads: bool = True, stops: bool = False) -> None:
+        """Begin to agree on what follows this step. Only a replica that ``leads`` writes checkpoints."""
+        self.wait()
+        self._updates += 1
+        if self._resumed_slot is not None:
+            self._resumed_slot.resumes, self._resumed_slot = 0, None
+        own, self._own_vote = self._own_vote, Vote()
+        timing = self._schedule.vote(step, time.monotonic(), leads=leads)
+        vote = own._replace(
+            is_early=timing.is_early,
+            wants_checkpoint=timing.wants_checkpoint,
+            is_writing=self._is_writing(),
+            stops=stops,
+        )
+        self._votes = self._ranks.begin_max(vote)
+
+    def step_ended(self, step: int) -> bool:
+        """Take a snapshot and begin a checkpoint, if they are due. Returns whether a rank voted to stop."""
+        votes, self._votes = self._votes, None
+        if votes is None:
+            return False
+        agreed = Vote(*map(bool, votes()))
+        plan = self._schedule.decide(agreed)
+        if plan.release is not None:
+            self._release_unused()
+        buffer = None if plan.copy_to is None else self._buffers[plan.copy_to]
+        if buffer is not None and not self._take(step, buffer):
+            self._own_vote = Vote(lacks_memory=True)
+        elif plan.writes:
+            self._begin_write(step, self._taken, self._write_periodic)
+        return agreed.stops
+
+    def _release_unused(self) -> None:
+        kept = [self._buffers[index] for index in self._schedule.buffers]
+        for buffer in self._buffers:
+            if buffer not in kept:
+                buffer.release()
+        if self._newest is not None and self._newest.buffer not in kept:
+            self._newest = None
+        if self._ranks.rank == 0:
+            effect = "so a failure during a copy loses it" if kept else "so each checkpoint pauses training"
+            _log.warning(
+                "Memory is short: keeping %d snapshots in memory, %s",
+                len(kept),
+                effect if len(kept) <= 1 else "which is fewer than requested",
+            )
+
+    def _capture(self, step: int) -> tuple[Part, dict[str, Source], int]:
+        rank = self._ranks.rank
+        state = self._model.read() | self._read() | {"rng": generator_state()}
+        capture = Capture(state, self._model, rank, self._shardings)
+        if self._layout is None or self._layout[0] != capture.forms:
+            self._layout = capture.forms, *lay_out(capture.forms, rank, self._nodes)
+        _, chunks, end = self._layout
+        name, size = f"{self._session}-{self._updates}", self._ranks.size
+        part = Part(name, step, rank, size, self._replica, self._is_symmetric, capture.structure, chunks)
+        return part, capture.sources, end
+
+    def _is_stable(self, key: str, source: Source) -> bool:
+        return source.is_trained and key not in self._volatile
+
+    def _take(self, step: int, buffer: Buffer, *, blocks: bool = False) -> bool:
+        """Begin a snapshot. Returns False if the buffer does not fit in memory."""
+        began = time.perf_counter()
+        part, sources, end = self._capture(step)
+        if self._newest is not None and self._newest.buffer is buffer:
+            self._newest = None
+        buffer.slot.clear()
+        is_new = not buffer.views
+        if buffer.chunks is not part.chunks:
+            pins = any(source.data.is_cuda for source in sources.values())
+            try:
+                buffer.arrange(part.chunks, end, partial(spare_bytes, len(self._neighbors)), pins)
+            except MemoryError as error:
+                _log.warning(
+                    "A snapshot buffer of rank %d does not fit in memory: %s", self._ranks.rank, error
+                )
+                buffer.release()
+                return False
+        stable = {key for key in buffer.views if self._is_stable(key, sources[key])}
+        self._versions = [(key, sources[key].tensor, sources[key].tensor._version) for key in stable]
+        # The first step shows which tensors the forward pass changes, so nothing overlaps with it.
+        later = set() if blocks or is_new else stable
+        Copy([(view, sources[key].data) for key, view in buffer.views.items() if key not in later]).run()
+        copy = Copy([(view, sources[key].data) for key, view in buffer.views.items() if key in later])
+        index = Index(part, self._neighbors, self._job, self._options.keep_checkpoints)
+        self._cost_s = None if is_new else time.perf_counter() - began
+        finish = partial(self._seal, copy, self._versions if later else [], buffer.slot, index, end)
+        self._taken = _Taken(step, buffer, self._copier.submit(finish), time.time())
+        return True
+
+    def _seal(
+        self, copy: Copy, versions: list[tuple[str, torch.Tensor, int]], slot: Slot, index: Index, end: int
+    ) -> None:
+        """Finish a snapshot on the copy thread."""
+        began = time.thread_time()
+        copy.run()
+        if changed := _changed(versions):
+            raise CheckpointError(f"{changed[0]!r} changed while it was copied")
+        try:
+            slot.seal(index, end)
+        except (OSError, MemoryError) as error:
+            _log.warning("Discarding the snapshot of step %d: %s", index.part.step, error)
+            raise CheckpointError(str(error)) from None
+        if self._cost_s is not None and copy.uses_cpu:  # the model computes on the same cores
+            self._cost_s += time.thread_time() - began
+
+    # --- the disk -----------------------------------------------------------------------------------
+
+    def _begin_write(
+        self, step: int, taken: _Taken | None, work: Callable[[Write, Part, ReadChunk], None]
+    ) -> Write:
+        """Write a snapshot or, without one, the live tensors."""
+
+        def from_snapshot(write: Write) -> None:
+            assert taken is not None
+            if not taken.is_sealed() or (held := taken.buffer.slot.content()) is None:
+                raise CheckpointError("the state changed while it was copied")
+            work(write, held.contents.part, held.read)
+
+        write = self._write = Write(self.directory, step, self._options.keep_checkpoints)
+        self._is_write_direct = taken is None
+        if taken is None:
+            part, read = self._read_live(step)
+            write.start(lambda write: work(write, part, read))
+        else:
+            write.start(from_snapshot)
+        return write
+
+    def _read_live(self, step: int) -> tuple[Part, ReadChunk]:
+        part, sources, _ = self._capture(step)
+        tensors = {}
+        for key in (chunk.key for chunk in part.chunks):
+            source = sources[key]
+            tensors[key] = (
+                source.data.detach() if self._is_stable(key, source) else source.data.detach().clone()
+            )
+            if self._is_stable(key, source):
+                self._versions.append((key, source.tensor, source.tensor._version))
+        versions = {each[0]: each for each in self._versions}
+        queued = QueuedWork()
+
+        def read(chunk: Chunk) -> Iterator[memoryview]:
+            with queued.done():
+                view = bytes_of(tensors[chunk.key].cpu().resolve_conj().resolve_neg().contiguous())
+            yield from (view[start : start + PIECE_BYTES] for start in range(0, len(view), PIECE_BYTES))
+            if chunk.key in versions and _changed([versions[chunk.key]]):
+                raise CheckpointError(f"{chunk.key!r} changed while it was written")
+
+        return part, read
+
+    def _write_periodic(self, write: Write, part: Part, read: ReadChunk) -> None:
+        self.directory.remove_staged(part.step, self._session)  # left by a write that failed on another rank
+        write.write(part, read)
+        if not write.is_published:  # for the status only
+            threading.Thread(target=self._watch_publication, args=(part.step,), daemon=True).start()
+
+    def _watch_publication(self, step: int) -> None:
+        watch = Write(self.directory, step, self._options.keep_checkpoints)
+        with suppress(OSError):
+            watch.await_others(STALL_S)
+        if watch.is_published:
+            self._saved(step)
+        elif self._checkpoint is None or self._checkpoint[0] < step:
+            self._report(
+                f"other ranks did not write their parts of step {step}; do they share the directory?"
+            )
+
+    def _is_writing(self) -> bool:
+        write = self._write
+        if write is None:
+            return False
+        if write.is_running:
+            if write.stalled_s > STALL_S:
+                self._report(f"the disk has made no progress with step {write.step} for {STALL_S:g} s")
+            return True
+        self._write = None
+        if write.is_published:
+            self._saved(write.step)
+        elif write.error is not None:
+            self._report(f"step {write.step} was not written: {write.error}")
+            self._schedule.write_failed(time.monotonic())
+        return False
+
+    def _saved(self, step: int) -> None:
+        self._error = None
+        if self._checkpoint is None or step > self._checkpoint[0]:
+            self._checkpoint = step, time.time()
+
+    def _report(self, problem: str) -> None:
+        if problem != self._error:
+            _log.warning(
+                "Checkpoints in %s are failing, and training continues: %s", self.directory.path, problem
+            )
+        self._error = problem
+
+    def status(self) -> CheckpointStatus:
+        """Return the newest snapshot and checkpoint. It never touches the disk."""
+        now, newest, checkpoint = time.time(), self._newest if self._link else None, self._checkpoint
+        return CheckpointStatus(
+            newest.step if newest else None,
+            max(0.0, now - newest.at) if newest else None,
+            checkpoint[0] if checkpoint else None,
+            max(0.0, now - checkpoint[1]) if checkpoint else None,
+            len(self._schedule.buffers),
+            self._error,
+        )
+
+    # --- the end ------------------------------------------------------------------------------------
+
+    def finish(self, step: int | None, *, has_failed: bool, waits: bool, leads: bool = True) -> None:
+        """Write the final checkpoint. This starts no collective, so it also works in an exit handler.
+
+        Args:
+            step: None if the live state may be inconsistent. The newest snapshot is written instead.
+            has_failed: an exception ends the training, perhaps on this rank only.
+            waits: return only when the other ranks have written their parts too.
+            leads: False if another replica is expected to write the same step.
+
+        Raises:
+            CheckpointError: the write failed.
+        """
+        self.wait()
+        if has_failed and self._link is not None:
+            return  # a restart needs only the snapshot, and procguard-run writes that if there is none
+        if has_failed:
+            step = None
+        elif waits and self._votes is not None:
+            self._votes()  # the other ranks have completed the previous snapshot
+        patience_s = FINAL_STALL_S if waits and step is not None else 0.0
+        if step is not None and self._updates and (self._newest is None or self._newest.step != step):
+            index = self._schedule.free_buffer()
+            if index is not None and self._take(step, self._buffers[index], blocks=True):
+                self.wait()
+        elif self._newest is None:
+            return
+        else:
+            step = self._newest.step
+
+        def work(write: Write, part: Part, read: ReadChunk) -> None:
+            if earlier is not None and earlier.step == step:
+                while earlier.is_running and earlier.stalled_s < STALL_S:
+                    write.await_others(0.0)
+            if not leads:
+                write.await_others(OTHER_WRITER_S)
+            write.write(part, read)
+            write.await_others(patience_s, self._ranks.check)
+
+        if (earlier := self._write) is not None and earlier.step != step:
+            earlier.cancel("the final checkpoint replaces it")
+        taken = self._newest if self._newest is not None and self._newest.step == step else None
+        write = self._begin_write(step, taken, work)
+        write.wait(FINAL_STALL_S)
+        if write.is_published:
+            self._saved(step)
+            self._newest = None
+            for buffer in self._buffers:
+                buffer.release()
+        elif write.error is not None:
+            raise CheckpointError(f"could not write {self.directory.place(step)}: {write.error}")
+        elif patience_s:
+            raise CheckpointError(
+                f"{self.directory.place(step)} is incomplete, because other ranks did not write their parts "
+                f"within {patience_s:g} s; end the training on all ranks, and share the directory among them"
+            )
+
+    def announce_stop(self) -> None:
+        """Tell ``procguard-run`` that the coming exit was requested."""
+        if self._link is not None:
+            self._link.announce_stop()
+
+    def close(self) -> None:
+        """Release the directory. Snapshots that are not on disk stay with ``procguard-run``."""
+        self._exits_on_restart = False
+        if self._write is not None:
+            self._write.cancel("training has ended")
+            self._write.wait(OTHER_WRITER_S)
+        self.files.close()
+        self._resources.close()
+        self._buffers, self._versions = [], []
+
+
+def _changed(versions: list[tuple[str, torch.Tensor, int]]) -> list[str]:
+    return [key for key, tensor, version in versions if tensor._version != version]

@@ -1,0 +1,71 @@
+"""``LoneMembership``: the membership of a job's only replica, which needs no lighthouse."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+
+from procguard.adapters.torch.rank_group import RankGroup
+from procguard.env import TrainerSettings
+from procguard.wire.messages import BadBatch, Directive, Incarnation, Participant, Quorum, QuorumId, StopScope
+
+SUSPECT_AFTER = 3
+"""Failed attempts in a row after which ``skip_bad_batches`` leaves out the batch."""
+
+
+def is_alone(settings: TrainerSettings, lighthouse_addr: str | None, min_replica_size: int) -> bool:
+    """Return whether neither the environment nor the arguments name a lighthouse or other replicas."""
+    if lighthouse_addr is not None or settings.lighthouse is not None or min_replica_size != 1:
+        return False
+    if settings.num_replica_groups is not None:
+        return settings.num_replica_groups == 1
+    return settings.replica_group_id is None and settings.replica_id is None
+
+
+class LoneMembership:
+    """Stands in for ``Membership``. Every quorum forms immediately, and the ranks vote over Gloo."""
+
+    incarnation = Incarnation(0, 1)
+    can_stand = lighthouse_is_away = False
+
+    def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:
+        self.replica_id, self.group_rank, self.group_world_size = replica_id, ranks.rank, ranks.size
+        self.listening_pids: list[int] = []
+        self.training_thread: int | None = None
+        self._job_id, self._ranks = job_id, ranks
+        self._number = 1
+        self._wanted = self._agreed = StopScope.NONE
+
+    def quorum(self, asks: Participant, timeout_s: float, *, goes_on: bool = False) -> Quorum:
+        """Return a quorum of this replica. A stop enters it once all ranks know of it from a vote."""
+        self._number += asks.commit_failures > 0  # a failed step has aborted the process group
+        stops = asks.stops if self.group_world_size == 1 else self._agreed
+        member = asks._replace(ranks=asks.ranks * self.group_world_size, stops=stops)
+        directive = None
+        if asks.commit_failures >= SUSPECT_AFTER and asks.report and asks.report.batch is not None:
+            text = f"batch {asks.report.batch} failed {asks.commit_failures} times in a row"
+            directive = Directive(bad_batches=(BadBatch(asks.report.batch, text, False),))
+        return Quorum(QuorumId(0, self._number), self._job_id, (member,), directive=directive)
+
+    def vote(self, round: int, commits: bool, timeout_s: float) -> bool:
+        """Return whether the step commits on all ranks."""
+        has_failed, stops = self._ranks.begin_max([not commits, self._wanted])()
+        self._agreed = StopScope(stops)
+        return not has_failed
+
+    def update_status(self, *, stops: StopScope | None = None, **others: object) -> None:
+        if stops is not None:
+            self._wanted = stops
+
+    def call_later(self, delay_s: float, call: Callable[[], None]) -> None:
+        timer = threading.Timer(delay_s, call)
+        timer.daemon = True
+        timer.start()
+
+    def may_go_on(self) -> bool:
+        return False
+
+    def _ignore(self, *arguments: object, **keywords: object) -> None:
+        """There is no lighthouse to notify."""
+
+    check_group = update_vitals = bound_progress = leave = _ignore

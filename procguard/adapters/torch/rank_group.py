@@ -1,0 +1,83 @@
+"""``RankGroup``: small collectives among the ranks of a replica, apart from those of the model."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from functools import partial
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+
+from procguard.adapters.torch.quorum import first_line
+from procguard.errors import CheckpointError, ReplicaGroupLost, UsageError
+
+T = TypeVar("T")
+
+TIMEOUT = timedelta(minutes=30)
+POLL = timedelta(seconds=0.25)
+
+
+class RankGroup:
+    """A Gloo group over all ranks, which all of them must create. A single rank needs none.
+
+    Collectives raise ``ReplicaGroupLost`` if another rank has failed.
+
+    Args:
+        check: called while a collective waits. It raises if the wait is pointless.
+    """
+
+    def __init__(self, rank: int, size: int, check: Callable[[], None] = lambda: None) -> None:
+        self.rank, self.size, self.check = rank, size, check
+        self._group = dist.new_group(backend="gloo", timeout=TIMEOUT) if size > 1 else None
+
+    def begin_max(self, values: Sequence[int]) -> Callable[[], list[int]]:
+        """Start an elementwise maximum, and return a function that waits for it."""
+        if self._group is None:
+            return partial(list, values)
+        tensor = torch.tensor(values, dtype=torch.int64, device="cpu")
+        work = dist.all_reduce(tensor, dist.ReduceOp.MAX, self._group, async_op=True)
+
+        def result() -> list[int]:
+            self._wait(work)
+            maxima: list[int] = tensor.tolist()
+            return maxima
+
+        return result
+
+    def gather(self, value: Any) -> list[Any]:
+        """Return every rank's value, as JSON would."""
+        content = json.dumps(value).encode()
+        if self._group is None:
+            return [json.loads(content)]
+        (length,) = self.begin_max([len(content)])()
+        own = torch.frombuffer(bytearray(content.ljust(length)), dtype=torch.uint8)
+        gathered = [torch.empty_like(own) for _ in range(self.size)]
+        self._wait(dist.all_gather(gathered, own, self._group, async_op=True))
+        return [json.loads(each.numpy().tobytes()) for each in gathered]
+
+    def together(self, function: Callable[[], T]) -> T:
+        """Call a function on all ranks. If it raises ``UsageError`` or ``CheckpointError``, all ranks do."""
+        try:
+            result = function()
+        except (UsageError, CheckpointError) as error:
+            self.gather([isinstance(error, UsageError), str(error)])
+            raise
+        for is_usage, text in filter(None, self.gather(None)):
+            raise UsageError(text) if is_usage else CheckpointError(text)
+        return result
+
+    def _wait(self, work: Any) -> None:
+        while True:
+            has_ended = work.is_completed()
+            try:
+                work.wait(POLL)
+                return
+            except RuntimeError as error:
+                if has_ended:
+                    raise ReplicaGroupLost(
+                        f"another rank has failed ({first_line(error)}); restart all ranks"
+                    ) from None
+            self.check()

@@ -1,0 +1,214 @@
+"""``TrainingManager``: the ``Manager`` of ``prepare`` and the frameworks.
+
+It adds built-in checkpoints, and runs without a lighthouse if the job has one replica. The state is read for
+a snapshot where it is read for healing: at the start of the next step, after everything that a training loop
+does at the end of a step.
+"""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import signal
+import socket
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from datetime import timedelta
+from ipaddress import ip_address
+from typing import Any, cast
+
+from procguard.adapters.torch.checkpointing.manager_state import ManagerState
+from procguard.adapters.torch.checkpointing.options import STOP_SIGNALS, CheckpointOptions
+from procguard.adapters.torch.checkpointing.snapshotter import STOPPED, CheckpointStatus, Snapshotter
+from procguard.adapters.torch.lone_membership import LoneMembership, is_alone
+from procguard.adapters.torch.rank_group import RankGroup
+from procguard.client.manager import Manager
+from procguard.client.membership.listener_supervisor import FailureObserver
+from procguard.client.membership.membership import Membership
+from procguard.client.options import ManagerOptions
+from procguard.client.step.machine import Round
+from procguard.env import TrainerSettings
+from procguard.snapshots.format import Job
+
+LONE_RETRIES = 100
+"""Without a lighthouse, nothing else would end a job whose steps keep failing."""
+
+_log = logging.getLogger(__name__)
+
+
+class TrainingManager(Manager):
+    """A ``Manager`` that also takes the checkpoint arguments of ``prepare``. All ranks must create it."""
+
+    def __init__(self, **arguments: Any) -> None:
+        self._checkpoint_options = CheckpointOptions.take(arguments)
+        self._snapshots: Snapshotter | None = None
+        self._saved: ManagerState | None = None
+        self._is_current = True
+        """False from healing until the next commit, when the ranks may hold different steps."""
+        self._leads, self._was_away = True, False
+        if self._checkpoint_options is not None:
+            arguments.setdefault("stop_signals", STOP_SIGNALS)
+        settings = TrainerSettings.read()
+        self._is_lone = is_alone(settings, arguments.get("lighthouse_addr"), arguments["min_replica_size"])
+        if self._is_lone:
+            arguments["lighthouse_addr"] = "127.0.0.1"  # selects the loopback interface; never contacted
+            arguments["replica_id"] = arguments.get("replica_id") or settings.replica_id or "0"
+            arguments.setdefault("max_retries", LONE_RETRIES)
+        super().__init__(**arguments)
+
+    def _join(self, options: ManagerOptions, host: str, observer: FailureObserver) -> Membership:
+        self._joined_with = options
+        if not self._is_lone:
+            return super()._join(options, host, observer)
+        if options.progress_timeout is not None:
+            _log.warning("progress_timeout needs a lighthouse; use procguard-run --progress-timeout instead")
+        ranks = RankGroup(options.group_rank, options.group_world_size)
+        return cast(Membership, LoneMembership(options.job_id, options.replica_id, ranks))
+
+    @property
+    def has_checkpoints(self) -> bool:
+        """Whether a ``checkpoint_dir`` was given."""
+        return self._checkpoint_options is not None
+
+    @property
+    def stops_on_sigterm(self) -> bool:
+        """Whether SIGTERM requests a graceful stop with a checkpoint."""
+        return self.has_checkpoints and self._stop_signals.wants(signal.SIGTERM)
+
+    def start_checkpoints(self, state: ManagerState) -> None:
+        """Resume from ``checkpoint_dir``, and save ``state`` from now on. ``prepare`` calls this."""
+        assert self._checkpoint_options is not None and self._snapshots is None
+        options = self._joined_with
+        state.attach(self._state, options.replica_id, self._options.may_differ)
+        with self.pause_progress("resume"):
+            snapshots = Snapshotter(
+                self._checkpoint_options,
+                RankGroup(options.group_rank, options.group_world_size, self._membership.check_group),
+                state.model,
+                state.read,
+                replica=options.replica_id,
+                job=None if self._is_lone else _job_of(options),
+                exits_on_restart=self.stops_on_sigterm,
+            )
+            try:
+                snapshots.resume(state.read_saved, state.load)
+            except BaseException:
+                snapshots.close()
+                raise
+        self._snapshots, self._saved = snapshots, state
+        self._machine.state_replaced()
+        self._phases.progressed()
+        atexit.register(self._at_exit)
+
+    def checkpoint_status(self) -> CheckpointStatus | None:
+        """Return the newest snapshot and checkpoint and the last error, or None without a directory."""
+        return None if self._snapshots is None else self._snapshots.status()
+
+    def exit_if_stopped(self) -> None:
+        """With ``checkpoint_dir``, save and exit with code 143 if ``should_stop`` is True."""
+        if self._snapshots is not None and self.should_stop():
+            self.shutdown()
+
+    def register_state_dict_fn(
+        self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
+    ) -> None:
+        """Register additional state for healing and checkpoints. After a resume, it is loaded immediately."""
+        super().register_state_dict_fn(key, load_state_dict, state_dict)
+        if self._saved is not None:
+            self._saved.load_registered(key)
+
+    def start_quorum(
+        self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
+    ) -> None:
+        """See ``Manager.start_quorum``. With ``checkpoint_dir``, it exits after a requested stop."""
+        if self._snapshots is not None and self._saved is not None:
+            self._check_owner()
+            self.exit_if_stopped()
+            if not self.steps_begun():
+                self._saved.training_begins()
+                self._snapshots.files.close()
+            self._snapshots.step_ended(self._committed_step())
+        super().start_quorum(allow_heal, shrink_only, timeout)
+
+    def should_commit(self, timeout: timedelta | None = None) -> bool:
+        """See ``Manager.should_commit``. It also waits until the last snapshot has been copied."""
+        commits = super().should_commit(timeout)
+        if self._snapshots is not None and self._saved is not None and commits:
+            is_away = self._membership.lighthouse_is_away
+            if is_away and not self._was_away:
+                self._snapshots.request_checkpoint()
+            self._is_current, self._was_away = True, is_away
+            self._leads = self.participating_rank() == 0
+            self._snapshots.vote(self._committed_step(), leads=self._leads)
+        return commits
+
+    def shutdown(self, wait: bool = True) -> None:
+        """Leave the job gracefully. With ``checkpoint_dir``, first write the final checkpoint.
+
+        Args:
+            wait: first let peers finish healing from this replica.
+
+        Raises:
+            SystemExit: with code 143, if there is a ``checkpoint_dir`` and a stop was requested.
+            CheckpointError: the final checkpoint could not be written. The replica then counts as failed.
+        """
+        if self._snapshots is None or self._closed or self._is_inherited():
+            super().shutdown(wait)
+            return
+        error = sys.exc_info()[1]
+        has_failed = error is not None and not isinstance(error, StopIteration)
+        self._finish(has_failed=has_failed, waits=True)
+        super().shutdown(wait)
+        if self.should_stop() and not has_failed:
+            raise SystemExit(STOPPED)
+
+    def finish_checkpoints(self) -> None:
+        """Write the final checkpoint before ``shutdown``, for example to load other weights in between."""
+        self._finish(has_failed=False, waits=True)
+
+    def _at_exit(self) -> None:
+        if not self._is_inherited():
+            self._finish(has_failed=hasattr(sys, "last_value"), waits=False)
+
+    def _finish(self, *, has_failed: bool, waits: bool) -> None:
+        snapshots = self._snapshots
+        if snapshots is None or self._saved is None:
+            return
+        self._saved = None
+        atexit.unregister(self._at_exit)
+        try:
+            if self.should_stop():
+                snapshots.announce_stop()
+            with self.pause_progress("checkpoint"):
+                step = self._committed_step() if self._is_current else None
+                snapshots.finish(step, has_failed=has_failed, waits=waits, leads=self._leads)
+        finally:
+            snapshots.close()
+
+    def _load(self, this: Round) -> None:
+        if self._snapshots is not None and this.state is not None:
+            self._snapshots.wait()
+            self._is_current = False
+        super()._load(this)
+
+
+def _job_of(options: ManagerOptions) -> Job:
+    """Identify a job by its ID and its lighthouse, under all the names that this node has for that."""
+    places = _addresses(options.lighthouse.host)
+    if any(_is_loopback(each) for each in places):
+        places = {each for each in _addresses(socket.gethostname()) if not _is_loopback(each)}
+    name = f"job {options.job_id!r} of the lighthouse on port {options.lighthouse.port}"
+    return Job(name, tuple(sorted(places)))
+
+
+def _addresses(host: str) -> set[str]:
+    with suppress(OSError):
+        return {host, *(str(each[4][0]) for each in socket.getaddrinfo(host, None))}
+    return {host}
+
+
+def _is_loopback(place: str) -> bool:
+    with suppress(ValueError):
+        return ip_address(place).is_loopback
+    return False

@@ -1,0 +1,37 @@
+"""Keeps data loader workers alive through a SIGTERM that a scheduler sends to every process of a job."""
+
+from __future__ import annotations
+
+import copy
+import os
+import signal
+import threading
+from collections.abc import Callable
+from functools import partial
+from multiprocessing import parent_process
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+
+def surviving_sigterm(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """Return a copy of a loader whose workers exit on SIGTERM only if the trainer sent it."""
+    if not isinstance(loader, DataLoader) or not loader.num_workers:
+        return loader
+    loader = copy.copy(loader)
+    loader.worker_init_fn = partial(_initialize, loader.worker_init_fn)
+    return loader
+
+
+def _initialize(initialize: Callable[[int], None] | None, worker: int) -> None:
+    if (parent := parent_process()) is not None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})  # only sigwaitinfo names the sender
+        threading.Thread(target=_await_parent, args=(parent.pid,), daemon=True).start()
+    if initialize is not None:
+        initialize(worker)
+
+
+def _await_parent(pid: int) -> None:
+    while signal.sigwaitinfo({signal.SIGTERM}).si_pid != pid:
+        pass
+    os._exit(0)
