@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial, wraps
@@ -17,7 +18,7 @@ from procguard.adapters.accelerate import checkpoints
 from procguard.adapters.accelerate.optimizer import CommittingOptimizer, CommittingScheduler
 from procguard.adapters.accelerate.seeding import last_seed, separate_generators
 from procguard.adapters.accelerate.train_loader import TrainLoader
-from procguard.adapters.torch import Manager, PreparedModel, prepare
+from procguard.adapters.torch import PreparedModel, TrainingManager, prepare
 from procguard.adapters.torch.checkpoint_directory import is_complete, resume_from, staged
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.prepared import foreign_parameter
@@ -49,6 +50,8 @@ class Accelerator(accelerate.Accelerator):
             on which rank computes it.
         loader: Additional data arguments of ``prepare``, such as ``shuffle_buffer``.
         manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
+        checkpoint_dir: A directory for built-in checkpoints and automatic resume, as in ``prepare``. Pass its
+            other checkpoint arguments, such as ``checkpoint_every``, in ``manager``.
         **kwargs: Passed to ``accelerate.Accelerator``.
 
     Attributes:
@@ -67,19 +70,23 @@ class Accelerator(accelerate.Accelerator):
         seed_micro_batches: bool = False,
         loader: dict[str, Any] | None = None,
         manager: dict[str, Any] | None = None,
+        checkpoint_dir: str | os.PathLike[str] | None = None,
         **kwargs: Any,
     ) -> None:
         if replicas < 1:
             raise UsageError(f"replicas is {replicas}; it must be at least 1")
         self._replicas = replicas
         self._options = loader_options(global_batch_size, seed_micro_batches, loader)
-        self._options |= {"min_replica_size": min_replica_size} | (manager or {})
+        self._options |= {"min_replica_size": min_replica_size, "checkpoint_dir": checkpoint_dir}
+        self._options |= manager or {}
         self._modules: list[Any] = []
         self._own_optimizers: list[Any] = []
         self._own_schedulers: list[Any] = []
         self._objects: list[Any] = []
+        self._resumed: dict[str, list[Any]] | None = {}
+        """Until the first step, the saved states of the objects that are not prepared yet."""
         self._data: TrainLoader | None = None
-        self._manager: Manager | None = None
+        self._manager: TrainingManager | None = None
         self._reducer: PreparedModel
         self._writer: CheckpointWriter
         self._writes, self._has_ended = True, False
@@ -93,7 +100,7 @@ class Accelerator(accelerate.Accelerator):
             )
 
     @property
-    def manager(self) -> Manager:
+    def manager(self) -> TrainingManager:
         """The ``Manager`` of this rank."""
         if self._manager is None:
             raise UsageError(
@@ -152,12 +159,14 @@ class Accelerator(accelerate.Accelerator):
         """Include objects in ``save_state`` and in the state that a restarted replica loads from a peer."""
         super().register_for_checkpointing(*objects)
         self._objects += objects
+        self._resume_prepared()
 
     def _adopt(self, wrapper: Any, kind: type, known: list[Any]) -> Any:
         """Change the class in place, because Accelerate has already registered the wrapper."""
         if wrapper not in known:
             wrapper.__class__, wrapper.accelerator = kind, self
             known.append(wrapper)
+            self._resume_prepared()
         return wrapper
 
     def _parameters(self) -> list[Any]:
@@ -182,6 +191,7 @@ class Accelerator(accelerate.Accelerator):
         self._manager = manager
         self._data.connect(elastic)
         loop_of(manager).has_scaler = self.scaler is not None
+        manager.register_state_dict_fn("accelerator", self._resume, self._healing_state)  # loads a checkpoint
         manager.register_state_dict_fn("accelerator", self._heal, self._healing_state)
         manager.exclude_from_state_check([f"accelerator.{OBJECTS}"])
         # An unsharded model is saved by rank 0 alone, so save_state also works under is_main_process.
@@ -194,6 +204,8 @@ class Accelerator(accelerate.Accelerator):
 
     def begin_step(self) -> None:
         """Start a step unless one is in progress. The training loader calls this."""
+        if self._resumed is not None:
+            self._end_resume()
         if not self.manager.is_in_step():
             self._writer.flush()
         self._loader.elastic.sampler.begin()
@@ -268,6 +280,25 @@ class Accelerator(accelerate.Accelerator):
     def _healing_state(self) -> dict[str, Any]:
         state = {name: [each.state_dict() for each in parts] for name, parts in self._stateful().items()}
         return state | {"checkpoints": self.project_configuration.iteration}
+
+    def _resume(self, state: dict[str, Any]) -> None:
+        self.project_configuration.iteration = state["checkpoints"]
+        self._resumed = {name: state[name] for name in self._stateful()}
+        self._resume_prepared()
+
+    def _resume_prepared(self) -> None:
+        """A script may prepare its scheduler and register its objects after the replica has resumed."""
+        for name, states in (self._resumed or {}).items():
+            for index, part in enumerate(self._stateful()[name][: len(states)]):
+                if states[index] is not None:
+                    part.load_state_dict(states[index])
+                    states[index] = None
+
+    def _end_resume(self) -> None:
+        resumed, self._resumed = self._resumed or {}, None
+        for name, states in resumed.items():
+            if len(states) != (own := len(self._stateful()[name])):
+                _log.warning("The checkpoint has %d %s, but this run has %d", len(states), name, own)
 
     def _heal(self, state: dict[str, Any]) -> None:
         for name, parts in self._stateful().items():

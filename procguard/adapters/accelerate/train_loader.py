@@ -74,15 +74,19 @@ class TrainLoader:
 
     def epochs(self, count: int) -> Iterator[int]:
         """Like ``range(count)``, but skips completed epochs and ends after a graceful stop."""
-        while self.epoch < count and not self._accelerator.manager.should_stop():
+        while self.epoch < count and not self._has_stopped():
             self.set_epoch(self.epoch)
             yield self.epoch
+
+    def _has_stopped(self) -> bool:
+        self._accelerator.manager.exit_if_stopped()
+        return bool(self._accelerator.manager.should_stop())
 
     def __iter__(self) -> Iterator[Any]:
         accelerator, elastic = self._accelerator, self.elastic
         epoch = min(self._next_epoch, elastic.epoch)  # the last pass may have been cut short
         self._next_epoch = epoch + 1
-        while elastic.epoch == epoch and not accelerator.manager.should_stop():
+        while elastic.epoch == epoch and not self._has_stopped():
             accelerator.begin_step()  # may heal
             self.is_catching_up = elastic.epoch != epoch
             if self.is_catching_up:

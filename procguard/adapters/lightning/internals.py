@@ -28,6 +28,8 @@ from procguard.adapters.lightning.checkpoint_file import OURS, WholeFiles
 STEPPED = "batches_that_stepped"
 """What loggers count."""
 OPTIMIZER = "epoch_loop.automatic_optimization.optim_progress"
+EPOCHS = "epoch_progress"
+TRAINED = ("state_dict", "optimizer_states")
 NOT_HEALED = ("loops", "hyper_parameters", "hparams_name", "hparams_type", "datamodule_hyper_parameters")
 """Parts of a checkpoint that each replica has of its own."""
 METRICS = "callback_metrics"
@@ -80,6 +82,8 @@ class TrainingLoops:
         self._epoch = trainer.fit_loop.epoch_loop
         self._progress = dict(_progress(self._fit))
         self._at_step = self._counters()
+        self._resumed: dict[str, Any] | None = None
+        """The counters of a built-in checkpoint from within an epoch, until that epoch has begun again."""
         self.has_validated = False
         """Then it is known what validations log."""
 
@@ -92,6 +96,16 @@ class TrainingLoops:
     def begin_step(self) -> None:
         """The batch of a new step is about to be fetched."""
         self._at_step = self._counters()
+        if self._resumed is not None:
+            resumed, self._resumed = self._resumed, None
+            self.load_state_dict(resumed)
+
+    def end_training(self) -> None:
+        """Take the final counters. An epoch that a step limit cut short continues if the limit is raised."""
+        self._at_step = self._counters()
+        if not self._epoch.batch_progress.is_last_batch:
+            for counters in self._at_step[EPOCHS].values():
+                counters["processed"] = counters["completed"] = max(0, counters["started"] - 1)
 
     def begin_step_again(self) -> None:
         """The step did not commit. Replicas that have tried it more often than others still count alike."""
@@ -140,6 +154,21 @@ class TrainingLoops:
             METRICS: dict(self._trainer._logger_connector._callback_metrics),
         }
 
+    def resuming_state(self) -> dict[str, Any]:
+        """What a built-in checkpoint holds besides the model and the optimizer."""
+        return {name: part for name, part in self.healing_state().items() if name not in TRAINED}
+
+    def resume(self, state: dict[str, Any]) -> None:
+        """Load the result of ``resuming_state`` before the first epoch."""
+        self._at_step = self._counters()
+        self.heal(state | {"state_dict": self._trainer.strategy.lightning_module_state_dict()})
+        epochs = state[OURS][EPOCHS]["total"]
+        self._resumed = state[OURS] if epochs["started"] > epochs["processed"] else None
+
+    def leave_signals_alone(self) -> None:
+        """Undo Lightning's SIGTERM handler, which would exit without waiting for the other ranks."""
+        self._trainer._signal_connector.teardown()
+
     def heal(self, state: dict[str, Any]) -> None:
         trainer, connector = self._trainer, self._trainer._checkpoint_connector
         for callback in trainer.checkpoint_callbacks:  # all write to the same place
@@ -154,7 +183,10 @@ class TrainingLoops:
             if isinstance(callback, BaseFinetuning):  # has the others' parameter groups for the optimizer
                 callback.on_fit_start(trainer, trainer.lightning_module)
         connector.restore_precision_plugin_state()
-        connector.restore_optimizers_and_schedulers()
+        if "optimizer_states" in state:
+            connector.restore_optimizers_and_schedulers()
+        else:
+            connector.restore_lr_schedulers()
         connector._loaded_checkpoint = {}
         trainer._logger_connector._callback_metrics.update(state[METRICS])
         self.load_state_dict(state[OURS])

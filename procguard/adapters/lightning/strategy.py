@@ -7,6 +7,7 @@ steps that count.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
@@ -18,7 +19,8 @@ from procguard.adapters.lightning.internals import METRICS, TrainingLoops, share
 from procguard.adapters.lightning.ranks import ReplicaStrategy
 from procguard.adapters.lightning.refusals import COUNTED_IN_BATCHES, refuse_what_cannot_work
 from procguard.adapters.lightning.train_loader import TrainLoader
-from procguard.adapters.torch import Manager
+from procguard.adapters.torch import TrainingManager
+from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.adapters.torch.trainer_manager import (
@@ -31,6 +33,7 @@ from procguard.adapters.torch.trainer_manager import (
 )
 from procguard.adapters.torch.trainer_replica import TrainerReplica, loader_options, reject_accumulation
 from procguard.adapters.torch.whole_tensors import gather, is_sharded
+from procguard.client.step.train_state import StateFns
 from procguard.errors import UsageError
 
 DATA = "procguard_data"
@@ -61,6 +64,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
             on which rank computes it.
         loader: Additional ``ElasticLoader`` arguments, such as ``shuffle_buffer``.
+        checkpoint_dir: A directory for built-in checkpoints and automatic resume, as in ``prepare``. Pass its
+            other checkpoint arguments, such as ``checkpoint_every``, as keywords.
         **manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
     """
 
@@ -75,13 +80,15 @@ class ProcGuardStrategy(ReplicaStrategy):
         global_batch_size: int | None = None,
         seed_micro_batches: bool = False,
         loader: dict[str, Any] | None = None,
+        checkpoint_dir: str | os.PathLike[str] | None = None,
         **manager: Any,
     ) -> None:
+        manager["checkpoint_dir"] = checkpoint_dir
         data = loader_options(global_batch_size, seed_micro_batches, loader)
         super().__init__(TrainerReplica(manager | {"min_replica_size": min_replica_size, "pg": pg}, data))
         self._seed = seed
         self._has_global_batch = self._replica.global_batch_size is not None
-        self._manager: Manager | None = None
+        self._manager: TrainingManager | None = None
         self._loops: TrainingLoops
         self._writer: CheckpointWriter
         self._loaders: list[TrainLoader] = []
@@ -93,7 +100,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._resumed: dict[str, Any] | None = None
 
     @property
-    def manager(self) -> Manager:
+    def manager(self) -> TrainingManager:
         """The ``Manager`` of this replica, while it trains."""
         if self._manager is None:
             raise UsageError("the Manager is available only while Trainer.fit runs")
@@ -130,6 +137,16 @@ class ProcGuardStrategy(ReplicaStrategy):
     def on_train_start(self) -> None:
         """Go on in the data where the checkpoint was, if there was one."""
         self._loops.patch_callbacks(self._stop_all, self._is_taken)
+        self._continue_data()
+        if self.manager.has_checkpoints:
+            if self.manager.stops_on_sigterm:
+                self._loops.leave_signals_alone()
+            ranks, loader = tuple(range(self._replica.ranks)), self._loaders[0].loader
+            trained = ModelState(self.lightning_module, self.optimizers[0], ranks)
+            rest = StateFns(self._loops.resume, self._loops.resuming_state)
+            self._replica.start_checkpoints(self.manager, trained, loader, "lightning", rest)
+
+    def _continue_data(self) -> None:
         saved, self._resumed = self._resumed, None
         if saved is None and not self._loops.epochs_done:
             return
@@ -221,6 +238,7 @@ class ProcGuardStrategy(ReplicaStrategy):
                     vote = partial(self._vote, closure, optimizer)
                     return super().optimizer_step(optimizer, vote, model, **kwargs)
                 except _StepVoided:
+                    self.manager.exit_if_stopped()
                     if self.manager.should_stop():  # nobody may ever come to another one
                         self._trainer.should_stop = True
                         raise StopIteration from None  # by which Lightning's loops end
@@ -244,7 +262,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         if not self.manager.should_commit():
             raise _StepVoided
         self.model.step_counted()
-        if self.manager.should_stop():
+        # With checkpoint_dir the next step exits instead, so that Lightning does not end the epoch.
+        if self.manager.should_stop() and not self.manager.has_checkpoints:
             self._trainer.should_stop = True
         self._writer.clear()
         return loss
@@ -331,6 +350,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         """See the last checkpoint written."""
         self._writer.finish(self._replica.arguments.get("timeout", PATIENCE))
         self.checkpoint_io.teardown()  # or others would hear that we left while it writes in the background
+        self._loops.end_training()
+        self.manager.finish_checkpoints()
         self.barrier()  # the first rank to leave announces that the whole replica is done
 
     def load_checkpoint(self, checkpoint_path: Any, weights_only: bool | None = None) -> dict[str, Any]:

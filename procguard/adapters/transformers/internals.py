@@ -15,7 +15,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_callback import ExportableState
 from transformers.trainer_utils import rotate_checkpoints
 
-from procguard.adapters.torch import ElasticLoader, Manager
+from procguard.adapters.torch import ElasticLoader, TrainingManager
 from procguard.adapters.torch.checkpoint_directory import staged
 from procguard.adapters.torch.trainer_manager import PATIENCE, CheckpointWriter
 from procguard.adapters.torch.trainer_replica import TrainerReplica
@@ -34,7 +34,7 @@ class Stopped(Exception):
 class BaseTrainer(Trainer):
     """Overrides the private methods that run an epoch and write a checkpoint."""
 
-    _manager: Manager | None = None
+    _manager: TrainingManager | None = None
     _loader: ElasticLoader
     _replica: TrainerReplica
     _writer: CheckpointWriter
@@ -56,6 +56,8 @@ class BaseTrainer(Trainer):
         return prepared
 
     def _run_epoch(self, *args: Any, **kwargs: Any) -> None:
+        if self._manager is not None and self.state.global_step >= self.state.max_steps:
+            return  # resumed from the final checkpoint
         # Batches come from get_batch_samples, so Trainer gets an empty loader to fast-forward on resume.
         # With its own generator, iterating over it leaves the global random state unchanged.
         kwargs["train_dataloader"] = DataLoader([], generator=Generator())
@@ -109,6 +111,9 @@ class BaseTrainer(Trainer):
         """Keep the last checkpoint beside the best one. By it the others know that it was written, and a
         training that was stopped goes on from it."""
         self._writer.finish(self._replica.arguments.get("timeout", PATIENCE))
+        if self._manager is not None:
+            self._manager.finish_checkpoints()  # before the best model replaces the last one
+            self._manager.exit_if_stopped()
         limit, self.args.save_total_limit = self.args.save_total_limit, None
         try:
             return super()._finalize_training(*args)

@@ -7,13 +7,16 @@ optimizer, the schedule, callbacks, ``global_step``) needs no change.
 
 from __future__ import annotations
 
+import os
+from collections.abc import Collection
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from procguard.adapters.torch import Manager, MicroBatches
+from procguard.adapters.torch import MicroBatches, TrainingManager
 from procguard.adapters.torch.checkpoint_directory import is_complete, resume_from
+from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.trainer_manager import (
     CheckpointWriter,
@@ -32,10 +35,13 @@ from procguard.adapters.transformers.internals import (
 )
 from procguard.adapters.transformers.refusals import refuse_what_cannot_work
 from procguard.adapters.transformers.weights import Weights
+from procguard.client.step.train_state import StateFns
 from procguard.errors import UsageError
 
 PROGRESS = "progress of the trainer"
 """Its key in what heals others; with blanks, which no part of a model has in its name."""
+TRAINED = ("model", "optimizer")
+FROM_ARGUMENTS = ("max_steps", "num_train_epochs", "logging_steps", "eval_steps", "save_steps")
 NOT_ONCE = (
     "training_step is overridden and does not call super() once for each batch, so gradients would not be "
     "averaged. Override it in a Trainer subclass and list ProcGuardTrainer first: class Mine(Trainer), "
@@ -64,6 +70,8 @@ class ProcGuardTrainer(BaseTrainer):
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
             on which rank computes it.
         loader: Additional ``ElasticLoader`` arguments, such as ``shuffle_buffer``.
+        checkpoint_dir: A directory for built-in checkpoints and automatic resume, as in ``prepare``. Pass its
+            other checkpoint arguments, such as ``checkpoint_every``, in ``manager``.
         **kwargs: Passed to ``Trainer``.
 
     Raises:
@@ -80,10 +88,12 @@ class ProcGuardTrainer(BaseTrainer):
         global_batch_size: int | None = None,
         seed_micro_batches: bool = False,
         loader: dict[str, Any] | None = None,
+        checkpoint_dir: str | os.PathLike[str] | None = None,
         **kwargs: Any,
     ) -> None:
         self._replica = TrainerReplica(
-            {"min_replica_size": min_replica_size, "pg": pg} | (manager or {}),
+            {"min_replica_size": min_replica_size, "pg": pg, "checkpoint_dir": checkpoint_dir}
+            | (manager or {}),
             loader_options(global_batch_size, seed_micro_batches, loader),
         )
         self._replicas = replicas
@@ -97,7 +107,7 @@ class ProcGuardTrainer(BaseTrainer):
         super().__init__(*args, **kwargs)
 
     @property
-    def manager(self) -> Manager:
+    def manager(self) -> TrainingManager:
         """The ``Manager`` of this replica, while it trains."""
         if self._manager is None:
             raise UsageError("the Manager is available only while train() runs")
@@ -187,6 +197,10 @@ class ProcGuardTrainer(BaseTrainer):
         ):
             step = self.state.global_step
             resume(self.manager, {"step": step, "batches_committed": step * (self._replicas or 1)})
+        if self.manager.has_checkpoints:
+            trained = ModelState(self.model, self.optimizer, tuple(range(replica.ranks)), Weights(self.model))
+            rest = StateFns(self._resume, partial(self._healing_state, TRAINED))
+            replica.start_checkpoints(self.manager, trained, self._loader, "transformers", rest)
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
         """Start a step and load its batches. With a fixed global batch, Trainer receives only the first."""
@@ -269,10 +283,18 @@ class ProcGuardTrainer(BaseTrainer):
 
     # --- state --------------------------------------------------------------------------------------
 
-    def _healing_state(self) -> dict[str, Any]:
-        return {name: part.state_dict() for name, part in self._parts().items()} | {
-            PROGRESS: progress_of(self)
-        }
+    def _healing_state(self, without: Collection[str] = ()) -> dict[str, Any]:
+        parts = {name: part.state_dict() for name, part in self._parts().items() if name not in without}
+        return parts | {PROGRESS: progress_of(self)}
+
+    def _resume(self, state: dict[str, Any]) -> None:
+        """Load a built-in checkpoint. Limits and intervals come from this run's arguments."""
+        for name, part in self._parts().items():
+            if name in state:
+                part.load_state_dict(state[name])
+        own = {name: getattr(self.state, name) for name in FROM_ARGUMENTS}
+        take_over(self, state[PROGRESS])
+        vars(self.state).update(own)
 
     def _heal(self, state: dict[str, Any]) -> None:
         for name, part in self._parts().items():
