@@ -67,10 +67,11 @@ def write_values(file: BinaryIO, parts: list[Part]) -> bytes:
     stored: dict[Any, Any] = {}
     for part in parts:
         for path, value in leaves(skeleton(part)):
-            key = value.key if isinstance(value, TensorNode) else ".".join(map(str, path))
+            joined = ".".join(map(str, path))
+            key = value.key if isinstance(value, TensorNode) else joined
             if key in paths:
                 continue
-            paths[key] = path
+            paths[key] = path if key == joined else (key,)  # DCP rejects two paths with one key
             if isinstance(value, TensorNode):
                 held = chunks.get((key, value.group), [])
                 described[key] = _tensor_metadata(value, [chunk for _, chunk in held])

@@ -123,7 +123,7 @@ class SnapshotKeeper:
 
     def _begin_writing(self) -> threading.Thread:
         if self._writer is None:
-            self._writer = threading.Thread(target=self._write_all, name="procguard-checkpoint", daemon=True)
+            self._writer = threading.Thread(target=self._write_all, name="procguard-writer", daemon=True)
             self._writer.start()
         return self._writer
 

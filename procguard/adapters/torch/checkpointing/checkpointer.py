@@ -130,6 +130,13 @@ class Checkpointer:
             self.close()
             raise SystemExit(STOPPED)
 
+    def wait(self) -> None:
+        """Wait until the last snapshot has been copied. ``optimizer.step()`` does so automatically.
+
+        Call it before you change parameters or optimizer state through ``.data``, which is not detected.
+        """
+        self._snapshots.wait()
+
     def request_stop(self) -> None:
         """Have all ranks save and exit in their next ``end_step``. Safe in any thread or signal handler."""
         self._wants_stop = True

@@ -31,7 +31,7 @@ class Write:
     def start(self, work: Callable[[Write], None]) -> None:
         """Run ``work``, which calls ``write`` and ``await_others``."""
         try:
-            threading.Thread(target=self._run, args=(work,), name="procguard-checkpoint", daemon=True).start()
+            threading.Thread(target=self._run, args=(work,), name="procguard-writer", daemon=True).start()
         except RuntimeError:  # since Python 3.12, an exit handler cannot start threads
             self._run(work)
 

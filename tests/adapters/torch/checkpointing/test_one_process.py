@@ -1,0 +1,472 @@
+"""Checkpoints of one process: what is restored, what is rejected, and what happens when resources fail."""
+
+from __future__ import annotations
+
+import errno
+import random
+import shutil
+import threading
+import zlib
+from collections import Counter, OrderedDict
+from contextlib import closing
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("torch")
+
+import numpy as np
+import torch
+from torch import nn
+from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
+from torch.utils.data import DataLoader, IterableDataset
+
+from procguard.adapters.torch import Checkpointer, prepare
+from procguard.adapters.torch.checkpointing import snapshotter
+from procguard.errors import CheckpointError, UnsupportedState, UsageError
+from procguard.snapshots import directory, keeper
+from procguard.snapshots.directory import CheckpointDirectory
+from tests.adapters.torch.checkpointing import trainer
+from tests.adapters.torch.checkpointing.runs import assert_equals_reference, until
+
+pytestmark = pytest.mark.filterwarnings("ignore:torch.distributed is (disabled|unavailable)")
+
+
+class Crash(Exception):
+    pass
+
+
+class Box:
+    def __init__(self, value=None):
+        self.value = value
+
+    def state_dict(self):
+        return self.value
+
+    def load_state_dict(self, value):
+        self.value = value
+
+
+@pytest.fixture
+def node(monkeypatch):
+    with closing(keeper.SnapshotKeeper()) as node:
+        monkeypatch.setenv(keeper.VARIABLE, node.environment[keeper.VARIABLE])
+        yield node
+
+
+def train(path, steps, *, dropout=0.0, width=7, after_step=lambda manager: None, **options):
+    """Return the model and the step from which it resumed."""
+    model, data = trainer.setup(dropout, width)
+    optimizer, scheduler = trainer.optimizers(model)
+    batches = DataLoader(data, trainer.GLOBAL_BATCH)
+    manager, model, optimizer, loader = prepare(
+        model, optimizer, batches, scheduler, checkpoint_dir=path, **options
+    )
+    first = manager.current_step()
+    try:
+        while manager.current_step() < steps:
+            inputs, targets = loader.take()
+            optimizer.zero_grad()
+            nn.functional.mse_loss(model(inputs), targets).backward()
+            optimizer.step()
+            after_step(manager)
+    finally:
+        manager.shutdown()
+    return model.module, first
+
+
+def crash_at(step):
+    def after_step(manager):
+        if manager.current_step() == step:
+            raise Crash
+
+    return after_step
+
+
+def contents(path):
+    return {each: each.is_file() and each.read_bytes() for each in path.rglob("*")}
+
+
+def assert_same(model, other):
+    torch.testing.assert_close(model.state_dict(), other.state_dict(), rtol=0, atol=0)
+
+
+def test_stock_dcp_reads_a_checkpoint(tmp_path):
+    train(tmp_path, 5)
+    place = CheckpointDirectory(tmp_path).place(5)
+    assert_equals_reference(place, 5)
+    dcp_to_torch_save(place, tmp_path / "whole.pt")
+    whole = torch.load(tmp_path / "whole.pt", weights_only=True)
+    torch.testing.assert_close(whole["model"], dict(trainer.reference(5)[0].state_dict()))
+    assert (whole["progress"]["step"], whole["state"]["scheduler"]["last_epoch"]) == (5, 5)
+
+
+def test_a_resumed_run_with_dropout_equals_an_uninterrupted_one_bit_for_bit(tmp_path):
+    expected, _ = train(None, 12, dropout=0.5)
+    train(tmp_path, 7, dropout=0.5)
+    model, first = train(tmp_path, 12, dropout=0.5)
+    assert first == 7
+    assert_same(model, expected)
+
+
+def test_a_checkpoint_of_format_1_still_opens(tmp_path):
+    shutil.unpack_archive(Path(__file__).with_name("format-1.zip"), tmp_path)
+    _, first = train(tmp_path, 12)
+    assert first == 5
+    assert_equals_reference(CheckpointDirectory(tmp_path).place(12), 12)
+
+
+def test_a_finished_job_trains_nothing_and_changes_nothing(tmp_path):
+    expected, _ = train(tmp_path, 5)
+    before = contents(tmp_path)
+    for limit in (5, 3):
+        assert_same(train(tmp_path, limit)[0], expected)
+    assert contents(tmp_path) == before
+
+
+def test_only_the_newest_checkpoints_are_kept_and_other_files_stay(tmp_path):
+    (tmp_path / "step-000000001").mkdir()
+    for steps in range(1, 5):
+        train(tmp_path, steps, keep_checkpoints=2)
+    visible = sorted(each.name for each in tmp_path.glob("step-*"))
+    assert visible == ["step-000000001", "step-000000003.dcp", "step-000000004.dcp"]
+    assert list((tmp_path / directory.STAGING).iterdir()) == []
+
+
+def flip(path, offset):
+    content = bytearray(path.read_bytes())
+    content[offset] ^= 2
+    path.write_bytes(content)
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        lambda place, start: flip(place / "__0_0.distcp", start),
+        lambda place, start: flip(place / "procguard-0.json", 200),
+        lambda place, start: flip(
+            place / "procguard.json", (place / "procguard.json").read_text().index(":1,") + 1
+        ),
+        lambda place, start: (place / "__0_0.distcp").write_bytes(b""),
+        lambda place, start: (place / "__0_0.distcp").unlink(),
+        lambda place, start: (place / "procguard.json").unlink(),
+    ],
+    ids=["tensor bit", "index bit", "format bit", "truncated", "no data", "no manifest"],
+)
+def test_a_damaged_checkpoint_falls_back_to_the_one_before(tmp_path, damage, caplog):
+    train(tmp_path, 4)
+    train(tmp_path, 8)
+    checkpoints = CheckpointDirectory(tmp_path)
+    chunk = next(each for each in checkpoints.read(8)[0][0].chunks if each.key.endswith("3.weight.exp_avg"))
+    damage(checkpoints.place(8), chunk.start)
+    assert train(tmp_path, 8)[1] == 4
+    assert f"{checkpoints.place(8)}, which is damaged" in caplog.text
+    assert_equals_reference(checkpoints.place(8), 8)
+    assert len(list(tmp_path.glob("*.damaged-*"))) == 1
+
+
+def test_a_job_does_not_start_over_if_all_checkpoints_are_damaged(tmp_path):
+    train(tmp_path, 4)
+    (CheckpointDirectory(tmp_path).place(4) / "__0_0.distcp").write_bytes(b"")
+    before = contents(tmp_path)
+    with pytest.raises(CheckpointError, match="damaged"):
+        train(tmp_path, 8)
+    assert contents(tmp_path) == before
+
+
+def test_a_newer_format_is_rejected_and_not_treated_as_damage(tmp_path):
+    train(tmp_path, 2)
+    train(tmp_path, 4)
+    manifest = b'{"format": 2}'
+    sealed = b'{"crc32":%d,"checkpoint":%s}' % (zlib.crc32(manifest), manifest)
+    (CheckpointDirectory(tmp_path).place(4) / "procguard.json").write_bytes(sealed)
+    before = contents(tmp_path)
+    with pytest.raises(UsageError, match="format 2"):
+        train(tmp_path, 8)
+    assert contents(tmp_path) == before
+
+
+def test_the_directory_of_another_model_is_rejected_by_name_and_left_alone(tmp_path):
+    train(tmp_path, 2)
+    before = contents(tmp_path)
+    with pytest.raises(UsageError, match=r"0\.weight") as error:
+        train(tmp_path, 4, width=8)
+    assert str(tmp_path) in str(error.value)
+    assert contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("kind", [torch.optim.SGD, torch.optim.RMSprop])
+def test_the_directory_of_another_optimizer_is_rejected(tmp_path, kind):
+    train(tmp_path, 2)
+    model, _ = trainer.setup()
+    with pytest.raises(UsageError, match="optimizer"):
+        prepare(model, kind(model.parameters(), lr=0.1), None, checkpoint_dir=tmp_path)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"checkpoint_dir": ""},
+        {"checkpoint_dir": 3},
+        {"checkpoint_dir": "s3://bucket/run"},
+        {"checkpoint_dir": __file__},
+        {"checkpoint_every": 0},
+        {"checkpoint_every": 1.5},
+        {"checkpoint_every": timedelta(0)},
+        {"keep_checkpoints": 0},
+        {"snapshot_every": True},
+        {"snapshot_buffers": 4},
+        {"snapshot_every": 1, "checkpoint_dir": None},
+    ],
+    ids=str,
+)
+def test_an_invalid_option_is_named(tmp_path, options):
+    model, _ = trainer.setup()
+    with pytest.raises(UsageError, match=next(iter(options))):
+        prepare(model, trainer.optimizers(model)[0], None, **{"checkpoint_dir": tmp_path} | options)
+
+
+@pytest.mark.parametrize("variable", ["NUM_REPLICA_GROUPS", "REPLICA_GROUP_ID", "REPLICA_ID"])
+def test_several_replicas_still_need_a_lighthouse(tmp_path, monkeypatch, variable):
+    monkeypatch.setenv(variable, "2")
+    with pytest.raises(UsageError, match="no lighthouse address"):
+        train(tmp_path, 1)
+
+
+def test_a_stop_saves_and_exits_without_running_the_code_after_the_loop(tmp_path):
+    with pytest.raises(SystemExit) as stopped:
+        train(tmp_path, 100, after_step=lambda manager: manager.request_stop())
+    assert stopped.value.code == 143
+    assert_equals_reference(CheckpointDirectory(tmp_path).place(2), 2)
+
+
+def test_every_kind_of_value_survives(tmp_path):
+    values = {
+        "numbers": [None, True, 2**70, -(2**60), 0.1, float("inf"), -0.0],
+        "text": ("é\ud800", b"\x00\xff", ""),
+        "mappings": OrderedDict(b=Counter({1: 2}), a={}, c={1: "int", "1": "str"}),
+        "numpy": [np.arange(6).reshape(2, 3).T, np.array(["ab"]), np.float32(1.5), np.array(3), np.zeros(0)],
+        "tensors": (
+            torch.ones(2, 3).t().bfloat16(),
+            torch.tensor(True),
+            torch.zeros(0, 4),
+            torch.tensor([1j]),
+        ),
+        "a.b": torch.tensor(1),
+        "a": {"b": torch.tensor(2)},
+    }
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters())
+    with Checkpointer(tmp_path, model, optimizer, {"box": Box(values)}) as checkpointer:
+        checkpointer.end_step()
+        draws = random.random(), np.random.rand(), torch.rand(1)
+        random.seed(1), np.random.seed(1), torch.manual_seed(1)
+    with Checkpointer(tmp_path, model, optimizer, {"box": (box := Box())}):
+        assert (random.random(), np.random.rand(), torch.rand(1)) == draws
+    assert repr(box.value) == repr(values)
+    dcp_to_torch_save(CheckpointDirectory(tmp_path).place(1), tmp_path / "whole.pt")
+
+
+def test_a_value_that_cannot_be_saved_is_named_in_the_first_step(tmp_path):
+    with pytest.raises(UnsupportedState, match=r"state\.user\.when"):
+        train(tmp_path, 3, state_dict=lambda: {"when": timedelta(1)}, load_state_dict=print)
+
+
+def test_tied_weights_are_stored_once_and_compiled_names_are_plain(tmp_path):
+    model = nn.Sequential(nn.Linear(64, 64, bias=False), nn.Linear(64, 64, bias=False))
+    model[1].weight = model[0].weight
+    with Checkpointer(
+        tmp_path, torch.compile(model, backend="eager"), torch.optim.SGD(model.parameters())
+    ) as checkpointer:
+        checkpointer.end_step()
+    chunks = {each.key: each.start for each in CheckpointDirectory(tmp_path).read(1)[0][0].chunks}
+    assert chunks["model.0.weight"] == chunks["model.1.weight"]
+
+
+class Numbers(IterableDataset):
+    position = 0
+
+    def __iter__(self):
+        while self.position < 40:
+            self.position += 1
+            yield torch.tensor([float(self.position)])
+
+    def state_dict(self):
+        return {"position": self.position}
+
+    def load_state_dict(self, state):
+        self.position = state["position"]
+
+
+def batches_seen(path, steps, data, batch_size=4):
+    model, seen = nn.Linear(1, 1), []
+    optimizer, scaler = (
+        torch.optim.SGD(model.parameters(), 1e-6),
+        torch.amp.GradScaler("cpu", 4, growth_interval=2),
+    )
+    manager, model, optimizer, loader = prepare(
+        model, optimizer, DataLoader(data, batch_size), checkpoint_dir=path
+    )
+    manager.register_state_dict_fn("scaler", scaler.load_state_dict, scaler.state_dict)
+    while manager.current_step() < steps:
+        seen += (batch := loader.take()).flatten().tolist()
+        optimizer.zero_grad()
+        scaler.scale(model(batch).sum()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    manager.shutdown()
+    return seen, scaler.get_scale()
+
+
+def test_a_stream_and_a_scaler_that_is_registered_later_continue(tmp_path):
+    expected, scale = batches_seen(None, 13, Numbers())
+    first, _ = batches_seen(tmp_path, 3, Numbers())
+    assert batches_seen(tmp_path, 13, Numbers()) == (expected[len(first) :], scale)
+
+
+def test_the_data_continues_at_the_same_sample_with_another_batch_size(tmp_path):
+    data = torch.arange(40.0).unsqueeze(1)
+    batches_seen(tmp_path, 3, data)
+    assert batches_seen(tmp_path, 5, data, batch_size=2)[0] == [12, 13, 14, 15]
+
+
+def test_what_the_forward_pass_changes_is_copied_at_the_step_boundary(tmp_path, node, monkeypatch):
+    """The copy thread runs only after the next forward pass, which changes a buffer and a parameter."""
+
+    def build():
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Embedding(4, 4, max_norm=0.5), nn.BatchNorm1d(4))
+        return model, torch.optim.SGD(model.parameters(), 0.01)
+
+    has_computed, seal = threading.Semaphore(0), snapshotter.Snapshotter._seal
+    monkeypatch.setattr(
+        snapshotter.Snapshotter, "_seal", lambda *each: has_computed.acquire() and seal(*each)
+    )
+    model, optimizer = build()
+    with pytest.raises(Crash), Checkpointer(tmp_path, model, optimizer, snapshot_every=1) as checkpointer:
+        for step in range(7):
+            expected = {key: value.clone() for key, value in model.state_dict().items()}
+            optimizer.zero_grad()
+            model(torch.arange(4)).pow(3).sum().backward()
+            if step:
+                has_computed.release()
+            if step == 6:
+                raise Crash
+            optimizer.step()
+            model[0].weight.detach().mul_(2)  # exceeds max_norm
+            checkpointer.end_step()
+    model, optimizer = build()
+    with Checkpointer(tmp_path, model, optimizer) as checkpointer:
+        assert checkpointer.step == 6
+    torch.testing.assert_close(dict(model.state_dict()), expected, rtol=0, atol=0)
+
+
+def test_a_snapshot_that_crashes_every_restart_is_skipped(tmp_path, node, caplog):
+    is_poisoned = Box(False)
+
+    def poison_step_6(manager):
+        is_poisoned.value = manager.current_step() == 6
+        crash_at(7)(manager)
+
+    def load(value):
+        if value:
+            raise Crash
+
+    options = {"snapshot_every": 1, "state_dict": is_poisoned.state_dict, "load_state_dict": load}
+    for after_step in (poison_step_6, print, print):
+        with pytest.raises(Crash):
+            train(tmp_path, 12, after_step=after_step, **options)
+    assert train(tmp_path, 12, **options)[1] == 5
+    assert "Skipping the snapshot of step 6" in caplog.text
+    assert_equals_reference(CheckpointDirectory(tmp_path).place(12), 12)
+
+
+def test_the_keeper_writes_the_newest_snapshot_when_the_launcher_gives_up(tmp_path, node):
+    with pytest.raises(Crash):
+        train(tmp_path, 12, snapshot_every=1, after_step=crash_at(7))
+    assert CheckpointDirectory(tmp_path).steps() == []
+    node.close()
+    assert_equals_reference(CheckpointDirectory(tmp_path).place(6), 6)
+
+
+@pytest.mark.parametrize("fitting", [0, 1])
+def test_buffers_that_do_not_fit_are_given_up(tmp_path, node, monkeypatch, caplog, fitting):
+    spare = iter([1 << 30] * fitting)
+    monkeypatch.setattr(snapshotter, "spare_bytes", lambda processes: next(spare, 0))
+    statuses = []
+
+    def after_step(manager):
+        if manager.current_step() == 7:
+            until(lambda: CheckpointDirectory(tmp_path).steps())
+        statuses.append(manager.checkpoint_status())
+
+    train(tmp_path, 9, checkpoint_every=6, after_step=after_step)
+    assert statuses[-1].buffers == fitting
+    assert "does not fit in memory" in caplog.text
+    for step in (6, 9):
+        assert_equals_reference(CheckpointDirectory(tmp_path).place(step), step)
+
+
+def test_a_full_disk_shows_in_the_status_and_fails_only_the_final_checkpoint(tmp_path, monkeypatch):
+    train(tmp_path, 2)
+    before, errors = contents(tmp_path), []
+
+    def full(*arguments):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    def after_step(manager):
+        errors.append(manager.checkpoint_status().error)
+        until(lambda: not any(each.name == "procguard-writer" for each in threading.enumerate()))
+
+    monkeypatch.setattr(directory._SyncedFile, "sync", full)
+    with pytest.raises(CheckpointError, match="No space left"):
+        train(tmp_path, 9, checkpoint_every=3, after_step=after_step)
+    assert len(errors) == 7
+    assert "No space left" in errors[-1]
+    assert {path: data for path, data in contents(tmp_path).items() if data} == {
+        path: data for path, data in before.items() if data
+    }
+
+
+@pytest.mark.parametrize("buffers", [0, 2])
+def test_a_hung_disk_does_not_stop_training(tmp_path, node, monkeypatch, buffers):
+    responds, write = threading.Event(), directory._SyncedFile.write
+    monkeypatch.setattr(directory._SyncedFile, "write", lambda *each: responds.wait() and write(*each))
+    monkeypatch.setattr(snapshotter, "STALL_S", 0.05)
+    statuses = []
+
+    def after_step(manager):
+        statuses.append(manager.checkpoint_status())
+        if statuses[-1].error and manager.current_step() > 5:
+            responds.set()
+            manager.request_stop()
+
+    with pytest.raises(SystemExit):
+        train(
+            tmp_path,
+            10**6,
+            checkpoint_every=2,
+            snapshot_every=1,
+            snapshot_buffers=buffers,
+            after_step=after_step,
+        )
+    assert any("no progress" in (each.error or "") for each in statuses)
+    checkpoints = CheckpointDirectory(tmp_path)
+    assert checkpoints.steps()[0] == len(statuses)
+    for step in checkpoints.steps():
+        assert_equals_reference(checkpoints.place(step), step)
+
+
+def test_a_lone_replica_can_skip_a_batch_that_keeps_failing():
+    model, data = nn.Linear(1, 1), torch.tensor([[1.0], [float("nan")], [2.0]])
+    manager, model, optimizer, loader = prepare(
+        model, torch.optim.SGD(model.parameters(), 0.1), DataLoader(data), skip_bad_batches=True
+    )
+    for batch in loader:
+        optimizer.zero_grad()
+        model(batch).sum().backward()
+        optimizer.step()
+    manager.shutdown()
+    assert loader.epoch == 1
+    assert model.weight.isfinite().all()

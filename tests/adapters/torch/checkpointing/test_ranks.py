@@ -1,0 +1,176 @@
+"""Replicas that are killed, stopped and resized end with the weights of one plain process."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+
+import pytest
+
+pytest.importorskip("torch")
+
+from benchmarks.fleet import lighthouse
+from procguard.snapshots import keeper
+from procguard.snapshots.keeper import SnapshotKeeper
+from tests.adapters.torch.checkpointing import trainer
+from tests.adapters.torch.checkpointing.runs import DEADLINE_S, Runs, until
+from tests.nursery import Nursery
+
+MODES = pytest.mark.parametrize(
+    "mode", [(), ("--fsdp",), ("--checkpointer",), ("--checkpointer", "--fsdp")], ids=" ".join
+)
+
+
+@pytest.fixture(scope="module")
+def nursery():
+    with closing(Nursery(trainer.__name__, environ={"OMP_NUM_THREADS": "1"})) as nursery:
+        yield nursery
+
+
+@pytest.fixture
+def runs(nursery, tmp_path):
+    runs = Runs(nursery, tmp_path)
+    yield runs
+    runs.kill()
+
+
+@pytest.fixture
+def node(monkeypatch):
+    """Creates the keeper of a node."""
+    monkeypatch.setattr(keeper, "GRACE_S", 0.1)
+    with ExitStack() as stack:
+        yield lambda: stack.enter_context(closing(SnapshotKeeper()))
+
+
+@MODES
+def test_a_killed_world_resumes_from_memory_within_two_steps(runs, node, mode):
+    keepers = [node()] * 2
+    runs.wait(runs.start(*mode, "--faults", "7:1:SIGKILL", keepers=keepers, snapshot_every=1))
+    assert runs.checkpoints.steps() == []
+    runs.run(*mode, keepers=keepers, snapshot_every=1)
+    assert runs.starts()[1] >= 6
+    runs.assert_trained(12)
+
+
+@MODES
+def test_a_stopped_job_continues_with_other_numbers_of_ranks(runs, mode):
+    runs.run(*mode, "--faults", "3:1:SIGUSR1", code=143)
+    assert runs.events("finished") == []
+    (stopped,) = runs.checkpoints.steps()
+    runs.run(*mode, "--steps", "8", ranks=3)
+    runs.run(*mode[:1] if "--checkpointer" in mode else (), ranks=1)
+    assert runs.starts() == [0, stopped, 8]
+    runs.assert_trained(12)
+
+
+def test_two_replicas_continue_the_checkpoint_of_one_and_back(runs):
+    runs.run("--fsdp", "--steps", "4")
+    with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
+        job = {"PROCGUARD_LIGHTHOUSE": address, "NUM_REPLICA_GROUPS": 2}
+        replicas = [
+            runs.start("--fsdp", "--steps", "9", environ=job | {"REPLICA_GROUP_ID": each}, checkpoint_every=3)
+            for each in range(2)
+        ]
+        assert runs.wait(replicas[0] + replicas[1]) == [0] * 4, runs.logs()
+    assert runs.checkpoints.steps() == [9, 6, 4]
+    runs.run(ranks=1)
+    assert runs.starts() == [0, 4, 4, 9]
+    runs.assert_trained(12)
+
+
+def test_replicated_tensors_are_held_once_per_node_and_written_once(runs, node):
+    first, second = node(), node()
+    runs.wait(
+        runs.start("--faults", "5:0:SIGKILL", ranks=3, keepers=[first, first, second], snapshot_every=1)
+    )
+    model, optimizer = trainer.reference(1)
+    size = sum(3 * each.nbytes + optimizer.state[each]["step"].nbytes for each in model.parameters())
+
+    def trained_bytes(parts):
+        chunks = [chunk for part in parts for chunk in part.chunks]
+        return sum(chunk.length for chunk in chunks if chunk.key.startswith(("model.", "optimizer.")))
+
+    for each in (first, second):
+        (slots,) = each._slots.values()
+        assert trained_bytes(keeper.snapshots_in(slots)[0].parts) == size
+    first.close()
+    second.close()
+    assert trained_bytes(runs.checkpoints.read(runs.checkpoints.steps()[0])[0]) == size
+
+
+@pytest.mark.parametrize(("mode", "least", "most"), [((), 6, 7), (("--fsdp",), 4, 4)], ids=["plain", "fsdp"])
+def test_after_the_loss_of_a_node_only_a_sharded_model_needs_the_disk(runs, node, mode, least, most):
+    runs.run(*mode, "--steps", "4")
+    survivor, lost = node(), node()
+    runs.wait(runs.start(*mode, "--faults", "7:1:SIGKILL", keepers=[survivor, lost], snapshot_every=1))
+    lost._slots.clear()
+    runs.run(*mode, keepers=[node(), survivor], snapshot_every=1)
+    assert least <= runs.starts()[2] <= most
+    runs.assert_trained(12)
+
+
+def test_nodes_that_swap_their_ranks_resume_from_their_snapshots(runs, node):
+    keepers = [node(), node()]
+    runs.wait(runs.start("--fsdp", "--faults", "7:1:SIGKILL", keepers=keepers, snapshot_every=1))
+    runs.run("--fsdp", keepers=keepers[::-1], snapshot_every=1)
+    assert runs.starts()[1] >= 6
+    runs.assert_trained(12)
+
+
+def test_a_directory_in_use_is_rejected_on_all_ranks_and_left_alone(runs):
+    runs.start("--faults", "2:0:hang", ranks=1)
+    until(lambda: runs.events("hang"), runs.logs)
+    before = sorted(runs.checkpoints.path.rglob("*"))
+    runs.run(code=2)
+    assert f"{str(runs.checkpoints.path)!r} is in use" in runs.logs()
+    assert sorted(runs.checkpoints.path.rglob("*")) == before
+    runs.kill()
+    runs.run()
+
+
+def test_a_damaged_shard_makes_all_ranks_fall_back(runs):
+    runs.run("--fsdp", "--steps", "4")
+    runs.run("--fsdp", "--steps", "8")
+    os.truncate(runs.checkpoints.place(8) / "__1_0.distcp", 100)
+    runs.run("--fsdp")
+    assert runs.starts() == [0, 4, 4]
+    runs.assert_trained(12)
+
+
+def test_loader_workers_survive_a_sigterm_to_all_processes(runs):
+    psutil = pytest.importorskip("psutil")
+    (child,) = runs.start("--workers", "2", "--steps", "100000", ranks=1)
+    until(lambda: len(runs.events("step")) > 3, runs.logs)
+    process = psutil.Process(child.pid)
+    for each in (*process.children(), process):
+        each.terminate()
+    assert runs.wait([child]) == [143], runs.logs()
+    assert runs.checkpoints.steps() == [runs.events("step")[-1]["step"]]
+
+
+def launch(runs, *words):
+    command = [sys.executable, "-m", "procguard.agent", "--nproc-per-node=2", "--max-restarts=1"]
+    script = [trainer.__file__, runs.directory, "--options", '{"snapshot_every": 1}', *words]
+    with open(runs.directory / "launcher.log", "a") as log:
+        return subprocess.Popen([*command, "--shutdown-timeout=1", *script], stdout=log, stderr=log)
+
+
+def test_procguard_run_restarts_from_memory_and_saves_hung_workers_on_sigterm(runs):
+    with launch(runs, "--faults", "4:0:SIGKILL", "8:*:hang") as launcher:
+        try:
+            until(lambda: len(runs.events("hang")) == 2, runs.logs)
+        finally:
+            launcher.send_signal(signal.SIGTERM)
+        assert launcher.wait(DEADLINE_S) == 143
+    assert runs.starts() == [0, 3]
+    runs.assert_trained(7)
+
+
+def test_procguard_run_does_not_restart_workers_that_were_asked_to_stop(runs):
+    with launch(runs, "--faults", "4:1:SIGUSR1") as launcher:
+        assert launcher.wait(DEADLINE_S) == 143, runs.logs()
+    assert runs.starts() == [0]
+    runs.assert_trained(runs.events("step")[-1]["step"])

@@ -1,0 +1,154 @@
+"""A training script with built-in checkpoints, and the plain PyTorch process that it must equal."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import signal
+import sys
+import time
+from pathlib import Path
+
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+GLOBAL_BATCH = 12
+
+
+def setup(dropout=0.0, width=7):
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(5, width), nn.Tanh(), nn.Dropout(dropout), nn.Linear(width, 1)).double()
+    inputs = torch.randn(60, 5, dtype=torch.float64)
+    return model, TensorDataset(inputs, inputs.sum(1, keepdim=True).sin())
+
+
+def optimizers(model):
+    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    return optimizer, torch.optim.lr_scheduler.MultiStepLR(optimizer, [3, 9], 0.5)
+
+
+def batch_of(data, step):
+    return data[[(step * GLOBAL_BATCH + each) % len(data) for each in range(GLOBAL_BATCH)]]
+
+
+def reference(steps, dropout=0.0):
+    """Return the model and the optimizer of one process without ProcGuard."""
+    model, data = setup(dropout)
+    optimizer, scheduler = optimizers(model)
+    for step in range(steps):
+        inputs, targets = batch_of(data, step)
+        optimizer.zero_grad()
+        nn.functional.mse_loss(model(inputs), targets).backward()
+        optimizer.step()
+        scheduler.step()
+    return model, optimizer
+
+
+def note(options, **fields):
+    fields |= {"rank": int(os.environ.get("RANK", "0")), "replica": os.environ.get("REPLICA_GROUP_ID", "0")}
+    with open(options.directory / "journal", "a") as file:
+        file.write(json.dumps(fields) + "\n")
+
+
+def inject(options, step):
+    """Carry out each ``STEP:RANK:ACTION`` once. Rank ``*`` is every process."""
+    rank, replica = os.environ.get("RANK", "0"), os.environ.get("REPLICA_GROUP_ID", "0")
+    for fault in options.faults:
+        at, victim, action = fault.split(":")
+        marker = options.directory / f"{fault}-{replica}-{rank}"
+        if int(at) == step and victim in (rank, "*") and not marker.exists():
+            marker.touch()
+            note(options, event=action)
+            time.sleep(3600) if action == "hang" else os.kill(os.getpid(), getattr(signal, action))
+
+
+def with_prepare(options, model, data, arguments):
+    from procguard.adapters.torch import prepare
+
+    optimizer, scheduler = optimizers(model)
+    seen = {"steps": 0}
+    manager, model, optimizer, loader = prepare(
+        model,
+        optimizer,
+        DataLoader(data, 2, num_workers=options.workers),
+        scheduler,
+        global_batch_size=GLOBAL_BATCH,
+        min_replica_size=int(os.environ.get("NUM_REPLICA_GROUPS", "1")),
+        state_dict=lambda: seen,
+        load_state_dict=seen.update,
+        **arguments,
+    )
+    note(options, event="start", step=manager.current_step())
+    while manager.current_step() < options.steps:
+        optimizer.zero_grad()
+        batches = loader.micro_batches()
+        for inputs, targets in batches:
+            (nn.functional.mse_loss(model(inputs), targets) / len(batches)).backward()
+        if optimizer.step():
+            seen["steps"] += 1
+            note(options, event="step", step=manager.current_step())
+            inject(options, manager.current_step())
+            time.sleep(options.pause)
+    assert seen["steps"] == manager.current_step()
+    note(options, event="finished")
+    manager.shutdown()
+
+
+def with_checkpointer(options, model, data, arguments):
+    from procguard.adapters.torch import Checkpointer
+
+    rank, ranks = (dist.get_rank(), dist.get_world_size()) if dist.is_initialized() else (0, 1)
+    if ranks > 1 and not options.fsdp:
+        model = nn.parallel.DistributedDataParallel(model)
+    optimizer, scheduler = optimizers(model)
+    with Checkpointer(model=model, optimizer=optimizer, state={"scheduler": scheduler}, **arguments) as saver:
+        note(options, event="start", step=saver.step)
+        for step in range(saver.step, options.steps):
+            inputs, targets = (each[rank::ranks] for each in batch_of(data, step))
+            optimizer.zero_grad()
+            nn.functional.mse_loss(model(inputs), targets).backward()
+            optimizer.step()
+            scheduler.step()
+            note(options, event="step", step=step + 1)
+            inject(options, step + 1)
+            saver.end_step()
+            time.sleep(options.pause)
+        note(options, event="finished")
+
+
+def main(words):
+    parser = argparse.ArgumentParser()
+    parser.add_argument("directory", type=Path)
+    parser.add_argument("--steps", type=int, default=12)
+    parser.add_argument("--fsdp", action="store_true")
+    parser.add_argument("--checkpointer", action="store_true")
+    parser.add_argument("--workers", type=int, default=0)
+    parser.add_argument("--pause", type=float, default=0.0)
+    parser.add_argument("--faults", nargs="*", default=[])
+    parser.add_argument("--options", type=json.loads, default={})
+    options = parser.parse_args(words)
+    model, data = setup()
+    if "WORLD_SIZE" in os.environ:
+        dist.init_process_group("gloo")
+    if options.fsdp:
+        from torch.distributed.fsdp import fully_shard
+
+        for module in (model[0], model[3], model):
+            fully_shard(module)
+    arguments = {"checkpoint_dir": options.directory / "checkpoints"} | options.options
+    (with_checkpointer if options.checkpointer else with_prepare)(options, model, data, arguments)
+
+
+if __name__ == "__main__" and sys.argv[1:]:
+    main(sys.argv[1:])
+elif __name__ == "__main__":
+    import torch._dynamo  # the first optimizer imports it
+    import torch.distributed.fsdp
+
+    import procguard.adapters.torch  # noqa: F401
+    from tests.nursery import serve
+
+    serve(main)
