@@ -69,12 +69,8 @@ class Copy:
     """Copies of tensors as they are when this object is created. Any thread can run them."""
 
     def __init__(self, pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
-        self._by_kind: dict[tuple[torch.device, torch.dtype], tuple[list[Any], list[Any]]] = {}
-        for target, source in pairs:
-            targets, sources = self._by_kind.setdefault((source.device, source.dtype), ([], []))
-            targets.append(target)
-            sources.append(source)
-        devices = {device for device, _ in self._by_kind if device.type == "cuda"}
+        self._pairs = pairs
+        devices = {source.device for _, source in pairs if source.is_cuda}
         self._events = {device: torch.cuda.current_stream(device).record_event() for device in devices}
 
     @property
@@ -83,8 +79,13 @@ class Copy:
 
     def run(self) -> None:
         """Return when all copies are complete."""
+        by_kind: dict[tuple[torch.device, torch.dtype], tuple[list[Any], list[Any]]] = {}
+        for target, source in self._pairs:
+            targets, sources = by_kind.setdefault((source.device, source.dtype), ([], []))
+            targets.append(target)
+            sources.append(source)
         with torch.no_grad():
-            for (device, _), (targets, sources) in self._by_kind.items():
+            for (device, _), (targets, sources) in by_kind.items():
                 if device.type != "cuda":
                     torch._foreach_copy_(targets, sources)  # releases the GIL once, not once per tensor
                     continue

@@ -20,6 +20,7 @@ from procguard.snapshots.slots import DATA_START
 
 ALIGNMENT = 64
 EXACT_INTEGER_MAX = 2**53
+PLAIN = (torch.Tensor, torch.nn.Parameter)
 
 
 class Form(NamedTuple):
@@ -53,24 +54,42 @@ class _Sharding(NamedTuple):
     dimensions: list[int | None]
 
 
-class Capture:
-    """One state, read at a step boundary. Raises ``UnsupportedState``.
+class _Described(NamedTuple):
+    """What is known about a tensor for as long as it keeps its memory."""
 
-    Args:
-        shardings: a cache that is kept between captures.
+    memory: tuple[Any, ...]
+    node: list[Any]
+    form: Form
+    is_trained: bool
 
-    Attributes:
-        structure: everything but the contents of arrays, as ``procguard.snapshots.format.decode`` reads it.
-    """
 
-    def __init__(
-        self, state: dict[str, Any], model: ModelState, rank: int, shardings: dict[Any, Any]
-    ) -> None:
-        self._model, self._own, self._shardings = model, (rank,), shardings
-        self.forms: list[Form] = []
-        self.sources: dict[str, Source] = {}
-        self._seen: dict[Any, str] = {}
-        self.structure = self._node(state, ())
+class Capture(NamedTuple):
+    """One state, read at a step boundary."""
+
+    structure: Any
+    """Everything but the contents of arrays, as ``procguard.snapshots.format.decode`` reads it."""
+    forms: list[Form]
+    sources: dict[str, Source]
+
+
+class Capturer:
+    """Reads the states of one rank. It remembers each tensor's description, because this blocks training."""
+
+    def __init__(self, model: ModelState, rank: int) -> None:
+        self._model, self._own = model, (rank,)
+        self._shardings: dict[Any, _Sharding] = {}
+        self._described: dict[KeyPath, _Described] = {}
+
+    def capture(self, state: dict[str, Any]) -> Capture:
+        """Raises ``UnsupportedState``."""
+        self._forms: list[Form] = []
+        self._sources: dict[str, Source] = {}
+        self._seen: dict[Any, Form] = {}
+        self._known, self._described = self._described, {}
+        try:
+            return Capture(self._node(state, ()), self._forms, self._sources)
+        finally:
+            self._sources = {}
 
     def _node(self, value: Any, path: KeyPath) -> Any:
         kind = type(value)
@@ -83,7 +102,8 @@ class Capture:
             for key, each in value.items():
                 if type(key) not in (str, int):
                     raise _unsupported(path, f"its key {key!r} is neither a str nor an int")
-                node += _scalar(key, path), self._node(each, (*path, key))
+                visit = self._tensor if type(each) in PLAIN else self._node
+                node += _scalar(key, path), visit(each, (*path, key))
             return node
         if kind in (list, tuple):
             return [kind.__name__, *(self._node(each, (*path, index)) for index, each in enumerate(value))]
@@ -106,29 +126,40 @@ class Capture:
         return ["ndarray", self._tensor(tensor, path), dtype.str, list(value.shape)]
 
     def _tensor(self, tensor: torch.Tensor, path: KeyPath) -> Any:
+        data, spec = tensor, None
+        if type(tensor) not in PLAIN and is_dtensor(tensor):
+            data, spec = tensor._local_tensor, tensor._spec
+        if type(data) not in PLAIN or data.layout is not torch.strided:
+            data = _dense(local(tensor), path)
+        memory = data.data_ptr(), data.shape, data.stride(), data.dtype, data.is_conj(), data.is_neg(), spec
+        known = self._known.get(path)
+        if known is None or known.memory != memory or known.form.key in self._sources:
+            known = self._describe(tensor, _dense(data, path), path, memory)
+        self._described[path] = known
+        form = known.form
+        self._sources[form.key] = Source(tensor, data, known.is_trained)
+        if 0 not in form.sizes:
+            first = self._seen.setdefault(memory, form)
+            is_tied = first is not form and first.holders == form.holders
+            self._forms.append(form._replace(same_as=first.key) if is_tied else form)
+        return known.node
+
+    def _describe(
+        self, tensor: Any, data: torch.Tensor, path: KeyPath, memory: tuple[Any, ...]
+    ) -> _Described:
         key = ".".join(map(str, path))
-        while key in self.sources:  # {"a.b": x, "a": {"b": y}}
+        while key in self._sources:  # {"a.b": x, "a": {"b": y}}
             key += "#"
-        parameter, data, dimensions = self._model.parameter_at(path), tensor, None
+        parameter, dimensions = self._model.parameter_at(path), None
         if is_dtensor(tensor):
             group, offsets, holders, dimensions = self._sharding(tensor, path)
-            data = local(tensor)
         else:
             is_shared = parameter is not None and not is_dtensor(parameter)
             holders = self._model.shared_by if is_shared else self._own
             group, offsets = holders[0], (0,) * tensor.dim()
-        is_wrapper = type(data).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
-        if data.layout is not torch.strided or data.is_quantized or data.is_meta or is_wrapper:
-            raise _unsupported(path, f"it is not a dense tensor ({type(data).__name__}, {data.layout})")
-        self.sources[key] = Source(tensor, data, parameter is not None)
-        if data.numel():
-            sizes = tuple(data.shape)
-            memory = data.data_ptr(), data.dtype, sizes, data.stride(), data.is_conj(), data.is_neg(), holders
-            first = self._seen.setdefault(memory, key)
-            self.forms.append(
-                Form(key, group, data.dtype, offsets, sizes, holders, None if first == key else first)
-            )
-        return ["tensor", key, group, dtype_name(tensor.dtype), list(tensor.shape), dimensions]
+        node = ["tensor", key, group, dtype_name(tensor.dtype), list(tensor.shape), dimensions]
+        form = Form(key, group, data.dtype, offsets, tuple(data.shape), holders, None)
+        return _Described(memory, node, form, parameter is not None)
 
     def _sharding(self, tensor: Any, path: KeyPath) -> _Sharding:
         mesh, placements = tensor.device_mesh, tuple(tensor.placements)
@@ -142,8 +173,7 @@ class Capture:
             )
             holders = tuple(sorted(mesh.mesh[along].flatten().tolist()))
             self._shardings[key] = _Sharding(int(mesh.mesh.min()), offsets_of(tensor), holders, dimensions)
-        sharding: _Sharding = self._shardings[key]
-        return sharding
+        return self._shardings[key]
 
 
 def lay_out(forms: Sequence[Form], rank: int, nodes: Sequence[str]) -> tuple[tuple[Chunk, ...], int]:
@@ -184,6 +214,13 @@ def offsets_of(tensor: Any) -> tuple[int, ...]:
 
 def dtype_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
+
+
+def _dense(data: torch.Tensor, path: KeyPath) -> torch.Tensor:
+    is_wrapper = type(data).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+    if data.layout is not torch.strided or data.is_quantized or data.is_meta or is_wrapper:
+        raise _unsupported(path, f"it is not a dense tensor ({type(data).__name__}, {data.layout})")
+    return data
 
 
 def _scalar(value: Any, path: KeyPath) -> Any:

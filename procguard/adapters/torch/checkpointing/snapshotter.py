@@ -26,7 +26,7 @@ from uuid import uuid4
 import torch
 
 from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
-from procguard.adapters.torch.checkpointing.capture import Capture, Form, Source, lay_out
+from procguard.adapters.torch.checkpointing.capture import Capturer, Form, Source, lay_out
 from procguard.adapters.torch.checkpointing.generators import generator_state
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.options import CheckpointOptions
@@ -119,7 +119,7 @@ class Snapshotter:
         self._copier = JobThread("procguard-snapshot")
         self._resources.callback(self._copier.close, STALL_S)
         self._is_symmetric = all(ranks.gather(model.spans(ranks.size)))
-        self._shardings: dict[Any, Any] = {}
+        self._capturer = Capturer(model, ranks.rank)
         self._layout: tuple[list[Form], tuple[Chunk, ...], int] | None = None
         self._volatile: set[str] = set()
         """Trained tensors that were seen to change outside the optimizer's step."""
@@ -329,16 +329,13 @@ class Snapshotter:
     def _capture(self, step: int) -> tuple[Part, dict[str, Source], int]:
         rank = self._ranks.rank
         state = self._model.read() | self._read() | {"rng": generator_state()}
-        capture = Capture(state, self._model, rank, self._shardings)
+        capture = self._capturer.capture(state)
         if self._layout is None or self._layout[0] != capture.forms:
             self._layout = capture.forms, *lay_out(capture.forms, rank, self._nodes)
         _, chunks, end = self._layout
         name, size = f"{self._session}-{self._updates}", self._ranks.size
         part = Part(name, step, rank, size, self._replica, self._is_symmetric, capture.structure, chunks)
         return part, capture.sources, end
-
-    def _is_stable(self, key: str, source: Source) -> bool:
-        return source.is_trained and key not in self._volatile
 
     def _take(self, step: int, buffer: Buffer, *, blocks: bool = False) -> bool:
         """Begin a snapshot. Returns False if the buffer does not fit in memory."""
@@ -358,12 +355,18 @@ class Snapshotter:
                 )
                 buffer.release()
                 return False
-        stable = {key for key in buffer.views if self._is_stable(key, sources[key])}
-        self._versions = [(key, sources[key].tensor, sources[key].tensor._version) for key in stable]
-        # The first step shows which tensors the forward pass changes, so nothing overlaps with it.
-        later = set() if blocks or is_new else stable
-        Copy([(view, sources[key].data) for key, view in buffer.views.items() if key not in later]).run()
-        copy = Copy([(view, sources[key].data) for key, view in buffer.views.items() if key in later])
+        now, later = [], []
+        for key, view in buffer.views.items():
+            tensor, data, is_trained = sources[key]
+            if is_trained and key not in self._volatile:
+                self._versions.append((key, tensor, tensor._version))
+                later.append((view, data))
+            else:
+                now.append((view, data))
+        if blocks or is_new:  # the first step shows which tensors the forward pass changes
+            now, later = now + later, []
+        Copy(now).run()
+        copy = Copy(later)
         index = Index(part, self._neighbors, self._job, self._options.keep_checkpoints)
         self._cost_s = None if is_new else time.perf_counter() - began
         finish = partial(self._seal, copy, self._versions if later else [], buffer.slot, index, end)
@@ -412,12 +415,12 @@ class Snapshotter:
         part, sources, _ = self._capture(step)
         tensors = {}
         for key in (chunk.key for chunk in part.chunks):
-            source = sources[key]
-            tensors[key] = (
-                source.data.detach() if self._is_stable(key, source) else source.data.detach().clone()
-            )
-            if self._is_stable(key, source):
-                self._versions.append((key, source.tensor, source.tensor._version))
+            tensor, data, is_trained = sources[key]
+            if is_trained and key not in self._volatile:
+                self._versions.append((key, tensor, tensor._version))
+                tensors[key] = data.detach()
+            else:
+                tensors[key] = data.detach().clone()
         versions = {each[0]: each for each in self._versions}
         queued = QueuedWork()
 
@@ -558,7 +561,8 @@ class Snapshotter:
             self._write.wait(OTHER_WRITER_S)
         self.files.close()
         self._resources.close()
-        self._buffers, self._versions = [], []
+        for buffer in self._buffers:
+            buffer.unmap()
 
 
 def _changed(versions: list[tuple[str, torch.Tensor, int]]) -> list[str]:
