@@ -13,70 +13,19 @@ from __future__ import annotations
 
 import argparse
 import os
-import shutil
 import zlib
 from datetime import timedelta
 from pathlib import Path
 from pydoc_data.topics import topics
-from typing import Any
 
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 from transformers import AutoTokenizer, GPT2LMHeadModel
 
 from procguard.adapters.torch import Manager, prepare
-
-CHECKPOINTS_KEPT = 2
-
-
-class Checkpoints:
-    """Sharded checkpoints in a directory that all replicas share."""
-
-    def __init__(self, directory: Path, manager: Manager, model: Any, optimizer: Any, scheduler: Any) -> None:
-        self.directory, self.manager = directory, manager
-        self.model, self.optimizer, self.scheduler = model, optimizer, scheduler
-
-    def state(self) -> dict[str, Any]:
-        model, optimizer = get_state_dict(self.model, self.optimizer)
-        scheduler, manager = self.scheduler.state_dict(), self.manager.state_dict()
-        return {"model": model, "optimizer": optimizer, "scheduler": scheduler, "manager": manager}
-
-    def resume(self) -> None:
-        steps = [int(path.name.removeprefix("step-")) for path in self.directory.glob("step-*[0-9]")]
-        step = torch.tensor(max(steps, default=-1), device=next(self.model.parameters()).device)
-        dist.broadcast(step, 0)  # another replica may be adding a checkpoint
-        if step < 0:
-            return
-        latest = self.directory / f"step-{int(step):09d}"
-        state = self.state()
-        dcp.load(state, checkpoint_id=latest)
-        set_state_dict(
-            self.model, self.optimizer, model_state_dict=state["model"], optim_state_dict=state["optimizer"]
-        )
-        self.scheduler.load_state_dict(state["scheduler"])
-        self.manager.load_state_dict(state["manager"])  # includes the position in the data
-        log(self.manager, f"resumed from {latest}")
-
-    def save(self) -> None:
-        """Write under a temporary name, so that an interrupted save is never resumed from."""
-        partial = self.directory / f"partial-{self.manager.replica_id()}"
-        final = self.directory / f"step-{self.manager.current_step():09d}"
-        with self.manager.pause_progress("checkpoint"):
-            dcp.save(self.state(), checkpoint_id=partial)
-        if dist.get_rank() == 0:
-            try:
-                partial.rename(final)
-            except OSError:
-                if not final.exists():  # otherwise another replica saved this step first
-                    raise
-            for old in [partial, *sorted(self.directory.glob("step-*"))[:-CHECKPOINTS_KEPT]]:
-                shutil.rmtree(old, ignore_errors=True)
-        log(self.manager, f"saved {final}")
 
 
 def log(manager: Manager, text: str) -> None:
@@ -130,10 +79,15 @@ def main() -> None:
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(adamw, args.steps)
 
     manager, model, optimizer, loader = prepare(
-        gpt, adamw, batches, scheduler, min_replica_size=args.min_replicas
+        gpt,
+        adamw,
+        batches,
+        scheduler,
+        min_replica_size=args.min_replicas,
+        checkpoint_dir=args.checkpoints,
+        checkpoint_every=args.save_every,
     )
-    checkpoints = Checkpoints(args.checkpoints, manager, gpt, adamw, scheduler)
-    checkpoints.resume()
+    log(manager, "resumed" if manager.current_step() else "started")
 
     while manager.current_step() < args.steps:
         batch = loader.take().to(device)
@@ -148,12 +102,8 @@ def main() -> None:
             log(manager, "not committed; its samples will be used again")
             continue
         log(manager, f"loss {loss.item():.3f}, {manager.num_participants()} replicas")
-        # Every replica saves the last step, so the result does not depend on one replica surviving.
-        is_due = manager.current_step() % args.save_every == 0 and manager.participating_rank() == 0
-        if is_due or manager.current_step() == args.steps:
-            checkpoints.save()
 
-    manager.shutdown()
+    manager.shutdown()  # writes the final checkpoint
     checksum = 0
     for parameter in gpt.parameters():
         checksum = zlib.crc32(parameter.detach().full_tensor().float().cpu().numpy(), checksum)

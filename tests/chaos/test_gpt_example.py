@@ -63,7 +63,7 @@ class Launcher:
 def job(directory, count, *options):
     with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
         torchrun = ["torch.distributed.run", "--standalone", "--nproc-per-node=2", "--max-restarts=1"]
-        command = [*torchrun, *EXAMPLE, "--steps=10", f"--min-replicas={count}", *options]
+        command = [*torchrun, *EXAMPLE, "--steps=14", f"--min-replicas={count}", *options]
         replicas = [
             Launcher(directory / f"{i}.log", command, PROCGUARD_LIGHTHOUSE=address, REPLICA_GROUP_ID=str(i))
             for i in range(count)
@@ -76,14 +76,17 @@ def job(directory, count, *options):
 
 
 def test_resume_after_a_total_loss_and_heal_after_a_killed_rank(tmp_path):
-    with job(tmp_path, 1, "--save-every=4") as (only,):
-        only.wait_for("step 4: saved")
+    with job(tmp_path, 1, "--save-every=4"):
+        deadline = time.monotonic() + DEADLINE_S
+        while not (tmp_path / "checkpoints" / "step-000000004.dcp").exists():
+            assert time.monotonic() < deadline, (tmp_path / "0.log").read_text()[-5000:]
+            time.sleep(0.05)
     with job(tmp_path, 2) as (survivor, victim):
-        survivor.wait_for("step 4: resumed")
-        victim.wait_for("step 6: loss")
+        step = int(survivor.wait_for(r"step (\d+): resumed"))
+        victim.wait_for(f"step {step + 2}: loss")
         victim.process.children()[-1].kill()
-        victim.wait_for("step [67]: healed")
-        checksums = {each.wait_for(r"step 10: finished, weights (\w+)") for each in (survivor, victim)}
+        victim.wait_for(f"step ({step + 2}|{step + 3}): healed")
+        checksums = {each.wait_for(r"step 14: finished, weights (\w+)") for each in (survivor, victim)}
         assert len(checksums) == 1
         assert len(survivor.find("not committed")) <= 1
         assert [each.process.wait(DEADLINE_S) for each in (survivor, victim)] == [0, 0]
