@@ -92,6 +92,7 @@ chaos: $(INTEGRATIONS_READY)
 
 nemesis: $(TORCH_READY) $(READY)
 	$(BIN)/python -m nemesis
+	$(BIN)/python -m nemesis --checkpoints
 
 # The process group contract, with killed peers. The NCCL cases need three GPUs and are skipped without them.
 .PHONY: test-gpu

@@ -18,7 +18,7 @@ from nemesis.faults import FAULTS
 from nemesis.layout import LAYOUTS, Layout
 from nemesis.plan import Plan, Settings
 from nemesis.runner import run_plans
-from nemesis.schedule import BLOCK, make_plan
+from nemesis.schedule import BLOCK, CHECKPOINT_SEEDS, make_checkpoint_plan, make_plan
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -27,6 +27,11 @@ def _parser() -> argparse.ArgumentParser:
     add("--seed", type=int, nargs="+", help="run only these seeds")
     add("--seeds", type=int, help=f"run seeds 1 to SEEDS (default: {BLOCK}, or 1 with --faults)")
     add("--faults", help="inject these comma-separated faults, in this order")
+    add(
+        "--checkpoints",
+        action="store_true",
+        help=f"test checkpoint_dir ({CHECKPOINT_SEEDS} seeds by default)",
+    )
     add("--layout", help="use this layout, REPLICASxRANKS[-fsdp][-NODESn][-separate], for all seeds")
     add("--jobs", type=int, default=2, help="seeds to run concurrently (default: %(default)s)")
     add("--json", action="store_true", help="print the results as JSON, and progress to stderr")
@@ -53,6 +58,11 @@ def _plans(options: argparse.Namespace) -> list[Plan]:
     settings = Settings(options.script, run_args, options.pace, options.max_stall, options.timeout)
     layout = None if options.layout is None else Layout.parse(options.layout)
     names = None if options.faults is None else [name for name in options.faults.split(",") if name]
+    if options.checkpoints:
+        if names is not None:
+            raise ValueError("--checkpoints selects its own faults. Remove --faults.")
+        chosen = options.seed or range(1, 1 + (options.seeds or CHECKPOINT_SEEDS))
+        return [make_checkpoint_plan(seed, settings, layout) for seed in chosen]
     seeds = options.seed or range(1, 1 + (options.seeds or (BLOCK if names is None else 1)))
     return [make_plan(seed, settings, layout, names) for seed in seeds]
 

@@ -67,6 +67,8 @@ class Cluster:
                 words += [f"--master-addr={self._host}"] * (layout.nodes > 1) + [
                     f"--master-port={self._port}"
                 ]
+            if layout.replicas == 1:
+                words = [f"--nproc-per-node={layout.ranks}", "--max-restarts=1000"]
             words += [*settings.run_args, str(script), str(self._directory.path)]
             self._launchers[node] = self._start(node, ["procguard-run", *words])
 

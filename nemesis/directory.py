@@ -12,7 +12,7 @@ from nemesis.plan import Plan
 from nemesis.record import Event
 
 T = TypeVar("T")
-Point = Literal["data", "compute", "vote", "serve", "load"]
+Point = Literal["data", "compute", "vote", "serve", "load", "copy", "write"]
 Action = Literal[
     "kill",
     "hang",
@@ -50,6 +50,7 @@ class Directory:
         self.status = path / "status.log"
         self.log = path / "nemesis.log"
         self.last_step = path / "last_step.json"
+        self.checkpoints = path / "checkpoints"
         self.hang_lock = path / "hang.lock"
         self._events: list[Event] = []
         self._offset = 0

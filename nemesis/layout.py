@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass
 
-_NAME = re.compile(r"([2-9])x([123])(-fsdp)?(?:-([1-9])n)?(-separate)?")
+_NAME = re.compile(r"([1-9])x([123])(-fsdp)?(?:-([1-9])n)?(-separate)?")
 
 
 @dataclass(frozen=True)
@@ -23,12 +23,14 @@ class Layout:
         """Read a name such as ``2x2-fsdp-4n-separate``. Raises ``ValueError``."""
         if not (match := _NAME.fullmatch(name)):
             raise ValueError(
-                f"{name!r} is not a layout. Use REPLICASxRANKS[-fsdp][-NODESn][-separate] with 2 to 9 "
+                f"{name!r} is not a layout. Use REPLICASxRANKS[-fsdp][-NODESn][-separate] with 1 to 9 "
                 "replicas of 1 to 3 ranks, such as 2x2-fsdp-4n."
             )
         layout = cls(int(match[1]), int(match[2]), bool(match[3]), int(match[4] or 1), bool(match[5]))
         if layout.replicas % layout.nodes and (layout.nodes % layout.replicas or layout.ranks % layout.span):
             raise ValueError(f"The ranks of {name} cannot be divided evenly. Use another number of nodes.")
+        if layout.replicas == 1 and layout.nodes > 1:
+            raise ValueError(f"{name} has one replica, which runs without a lighthouse. Use one node.")
         if layout.separate and layout.nodes == 1:
             raise ValueError(f"{name} has a separate lighthouse but only one node. Add -2n before -separate.")
         return layout
@@ -56,3 +58,7 @@ LAYOUTS = tuple(
     )
 )
 """Consecutive seeds cycle through these."""
+CHECKPOINT_LAYOUTS = tuple(
+    Layout.parse(name) for name in ("1x2-fsdp", "2x2", "1x2", "2x2-fsdp", "2x1", "1x1", "1x3-fsdp")
+)
+"""With ``--checkpoints``, consecutive seeds cycle through these."""

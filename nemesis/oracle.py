@@ -9,11 +9,13 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
-from nemesis.plan import Plan
+from nemesis.plan import Feature, Plan
 from nemesis.record import Episode, Event, Kind, Record
 
 TOLERANCE = 1e-8
 STOPPED = 143
+REPEATED_MAX = 2
+"""Steps that a job with a snapshot in every step may lose."""
 _COUNT = re.compile(r"(?<![\w:.,-])(?<!replica )\d+(?:,\d{3})*(?![\w-]|[:.]\d)", re.IGNORECASE)
 """A number that is not part of a timestamp, an address or a replica's name."""
 
@@ -94,6 +96,9 @@ def check_rollbacks(run: Run) -> Iterator[str]:
         saved = [event.step for event in run.events("checkpoint") if event.time < episode.began]
         if not episode.destroys_state:
             yield f"{what}, although the fault spared replicas {sorted(episode.holders - episode.killed)}"
+        elif Feature.BUILT_IN in run.plan.features:
+            if reached - resumed > REPEATED_MAX:
+                yield f"{what}, although it takes a snapshot in every step"
         elif resumed < max(saved, default=0):
             yield f"{what}, although step {max(saved)} was saved"
         elif not episode.relaunched and not _reports_loss(run, episode, reached - resumed):

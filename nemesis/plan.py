@@ -13,6 +13,8 @@ class Feature(Enum):
 
     BALLAST = "ballast"
     """Additional state, so that healing takes long enough to be interrupted."""
+    BUILT_IN = "checkpoint_dir"
+    """Selects the script ``built_in``, which takes a snapshot in every step."""
     CHECKPOINTS = "checkpoints"
     LOADER_WORKER = "loader worker"
     STOP_SIGNALS = "stop signals"

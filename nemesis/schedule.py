@@ -1,7 +1,7 @@
 """Turns a seed into a plan. Pure.
 
-Faults are dealt to blocks of 20 seeds, so that every block contains every fault. A seed's plan does not
-depend on which other seeds run.
+Faults are dealt to blocks of 20 seeds, so that every block contains every fault, other than those
+of ``make_checkpoint_plan``. A seed's plan does not depend on which other seeds run.
 """
 
 from __future__ import annotations
@@ -9,14 +9,18 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import cache
 
 from nemesis.faults import FAULTS, Fault, Position
-from nemesis.layout import LAYOUTS, Layout
-from nemesis.plan import Plan, Settings
+from nemesis.layout import CHECKPOINT_LAYOUTS, LAYOUTS, Layout
+from nemesis.plan import Feature, Plan, Settings
 
 BLOCK = 20
 FAULTS_PER_SEED = 5
+CHECKPOINT_SEEDS = 10
+CHECKPOINT_KILLS = ("snapshot_any", "snapshot_all", "snapshot_all", "snapshot_copy", "snapshot_write") * 2
+CHECKPOINT_STOPS = ("snapshot_preempt", "snapshot_hung")
 
 
 def make_plan(
@@ -36,13 +40,23 @@ def make_plan(
         if problem := conflict(layout, faults):
             raise ValueError(problem)
     features = frozenset(feature for fault in faults for feature in fault.needs)
+    if Feature.BUILT_IN in features:
+        settings = replace(settings, script="built_in")
     return Plan(seed, layout, tuple(fault.name for fault in faults), features, settings)
+
+
+def make_checkpoint_plan(seed: int, settings: Settings, layout: Layout | None = None) -> Plan:
+    """Return a plan of ten kills and a preemption for a job with ``checkpoint_dir`` and warm restarts."""
+    names = [*CHECKPOINT_KILLS, CHECKPOINT_STOPS[seed % len(CHECKPOINT_STOPS)]]
+    random.Random(seed).shuffle(names)
+    layout = layout or CHECKPOINT_LAYOUTS[(seed - 1) % len(CHECKPOINT_LAYOUTS)]
+    return make_plan(seed, replace(settings, run_args=("--warm-restart", *settings.run_args)), layout, names)
 
 
 def conflict(layout: Layout, faults: Sequence[Fault]) -> str | None:
     """Return why these faults cannot hit one job in this order, if they cannot."""
     for index, fault in enumerate(faults):
-        if not fault.fits(layout):
+        if not fault.fits(layout) or (layout.replicas == 1 and Feature.BUILT_IN not in fault.needs):
             return f"{fault.name} does not apply to the layout {layout}. Use --list to see where it does."
         if {Position.FIRST: 0, Position.LAST: len(faults) - 1}.get(fault.position, index) != index:
             return f"{fault.name} must be the {fault.position.name.lower()} fault. Reorder --faults."
@@ -56,17 +70,16 @@ def conflict(layout: Layout, faults: Sequence[Fault]) -> str | None:
 def _deal(block: int, only: Layout | None) -> list[tuple[Layout, list[Fault]]]:
     generator = random.Random(block)
     hands: list[tuple[Layout, list[Fault]]] = [(only or LAYOUTS[i % len(LAYOUTS)], []) for i in range(BLOCK)]
+    dealt = [each for each in FAULTS.values() if Feature.BUILT_IN not in each.needs]
     # Each fault occurs once, the most restricted ones first. Then faults that cost little fill the hands.
-    for fault in sorted(FAULTS.values(), key=lambda each: (sum(map(each.fits, LAYOUTS)), -each.restarts)):
+    for fault in sorted(dealt, key=lambda each: (sum(map(each.fits, LAYOUTS)), -each.restarts)):
         if choices := [hand for hand in hands if _accepts(*hand, fault)]:
             generator.shuffle(choices)
             min(choices, key=lambda hand: _cost(hand[0], [*hand[1], fault]))[1].append(fault)
     uses: Counter[str] = Counter()
     for layout, faults in hands:
         while len(faults) < FAULTS_PER_SEED:
-            cheap = [
-                each for each in FAULTS.values() if each.restarts <= 1 and _accepts(layout, faults, each)
-            ]
+            cheap = [each for each in dealt if each.restarts <= 1 and _accepts(layout, faults, each)]
             weights = [_weight(layout, each) / (1 + uses[each.name]) for each in cheap]
             faults.extend(generator.choices(cheap, weights))
             uses[faults[-1].name] += 1

@@ -35,7 +35,7 @@ def _run(job: Job) -> None:
         if job.record.last_step is None:
             job.recover()
     if job.record.last_step is None:
-        stalled = status.stalled_jobs(job.status())
+        stalled = job.layout.replicas > 1 and status.stalled_jobs(job.status())
         job.check(not stalled, f"status shows {stalled} as stalled, although the job trains")
         job.episode.ended = time.monotonic()
         job.begin("end")

@@ -25,7 +25,7 @@ class Worker:
     def __init__(self, path: str) -> None:
         self.directory = Directory(Path(path))
         self.plan = self.directory.read_plan()
-        self.replica, self.rank = int(os.environ["REPLICA_GROUP_ID"]), int(os.environ["RANK"])
+        self.replica, self.rank = int(os.environ.get("REPLICA_GROUP_ID", "0")), int(os.environ["RANK"])
         self.log("start")
 
     def log(self, kind: Kind, step: int = 0, **fields: Any) -> None:

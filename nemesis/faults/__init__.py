@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from nemesis.faults import crashes, errors, hangs, healing, launches, nodes, pauses, services
+from nemesis.faults import crashes, errors, hangs, healing, launches, nodes, pauses, services, snapshots
 from nemesis.faults.registry import FAULTS, Fault, Position
 
 __all__ = [
@@ -17,4 +17,5 @@ __all__ = [
     "nodes",
     "pauses",
     "services",
+    "snapshots",
 ]

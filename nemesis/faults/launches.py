@@ -23,7 +23,8 @@ def _is_unsharded(layout: Layout) -> bool:
 @contextmanager
 def relaunch(job: Job, cause: Literal["killed", "stopped"]) -> Iterator[None]:
     """The body ends the launch. Only ``killed`` allows the next one to lose steps."""
-    job.wait(lambda: job.events("checkpoint", since=0.0), "the first checkpoint")
+    if Feature.BUILT_IN not in job.plan.features:
+        job.wait(lambda: job.events("checkpoint", since=0.0), "the first checkpoint")
     job.episode.relaunched = True
     if cause == "killed":
         job.episode.killed.update(job.replicas)

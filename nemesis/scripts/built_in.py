@@ -1,0 +1,48 @@
+"""The ``prepare()`` loop with ``checkpoint_dir``, and without checkpoint code of its own."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from nemesis.directory import Point
+from nemesis.scripts.prepared import Trainer
+from nemesis.worker import Worker
+from procguard.adapters.torch.checkpointing import buffers
+from procguard.snapshots import dcp_files
+
+CHECKPOINT_EVERY = 4
+
+
+class BuiltIn(Trainer):
+    """Takes a snapshot in every step."""
+
+    def options(self) -> dict[str, Any]:
+        directory = self.worker.directory.checkpoints
+        every = {"checkpoint_every": CHECKPOINT_EVERY, "snapshot_every": 1}
+        return super().options() | {"checkpoint_dir": directory, **every}
+
+    def resume(self) -> None:
+        """``prepare()`` has resumed."""
+
+    def save(self) -> None:
+        """The Manager saves."""
+
+
+def obey_after(worker: Worker, point: Point, owner: Any, name: str) -> None:
+    """Carry out orders after a function that does a part of a copy or a write."""
+    function = getattr(owner, name)
+
+    def call(*arguments: Any) -> Any:
+        result = function(*arguments)
+        worker.obey(point)
+        return result
+
+    setattr(owner, name, call)
+
+
+if __name__ == "__main__":
+    own = Worker(sys.argv[1])
+    obey_after(own, "copy", buffers.Copy, "run")
+    obey_after(own, "write", dcp_files, "write_tensor")
+    sys.exit(BuiltIn(own).run())
