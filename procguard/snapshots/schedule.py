@@ -28,6 +28,8 @@ class Vote(NamedTuple):
     copy_failed: bool = False
     lacks_memory: bool = False
     stops: bool = False
+    is_discarded: bool = False
+    """The step did not commit on this rank, so the other fields are void."""
 
 
 class Plan(NamedTuple):

@@ -47,7 +47,7 @@ class LoneMembership:
             directive = Directive(bad_batches=(BadBatch(asks.report.batch, text, False),))
         return Quorum(QuorumId(0, self._number), self._job_id, (member,), directive=directive)
 
-    def vote(self, round: int, commits: bool, timeout_s: float) -> bool:
+    def vote(self, round: int, commits: bool, timeout_s: float, wait: object = None) -> bool:
         """Return whether the step commits on all ranks."""
         has_failed, stops = self._ranks.begin_max([not commits, self._wanted])()
         self._agreed = StopScope(stops)
@@ -68,4 +68,4 @@ class LoneMembership:
     def _ignore(self, *arguments: object, **keywords: object) -> None:
         """There is no lighthouse to notify."""
 
-    check_group = update_vitals = bound_progress = leave = _ignore
+    announce = check_group = update_vitals = bound_progress = leave = _ignore

@@ -20,16 +20,19 @@ from typing import Any, cast
 
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.options import STOP_SIGNALS, CheckpointOptions
-from procguard.adapters.torch.checkpointing.snapshotter import STOPPED, CheckpointStatus, Snapshotter
+from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus, Snapshotter
 from procguard.adapters.torch.lone_membership import LoneMembership, is_alone
 from procguard.adapters.torch.rank_group import RankGroup
+from procguard.client.departure import leave_reason
 from procguard.client.manager import Manager
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
 from procguard.client.options import ManagerOptions
 from procguard.client.step.machine import Round
 from procguard.env import TrainerSettings
+from procguard.exit_codes import STOPPED
 from procguard.snapshots.format import Job
+from procguard.wire.messages import LeaveReason
 
 LONE_RETRIES = 100
 """Without a lighthouse, nothing else would end a job whose steps keep failing."""
@@ -108,7 +111,7 @@ class TrainingManager(Manager):
     def exit_if_stopped(self) -> None:
         """With ``checkpoint_dir``, save and exit with code 143 if ``should_stop`` is True."""
         if self._snapshots is not None and self.should_stop():
-            self.shutdown()
+            self.shutdown(finished=False)
 
     def register_state_dict_fn(
         self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
@@ -134,37 +137,43 @@ class TrainingManager(Manager):
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """See ``Manager.should_commit``. It also waits until the last snapshot has been copied."""
         commits = super().should_commit(timeout)
-        if self._snapshots is not None and self._saved is not None and commits:
+        if self._snapshots is None or self._saved is None:
+            return commits
+        if commits:
             is_away = self._membership.lighthouse_is_away
             if is_away and not self._was_away:
                 self._snapshots.request_checkpoint()
             self._is_current, self._was_away = True, is_away
             self._leads = self.participating_rank() == 0
-            self._snapshots.vote(self._committed_step(), leads=self._leads)
+        self._snapshots.vote(self._committed_step() if commits else None, leads=self._leads)
         return commits
 
-    def shutdown(self, wait: bool = True) -> None:
+    def shutdown(self, wait: bool = True, *, finished: bool | None = None) -> None:
         """Leave the job gracefully. With ``checkpoint_dir``, first write the final checkpoint.
 
         Args:
             wait: first let peers finish healing from this replica.
+            finished: see ``Manager.shutdown``. True also prevents the exit after a stop.
 
         Raises:
             SystemExit: with code 143, if there is a ``checkpoint_dir`` and a stop was requested.
             CheckpointError: the final checkpoint could not be written. The replica then counts as failed.
         """
         if self._snapshots is None or self._closed or self._is_inherited():
-            super().shutdown(wait)
+            super().shutdown(wait, finished=finished)
             return
-        error = sys.exc_info()[1]
-        has_failed = error is not None and not isinstance(error, StopIteration)
-        self._finish(has_failed=has_failed, waits=True)
-        super().shutdown(wait)
-        if self.should_stop() and not has_failed:
+        reason = leave_reason(finished, self._machine.stop.scope)
+        stops = self.should_stop() and reason not in (LeaveReason.FINISHED, LeaveReason.FAILED)
+        if stops:
+            self._snapshots.announce_stop()
+        self._finish(has_failed=reason is LeaveReason.FAILED, waits=True)
+        super().shutdown(wait, finished=finished)
+        if stops:
             raise SystemExit(STOPPED)
 
     def finish_checkpoints(self) -> None:
         """Write the final checkpoint before ``shutdown``, for example to load other weights in between."""
+        self.exit_if_stopped()
         self._finish(has_failed=False, waits=True)
 
     def _at_exit(self) -> None:
@@ -178,8 +187,6 @@ class TrainingManager(Manager):
         self._saved = None
         atexit.unregister(self._at_exit)
         try:
-            if self.should_stop():
-                snapshots.announce_stop()
             with self.pause_progress("checkpoint"):
                 step = self._committed_step() if self._is_current else None
                 snapshots.finish(step, has_failed=has_failed, waits=waits, leads=self._leads)

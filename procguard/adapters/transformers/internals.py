@@ -113,7 +113,6 @@ class BaseTrainer(Trainer):
         self._writer.finish(self._replica.arguments.get("timeout", PATIENCE))
         if self._manager is not None:
             self._manager.finish_checkpoints()  # before the best model replaces the last one
-            self._manager.exit_if_stopped()
         limit, self.args.save_total_limit = self.args.save_total_limit, None
         try:
             return super()._finalize_training(*args)

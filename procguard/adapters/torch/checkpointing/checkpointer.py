@@ -21,7 +21,7 @@ from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.options import STOP_SIGNALS, CheckpointOptions
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed
-from procguard.adapters.torch.checkpointing.snapshotter import STOPPED, CheckpointStatus, Snapshotter
+from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus, Snapshotter
 from procguard.adapters.torch.optimizer import Optimizer
 from procguard.adapters.torch.parallelism import ddp_modules
 from procguard.adapters.torch.rank_group import RankGroup
@@ -31,6 +31,7 @@ from procguard.client.stop_timer import stop_timer
 from procguard.client.uncaught import exit_by_error
 from procguard.env import TrainerSettings
 from procguard.errors import UsageError
+from procguard.exit_codes import STOPPED
 
 _log = logging.getLogger(__name__)
 

@@ -1,6 +1,6 @@
 """``Snapshotter``: one rank's snapshots and checkpoints, from the resume to the final write.
 
-Every rank of a replica makes these calls in each step that commits::
+Every rank of a replica makes these calls in each step::
 
     forward, backward     the previous snapshot is copied meanwhile
     wait()                before anything changes the weights
@@ -36,7 +36,7 @@ from procguard.adapters.torch.checkpointing.writing import Write
 from procguard.adapters.torch.rank_group import RankGroup
 from procguard.client.checkpoint.device import QueuedWork
 from procguard.errors import CheckpointError, UsageError
-from procguard.exit_codes import SIGNAL_BASE
+from procguard.exit_codes import STOPPED
 from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory, ReadChunk
 from procguard.snapshots.format import Chunk, Damaged, Job, Part
@@ -46,8 +46,6 @@ from procguard.snapshots.schedule import Schedule, Vote
 from procguard.snapshots.slots import PIECE_BYTES, Index, Slot
 from procguard.system.threads import JobThread
 
-STOPPED = SIGNAL_BASE + 15
-"""The exit code after a requested stop, whichever signal requested it."""
 STALL_S = 30.0
 FINAL_STALL_S = 600.0
 OTHER_WRITER_S = 2.0
@@ -131,7 +129,7 @@ class Snapshotter:
         self._is_write_direct = False
         self._votes: Callable[[], list[int]] | None = None
         self._own_vote = Vote()
-        self._updates = 0
+        self._rounds, self._has_trained = 0, False
         self._cost_s: float | None = None
         self._checkpoint: tuple[int, float] | None = None
         self._error: str | None = None
@@ -279,15 +277,23 @@ class Snapshotter:
         """Write a checkpoint after the next step."""
         self._schedule.request_checkpoint()
 
-    def vote(self, step: int, *, leads: bool = True, stops: bool = False) -> None:
-        """Begin to agree on what follows this step. Only a replica that ``leads`` writes checkpoints."""
+    def vote(self, step: int | None, *, leads: bool = True, stops: bool = False) -> None:
+        """Begin to agree on what follows this step.
+
+        Args:
+            step: None if it did not commit. Ranks that disagree on that still make the same collectives.
+            leads: whether this replica is the one that writes checkpoints.
+        """
+        self._rounds += 1
+        if step is None:
+            self._votes = self._ranks.begin_max(Vote(is_discarded=True))
+            return
         self.wait()
-        self._updates += 1
+        self._has_trained = True
         if self._resumed_slot is not None:
             self._resumed_slot.resumes, self._resumed_slot = 0, None
-        own, self._own_vote = self._own_vote, Vote()
         timing = self._schedule.vote(step, time.monotonic(), leads=leads)
-        vote = own._replace(
+        vote = self._own_vote._replace(
             is_early=timing.is_early,
             wants_checkpoint=timing.wants_checkpoint,
             is_writing=self._is_writing(),
@@ -301,7 +307,9 @@ class Snapshotter:
         if votes is None:
             return False
         agreed = Vote(*map(bool, votes()))
-        plan = self._schedule.decide(agreed)
+        if agreed.is_discarded:
+            return False
+        plan, self._own_vote = self._schedule.decide(agreed), Vote()
         if plan.release is not None:
             self._release_unused()
         buffer = None if plan.copy_to is None else self._buffers[plan.copy_to]
@@ -333,7 +341,7 @@ class Snapshotter:
         if self._layout is None or self._layout[0] != capture.forms:
             self._layout = capture.forms, *lay_out(capture.forms, rank, self._nodes)
         _, chunks, end = self._layout
-        name, size = f"{self._session}-{self._updates}", self._ranks.size
+        name, size = f"{self._session}-{self._rounds}", self._ranks.size
         part = Part(name, step, rank, size, self._replica, self._is_symmetric, capture.structure, chunks)
         return part, capture.sources, end
 
@@ -512,7 +520,7 @@ class Snapshotter:
         elif waits and self._votes is not None:
             self._votes()  # the other ranks have completed the previous snapshot
         patience_s = FINAL_STALL_S if waits and step is not None else 0.0
-        if step is not None and self._updates and (self._newest is None or self._newest.step != step):
+        if step is not None and self._has_trained and (self._newest is None or self._newest.step != step):
             index = self._schedule.free_buffer()
             if index is not None and self._take(step, self._buffers[index], blocks=True):
                 self.wait()
