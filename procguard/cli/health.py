@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from procguard.cli.incidents import clock, counted, share
 from procguard.system.text import span
+from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.outcome_messages import JobOutcome, OutcomeView
 from procguard.wire.snapshot_messages import HealthState, HealthView, JobView, MemberState, MemberView
 
@@ -28,6 +29,15 @@ def outcome(view: OutcomeView | None) -> Iterator[str]:
         yield f"Outcome: {view.outcome.name.lower()} at step {view.step}"
     if view is not None and view.lost_steps:
         yield f"Lost: {counted(view.lost_steps, 'committed step')}; the last time, the job {view.last_loss}"
+
+
+def saved(state: SavedState) -> str:
+    """Return the ages of the newest snapshot and checkpoint."""
+    snapshot = "no snapshot" if state.snapshot_age_s is None else f"snapshot {span(state.snapshot_age_s)} ago"
+    checkpoint = "no checkpoint"
+    if state.checkpoint_age_s is not None:
+        checkpoint = f"checkpoint of step {state.checkpoint_step} {span(state.checkpoint_age_s)} ago"
+    return f"{snapshot}, {checkpoint}" + "; writing is failing, see the trainers' logs" * state.is_failing
 
 
 def progress(health: HealthView) -> str:

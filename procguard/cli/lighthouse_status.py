@@ -129,6 +129,8 @@ def _job_lines(job: JobView) -> Iterator[str]:
         if job.health:
             yield f"{_HEALTH}{health.headline(job.health, job.outcome)}"
             yield f"  Progress: {health.progress(job.health)}"
+        if job.saved:
+            yield f"  Saved: {health.saved(job.saved)}"
         yield from (f"  {line}" for line in health.outcome(job.outcome))
         yield from _quorum_lines(job)
     yield ""

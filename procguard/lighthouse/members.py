@@ -21,6 +21,7 @@ from procguard.lighthouse.incidents.log import IncidentLog
 from procguard.lighthouse.notices import NoticeLog
 from procguard.lighthouse.quorum.rules import Waiting
 from procguard.lighthouse.quorum.standing import StandingQuorum
+from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.messages import (
     Cause,
     CauseKind,
@@ -122,6 +123,7 @@ class Slot:
         "progress",
         "progress_timeout_s",
         "returned_at",
+        "saved",
         "step",
         "stopped",
         "suspect",
@@ -152,6 +154,8 @@ class Slot:
         self.returned_at = -inf
         """When its heartbeats resumed after a silence, or its process after SIGSTOP."""
         self.compute_us = self.nonfinite_steps = 0
+        self.saved: tuple[SavedState, float] | None = None
+        """With the time at which it was received."""
         self.healed_at = -inf
         """When its state transfer last made progress."""
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from procguard.lighthouse.health.assessment import cost_view, health_view
 from procguard.lighthouse.members import Job, Member, Slot
+from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.messages import Reason, Settings, clipped
 from procguard.wire.snapshot_messages import (
     Counter,
@@ -70,7 +71,24 @@ def _job(job: Job, run: RunView | None, now: float) -> JobView:
         run,
         None if run else health_view(job, now),
         job.launch.view(now) if job.launch and not run else None,
+        _saved(job, now),
     )
+
+
+def _saved(job: Job, now: float) -> SavedState | None:
+    slots = [slot for member in job.members.values() for slot in member.slots.values()]
+    reports = [(*slot.saved, slot.member.live) for slot in slots if slot.saved]
+    if not reports:
+        return None
+    snapshots = [each.snapshot_age_s + now - at for each, at, _ in reports if each.snapshot_age_s is not None]
+    checkpoints = [
+        (each.checkpoint_age_s + now - at, each.checkpoint_step)
+        for each, at, _ in reports
+        if each.checkpoint_age_s is not None
+    ]
+    age_s, step = min(checkpoints, key=lambda each: each[0], default=(None, None))
+    is_failing = any(each.is_failing and is_live for each, _, is_live in reports)
+    return SavedState(min(snapshots, default=None), age_s, step, is_failing)
 
 
 def _member(member: Member, now: float) -> MemberView:

@@ -113,6 +113,7 @@ def _lighthouse_metrics(snapshot: Snapshot | None, has_lighthouse: bool) -> Iter
     yield from _cost_metrics(snapshot.jobs)
     yield from _health_metrics(snapshot.jobs)
     yield from _outcome_metrics(snapshot.jobs)
+    yield from _saved_metrics(snapshot.jobs)
     yield from _replica_metrics(snapshot.jobs)
 
 
@@ -164,6 +165,20 @@ def _outcome_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
             for outcome in JobOutcome:
                 outcomes.add_metric([job.job_id, outcome.name.lower()], float(outcome is job.outcome.outcome))
     yield from (outcomes, lost)
+
+
+def _saved_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:
+    metrics = {
+        "snapshot_age_s": _gauge("job_snapshot_age_seconds", "Age of the newest snapshot.", "job_id"),
+        "checkpoint_age_s": _gauge("job_checkpoint_age_seconds", "Age of the newest checkpoint.", "job_id"),
+        "checkpoint_step": _gauge("job_checkpoint_step", "Step of the newest checkpoint.", "job_id"),
+        "is_failing": _gauge("job_checkpoint_failing", "1 if the last write failed or is stalled.", "job_id"),
+    }
+    for job in jobs:
+        for field, metric in metrics.items() if job.saved else ():
+            if (value := getattr(job.saved, field)) is not None:
+                metric.add_metric([job.job_id], float(value))
+    yield from metrics.values()
 
 
 def _replica_metrics(jobs: tuple[JobView, ...]) -> Iterator[Metric]:

@@ -10,11 +10,22 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
-from procguard.wire.messages import QuorumId, Text, Token, UInt63
+from procguard.wire.messages import QuorumId, Seconds, Text, Token, UInt63, optional_fields
 
 PROBED_MAX = 8
 
 
+class SavedState(NamedTuple):
+    """The newest snapshot and checkpoint of a trainer with a ``checkpoint_dir``. None: there is none."""
+
+    snapshot_age_s: Seconds | None
+    checkpoint_age_s: Seconds | None
+    checkpoint_step: UInt63 | None
+    is_failing: bool
+    """The last write failed or is stalled."""
+
+
+@optional_fields("saved")
 class Vitals(NamedTuple):
     """Sent with a heartbeat when a value has changed noticeably, and repeated every few seconds."""
 
@@ -23,6 +34,7 @@ class Vitals(NamedTuple):
     """Median compute time of the rank's recent steps in microseconds. 0: unknown."""
     nonfinite_steps: UInt63
     """As in ``StepReport``."""
+    saved: SavedState | None = None
 
 
 class Diagnose(NamedTuple):

@@ -10,6 +10,7 @@ from typing import Annotated, NamedTuple
 
 from msgspec import Meta
 
+from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.messages import (
     CAPABILITY_LEVEL,
     Cause,
@@ -263,7 +264,7 @@ class HealthView(NamedTuple):
     """Number of quarantines since the lighthouse started."""
 
 
-@optional_fields("divergence", "incidents", "cost", "run", "health", "outcome")
+@optional_fields("divergence", "incidents", "cost", "run", "health", "outcome", "saved")
 class JobView(NamedTuple):
     job_id: Name
     min_replicas: UInt63
@@ -284,6 +285,8 @@ class JobView(NamedTuple):
     """None for an elastic run, and from a lighthouse of an earlier release."""
     outcome: OutcomeView | None = None
     """Of the job's latest launch. None in the same cases."""
+    saved: SavedState | None = None
+    """The newest of all replicas. None unless they use built-in checkpoints."""
 
 
 class Counter(NamedTuple):

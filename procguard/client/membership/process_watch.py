@@ -54,9 +54,14 @@ HANDOVER_PAUSE_S = 0.01
 
 # The page: the mutex, then 64-bit words on a cache line of their own.
 _OWNER, _PHASE, _PROGRESS, _STEP, _STOPS, _COMPUTE_US, _NONFINITE_STEPS = range(7)
-_Words = ctypes.c_uint64 * 7
+_SAVING, _SNAPSHOT_MS, _CHECKPOINT_MS, _CHECKPOINT_STEP = range(7, 11)
+_Words = ctypes.c_uint64 * 11
+
+_UNSAVED, _SAVES, _FAILS_TO_SAVE = range(3)
 
 _NO_OWNER, _OWNED_BY_LEADER, _OWNED_BY_THREAD = range(3)
+
+Saved = tuple[float | None, float | None, int | None, bool]
 
 _LETTER_GONE = "X"
 _LETTER_UNKNOWN = "?"
@@ -145,8 +150,27 @@ class SharedStatus:
         """Store the ``Vitals`` fields of the same names."""
         self._words[_COMPUTE_US], self._words[_NONFINITE_STEPS] = compute_us, nonfinite_steps
 
-    def read_vitals(self) -> tuple[int, int]:
-        return self._words[_COMPUTE_US], self._words[_NONFINITE_STEPS]
+    def write_saved(
+        self, snapshot_age_s: float | None, checkpoint_age_s: float | None, step: int | None, is_failing: bool
+    ) -> None:
+        """Store the fields of a ``SavedState``, with times in place of ages."""
+        words, now = self._words, time.time()
+        for index, age_s in (_SNAPSHOT_MS, snapshot_age_s), (_CHECKPOINT_MS, checkpoint_age_s):
+            words[index] = 0 if age_s is None else int(1000 * (now - age_s))
+        words[_CHECKPOINT_STEP], words[_SAVING] = step or 0, _FAILS_TO_SAVE if is_failing else _SAVES
+
+    def read_vitals(self) -> tuple[int, int, Saved | None]:
+        words, saved = self._words, None
+        if words[_SAVING] != _UNSAVED:
+            times, now = (words[_SNAPSHOT_MS], words[_CHECKPOINT_MS]), time.time()
+            snapshot_s, checkpoint_s = (max(0.0, now - ms / 1000) if ms else None for ms in times)
+            saved = (
+                snapshot_s,
+                checkpoint_s,
+                words[_CHECKPOINT_STEP] or None,
+                words[_SAVING] == _FAILS_TO_SAVE,
+            )
+        return words[_COMPUTE_US], words[_NONFINITE_STEPS], saved
 
 
 class WatchedProcess:

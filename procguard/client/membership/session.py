@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
-from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis, Vitals
+from procguard.wire.diagnosis_messages import Abort, Diagnose, Diagnosis, SavedState, Vitals
 from procguard.wire.listener_messages import (
     ExcludedFromQuorum,
     FromTrainer,
@@ -99,6 +99,7 @@ class TrainerStatus(NamedTuple):
     stops: StopScope = StopScope.NONE
     compute_us: int = 0
     nonfinite_steps: int = 0
+    saved: tuple[float | None, float | None, int | None, bool] | None = None
 
 
 class ToLighthouse(Struct, frozen=True):
@@ -283,7 +284,8 @@ class Session:
         # come by the first.
         self._beats_one_way = not self._beats_one_way
         if seen.compute_us or seen.nonfinite_steps or self._vitals is not None:
-            self._send_vitals(Vitals(hello.token, seen.compute_us, seen.nonfinite_steps), now)
+            saved = SavedState(*seen.saved) if seen.saved else None
+            self._send_vitals(Vitals(hello.token, seen.compute_us, seen.nonfinite_steps, saved), now)
 
     def _send_vitals(self, vitals: Vitals, now: float) -> None:
         last = self._vitals

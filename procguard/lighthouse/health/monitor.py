@@ -352,6 +352,7 @@ class HealthMonitor:
         """Handle ``Vitals``."""
         if (slot := self._members.by_token.get(vitals.token)) is not None:
             slot.compute_us, slot.nonfinite_steps = vitals.compute_us, vitals.nonfinite_steps
+            slot.saved = (vitals.saved, now) if vitals.saved else None
 
     def diagnosed(self, peer: bytes, diagnosis: Diagnosis, now: float) -> None:
         """Handle ``Diagnosis``."""

@@ -79,7 +79,7 @@ function Reason({ sentence, last, open }) {
 function Job({ job }) {
   const alive = job.members.filter((member) => member.state === "alive").length;
   const wait = waitInWords(job.waiting);
-  const { cost, health, outcome } = job;
+  const { cost, health, outcome, saved } = job;
   const isStopped = health?.state === "finished" && outcome?.outcome === "stopped";
   const percent = (ratio) => `${(Math.floor(ratio * 1000) / 10).toFixed(1)} %`;
   const incidents = cost && [cost.failures && counted(cost.failures, "failure"), cost.departures && counted(cost.departures, "departure")].filter(Boolean);
@@ -87,6 +87,9 @@ function Job({ job }) {
     ${health && html`<span class=${HEALTH_TONES[health.state]} title=${clean(health.reason)}>${isStopped ? "stopped" : health.state} for ${span(health.in_state_s, true)}</span>`}
     <span>step ${count(health?.step ?? stepOf(job))}</span>
     ${outcome?.lost_steps > 0 && html`<span class="bad" title=${`The job ${clean(outcome.last_loss)}`}>${count(outcome.lost_steps)} committed steps lost</span>`}
+    ${saved && saved.snapshot_age_s !== null && html`<span>snapshot ${span(saved.snapshot_age_s, true)} ago</span>`}
+    ${saved && html`<span>${saved.checkpoint_age_s === null ? "no checkpoint" : `checkpoint ${span(saved.checkpoint_age_s, true)} ago`}</span>`}
+    ${saved?.is_failing && html`<span class="bad" title="The trainers' logs give the reason">checkpoints are failing</span>`}
     <span>${alive} of ${counted(job.members.length, "replica")} alive</span>
     ${job.quorum && html`<span title=${job.quorum.replica_ids.map(clean).join(", ")}>quorum of ${job.quorum.replica_ids.length}</span>`}
     ${wait && html`<span class="busy">waiting for a quorum, ${wait}</span>`}
