@@ -44,6 +44,13 @@ groups:
         annotations:
           summary: "Replica {{ $labels.replica_id }} of job {{ $labels.job_id }} was quarantined."
 
+      - alert: ProcGuardCheckpointsFailing
+        expr: procguard_job_checkpoint_failing == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Job {{ $labels.job_id }} cannot write its checkpoints. The trainers' logs give the reason."
+
       - alert: ProcGuardStraggler
         expr: procguard_replica_straggler_cost_ratio > 0.2
         for: 10m

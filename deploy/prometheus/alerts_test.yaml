@@ -95,3 +95,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, instance: guard, state: gave_up}
             exp_annotations: {summary: The guard at guard has stopped restarting workers.}
+
+  - name: failing checkpoints alert
+    interval: 1m
+    input_series:
+      - {series: 'procguard_job_checkpoint_failing{job_id="a"}', values: 0 1 1 1}
+    alert_rule_test:
+      - {alertname: ProcGuardCheckpointsFailing, eval_time: 2m}
+      - alertname: ProcGuardCheckpointsFailing
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, job_id: a}
+            exp_annotations: {summary: Job a cannot write its checkpoints. The trainers' logs give the reason.}

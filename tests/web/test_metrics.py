@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from procguard.web.metrics import exposition
+from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.snapshot_messages import CostView, Snapshot
 from tests.cli.incident_views import job
 from tests.lighthouse.scenario import SETTINGS
@@ -12,3 +13,11 @@ def test_time_counts_as_lost_once_that_is_certain() -> None:
     train = job(cost=CostView(1, 0, 0, 5.0, 60.0, 0.9, 2.0))
     text = exposition(None, Snapshot(7, 60.0, SETTINGS, (train,), ()), has_lighthouse=True).decode()
     assert 'procguard_job_lost_seconds_total{job_id="train"} 2.0' in text
+
+
+def test_built_in_checkpoints_report_only_the_ages_that_exist() -> None:
+    train = job()._replace(saved=SavedState(1.5, None, None, True))
+    text = exposition(None, Snapshot(7, 60.0, SETTINGS, (train,), ()), has_lighthouse=True).decode()
+    assert 'procguard_job_snapshot_age_seconds{job_id="train"} 1.5' in text
+    assert 'procguard_job_checkpoint_failing{job_id="train"} 1.0' in text
+    assert "procguard_job_checkpoint_age_seconds{" not in text

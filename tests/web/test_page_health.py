@@ -10,6 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from procguard.admin.query import as_json
+from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.snapshot_messages import Snapshot
 from tests.cli.incident_views import stalled_job
 from tests.lighthouse.running import Lighthouse, free_ports
@@ -17,6 +18,7 @@ from tests.lighthouse.scenario import SETTINGS
 from tests.web import browser as browsers
 from tests.web.fake_site import FakePageGuard, fake_site
 
+SAVED = SavedState(2.0, 30.0, 100, True)
 MARKUP = "<img src=x> CUDA error"
 TRAINER = """
 import os, time
@@ -42,7 +44,7 @@ while True:
 def test_plots_conditions_and_stack_of_a_stalled_job(browser, width, scheme):
     from axe_playwright_python.sync_playwright import Axe
 
-    snapshot = as_json(Snapshot(7, 600.0, SETTINGS, (stalled_job(MARKUP),), ()))
+    snapshot = as_json(Snapshot(7, 600.0, SETTINGS, (stalled_job(MARKUP)._replace(saved=SAVED),), ()))
     answer = {"address": "node1:29510", "reachable": True, "error": "", "snapshot": snapshot}
     settings = {"color_scheme": scheme, "viewport": {"width": width, "height": 800}}
     with fake_site(FakePageGuard()) as (url, _), browsers.page(browser, bypass_csp=True, **settings) as page:
@@ -50,7 +52,9 @@ def test_plots_conditions_and_stack_of_a_stalled_job(browser, width, scheme):
         page.goto(url)
         page.get_by_role("heading", level=1).filter(has_text="train is stalled").wait_for()
         assert "stalled" in page.title()
-        assert "goodput 62.5 %" in page.locator(".jobs").inner_text()
+        summary = page.locator(".jobs").inner_text()
+        for text in ("goodput 62.5 %", "snapshot 2 s ago", "checkpoint 30 s ago", "checkpoints are failing"):
+            assert text in summary
         assert {"blocking", "quarantined", "straggler"} <= {*page.locator("tbody .word").all_text_contents()}
         # The stall covers the last 120 of 600 seconds.
         plot, stall = page.locator(".plot").bounding_box(), page.get_by_label("Stall:").bounding_box()

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from ipaddress import ip_address
 from typing import Any, cast
 
@@ -34,6 +35,7 @@ from procguard.exit_codes import STOPPED
 from procguard.snapshots.format import Job
 from procguard.wire.messages import LeaveReason
 
+WATCH_S = 1.0
 LONE_RETRIES = 100
 """Without a lighthouse, nothing else would end a job whose steps keep failing."""
 
@@ -49,7 +51,7 @@ class TrainingManager(Manager):
         self._saved: ManagerState | None = None
         self._is_current = True
         """False from healing until the next commit, when the ranks may hold different steps."""
-        self._leads, self._was_away = True, False
+        self._leads = True
         if self._checkpoint_options is not None:
             arguments.setdefault("stop_signals", STOP_SIGNALS)
         settings = TrainerSettings.read()
@@ -103,6 +105,16 @@ class TrainingManager(Manager):
         self._machine.state_replaced()
         self._phases.progressed()
         atexit.register(self._at_exit)
+        if not self._is_lone:
+            self._watch_lighthouse(was_away=False)
+
+    def _watch_lighthouse(self, *, was_away: bool) -> None:
+        """Save when the lighthouse is lost, also while the training loop waits for a quorum."""
+        if self._snapshots is not None and self._saved is not None:
+            is_away = self._membership.lighthouse_is_away
+            if is_away and not was_away and self._leads:
+                self._snapshots.save_soon()
+            self._call_later(WATCH_S, partial(self._watch_lighthouse, was_away=is_away))
 
     def checkpoint_status(self) -> CheckpointStatus | None:
         """Return the newest snapshot and checkpoint and the last error, or None without a directory."""
@@ -140,12 +152,13 @@ class TrainingManager(Manager):
         if self._snapshots is None or self._saved is None:
             return commits
         if commits:
-            is_away = self._membership.lighthouse_is_away
-            if is_away and not self._was_away:
-                self._snapshots.request_checkpoint()
-            self._is_current, self._was_away = True, is_away
-            self._leads = self.participating_rank() == 0
+            self._is_current, self._leads = True, self.participating_rank() == 0
         self._snapshots.vote(self._committed_step() if commits else None, leads=self._leads)
+        if not self._is_lone:
+            now = self._snapshots.status()
+            self._membership.status.write_saved(
+                now.snapshot_age_s, now.checkpoint_age_s, now.checkpoint_step, now.error is not None
+            )
         return commits
 
     def shutdown(self, wait: bool = True, *, finished: bool | None = None) -> None:

@@ -273,9 +273,14 @@ class Snapshotter:
         self._volatile.update(_changed(self._versions))
         self._versions = []
 
-    def request_checkpoint(self) -> None:
-        """Write a checkpoint after the next step."""
+    def save_soon(self) -> None:
+        """Write the newest snapshot now, and a checkpoint after the next step. Any thread may call this."""
         self._schedule.request_checkpoint()
+        with suppress(OSError):  # the slots were closed meanwhile
+            complete = filter(None, (buffer.slot.content() for buffer in self._buffers))
+            if held := max(complete, key=lambda each: each.contents.part.step, default=None):
+                write = Write(self.directory, held.contents.part.step, self._options.keep_checkpoints)
+                write.start(lambda write: write.write(held.contents.part, held.read))
 
     def vote(self, step: int | None, *, leads: bool = True, stops: bool = False) -> None:
         """Begin to agree on what follows this step.

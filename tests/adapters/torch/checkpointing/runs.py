@@ -29,15 +29,20 @@ def until(condition, details=lambda: ""):
         time.sleep(0.01)
 
 
-def assert_equals_reference(place, steps):
+def assert_equals_reference(place, steps, prefix=None):
     """Load a checkpoint with ``dcp.load`` into a new model and optimizer."""
-    model, _ = trainer.setup()
+
+    def named(model):
+        return model if prefix is None else torch.nn.ModuleDict({prefix: model})
+
+    model = named(trainer.setup()[0])
     keys = ("model", "optimizer")
     loaded = dict(zip(keys, get_state_dict(model, trainer.optimizers(model)[0]), strict=True))
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # about loading in a single process
         dcp.load(loaded, checkpoint_id=place)
-    expected = dict(zip(keys, get_state_dict(*trainer.reference(steps)), strict=True))
+    model, optimizer = trainer.reference(steps)
+    expected = dict(zip(keys, get_state_dict(named(model), optimizer), strict=True))
     assert loaded["optimizer"].pop("param_groups") == expected["optimizer"].pop("param_groups")
     torch.testing.assert_close(loaded, expected, rtol=1e-9, atol=1e-12)
 

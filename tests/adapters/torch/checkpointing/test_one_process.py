@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import random
+import re
 import shutil
 import threading
 import zlib
@@ -24,6 +25,9 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from procguard.adapters.torch import Checkpointer, prepare
 from procguard.adapters.torch.checkpointing import snapshotter
+from procguard.adapters.torch.lone_membership import LoneMembership
+from procguard.adapters.torch.rank_group import RankGroup
+from procguard.client import step as step_package
 from procguard.errors import CheckpointError, UnsupportedState, UsageError
 from procguard.snapshots import directory, keeper
 from procguard.snapshots.directory import CheckpointDirectory
@@ -470,3 +474,10 @@ def test_a_lone_replica_can_skip_a_batch_that_keeps_failing():
     manager.shutdown()
     assert loader.epoch == 1
     assert model.weight.isfinite().all()
+
+
+def test_the_lone_membership_has_everything_that_a_step_uses():
+    sources = "".join(path.read_text() for path in Path(step_package.__file__).parent.glob("*.py"))
+    used = set(re.findall(r"\b_membership\.(\w+)", sources))
+    lone = LoneMembership("job", "0", RankGroup(0, 1))
+    assert {name for name in used if not hasattr(lone, name)} == set()

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 import subprocess
 import sys
 from contextlib import ExitStack, closing
 
 import pytest
+from click.testing import CliRunner
 
 pytest.importorskip("torch")
 
 from benchmarks.fleet import lighthouse
+from procguard.main import main
 from procguard.snapshots import keeper
 from procguard.snapshots.keeper import SnapshotKeeper
 from tests.adapters.torch.checkpointing import trainer
@@ -79,6 +82,26 @@ def test_two_replicas_continue_the_checkpoint_of_one_and_back(runs):
     runs.run(ranks=1)
     assert runs.starts() == [0, 4, 4, 9]
     runs.assert_trained(12)
+
+
+def test_status_shows_the_newest_snapshot_and_checkpoint(runs, node):
+    with lighthouse("--heartbeat-timeout-ms=20000", "--thread-heartbeat-timeout-ms=20000") as address:
+        job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0}
+        runs.start("--steps=100000", "--pause=0.05", keepers=[node()] * 2, environ=job, checkpoint_every=5)
+        pattern = re.compile(r"Saved: snapshot .* ago, checkpoint of step \d*[05] .* ago\n")
+        until(
+            lambda: pattern.search(CliRunner().invoke(main, ["status", "--lighthouse", address]).output),
+            runs.logs,
+        )
+
+
+def test_a_job_that_loses_its_lighthouse_saves_its_newest_snapshot(runs, node):
+    with lighthouse() as address:
+        job = {"PROCGUARD_LIGHTHOUSE": address, "REPLICA_GROUP_ID": 0}
+        runs.start("--steps=100000", "--faults=5:*:hang", keepers=[node()] * 2, environ=job, snapshot_every=1)
+        until(lambda: len(runs.events("hang")) == 2, runs.logs)
+    until(runs.checkpoints.steps, runs.logs)
+    runs.assert_trained(4)
 
 
 def test_replicated_tensors_are_held_once_per_node_and_written_once(runs, node):
@@ -151,11 +174,13 @@ def test_loader_workers_survive_a_sigterm_to_all_processes(runs):
     assert runs.checkpoints.steps() == [runs.events("step")[-1]["step"]]
 
 
-def launch(runs, *words):
+def launch(runs, *words, shutdown_timeout=1):
     command = [sys.executable, "-m", "procguard.agent", "--nproc-per-node=2", "--max-restarts=1"]
     script = [trainer.__file__, runs.directory, "--options", '{"snapshot_every": 1}', *words]
     with open(runs.directory / "launcher.log", "a") as log:
-        return subprocess.Popen([*command, "--shutdown-timeout=1", *script], stdout=log, stderr=log)
+        return subprocess.Popen(
+            [*command, f"--shutdown-timeout={shutdown_timeout}", *script], stdout=log, stderr=log
+        )
 
 
 def test_procguard_run_restarts_from_memory_and_saves_hung_workers_on_sigterm(runs):
@@ -169,8 +194,13 @@ def test_procguard_run_restarts_from_memory_and_saves_hung_workers_on_sigterm(ru
     runs.assert_trained(7)
 
 
-def test_procguard_run_does_not_restart_workers_that_were_asked_to_stop(runs):
-    with launch(runs, "--faults", "4:1:SIGUSR1") as launcher:
+@pytest.mark.parametrize("receiver", ["worker", "launcher"])
+def test_procguard_run_exits_with_143_after_sigusr1(runs, receiver):
+    words = ["--faults", "4:1:SIGUSR1"] if receiver == "worker" else ["--steps=100000", "--pause=0.1"]
+    with launch(runs, *words, shutdown_timeout=DEADLINE_S) as launcher:
+        if receiver == "launcher":
+            until(lambda: runs.events("step"), runs.logs)
+            launcher.send_signal(signal.SIGUSR1)
         assert launcher.wait(DEADLINE_S) == 143, runs.logs()
     assert runs.starts() == [0]
     runs.assert_trained(runs.events("step")[-1]["step"])

@@ -1,0 +1,64 @@
+"""The schedule keeps a complete snapshot, protects the one being written, and stays within its overhead."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from procguard.snapshots.schedule import OVERHEAD, RETRY_S, Schedule
+
+NEVER = timedelta(days=1)
+
+
+def snapshot_steps(cost_s, step_s=1.0, steps=1000):
+    schedule, now, taken = Schedule([0, 1], None, NEVER, 0.0), 0.0, []
+    for step in range(1, steps + 1):
+        now += step_s
+        if schedule.decide(schedule.vote(step, now, leads=True)).copy_to is not None:
+            schedule.measured(cost_s)
+            now += cost_s
+            taken.append(step)
+    return taken, now
+
+
+def test_cheap_snapshots_are_taken_in_every_step():
+    assert snapshot_steps(0.029)[0] == list(range(1, 1001))
+
+
+@pytest.mark.parametrize("cost_s", [0.04, 0.5, 3.0])
+def test_expensive_snapshots_use_most_of_the_overhead_and_no_more(cost_s):
+    taken, total_s = snapshot_steps(cost_s)
+    assert OVERHEAD / 2 < (len(taken) - 2) * cost_s / total_s <= OVERHEAD  # the first two allocate
+
+
+def test_only_the_leading_replica_writes_and_its_successor_does_so_immediately():
+    schedule = Schedule([0], 0, timedelta(seconds=10), 0.0)
+    votes = [schedule.vote(step, float(step), leads=step >= 15) for step in (9, 10, 14, 15)]
+    assert [vote.wants_checkpoint for vote in votes] == [False, False, False, True]
+
+
+def test_a_failed_write_is_retried_before_the_interval_ends():
+    schedule = Schedule([0], 0, NEVER, 0.0)
+    schedule.write_failed(5.0)
+    assert not schedule.vote(1, 6.0, leads=True).wants_checkpoint
+    assert schedule.vote(2, 5.0 + RETRY_S, leads=True).wants_checkpoint
+
+
+@given(st.integers(2, 3), st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_size=40))
+def test_a_copy_never_replaces_the_last_complete_snapshot_or_one_being_written(buffers, rounds):
+    schedule = Schedule(list(range(buffers)), 1, 3, 0.0)
+    complete, written, last = set(), None, None
+    for step, (copy_failed, is_slow) in enumerate(rounds, 1):
+        if last is not None and not copy_failed:
+            complete.add(last)
+        if not is_slow or written not in complete:
+            written = None
+        vote = schedule.vote(step, float(step), leads=True)
+        plan = schedule.decide(vote._replace(copy_failed=copy_failed, is_writing=written is not None))
+        assert plan.copy_to not in (None, written)
+        assert complete != {plan.copy_to}
+        complete.discard(last := plan.copy_to)
+        written = last if plan.writes else written
