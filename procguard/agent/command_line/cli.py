@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -31,6 +32,10 @@ LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the workers, and exit as they did."""
     status = DONE
+    if (
+        signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL
+    ):  # a preemption signal must not discard the snapshots
+        signal.signal(signal.SIGUSR1, lambda *_: signal.raise_signal(signal.SIGTERM))
     try:
         with ctrl_c.Working():
             line = parse(sys.argv[1:] if arguments is None else arguments, os.environ)
