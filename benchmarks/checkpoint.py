@@ -93,7 +93,7 @@ def add_kills(report: Report, kills: int, spacing: int, intervals: tuple[int, ..
 
 @click.command(context_settings={"show_default": True})
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
-@click.option("--megabytes", type=click.IntRange(10), default=1000, help="Size of the AdamW state.")
+@click.option("--megabytes", type=click.IntRange(100), default=1000, help="Size of the AdamW state.")
 @click.option("--saves", type=click.IntRange(0), default=MEDIAN_SAMPLES, help="Samples per method; 0 skips.")
 @click.option("--kills", type=click.IntRange(0), default=5, help="Kills per job; 0 skips the jobs.")
 @click.option("--spacing", type=click.IntRange(4), default=50, help="Steps between kills.")

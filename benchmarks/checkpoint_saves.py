@@ -136,13 +136,13 @@ def with_snapshots(loop: Loop, saves: int) -> dict[str, list[float]]:
     with closing(SnapshotKeeper()) as keeper:
         os.environ.update(keeper.environment)
         checkpointer = resume()
-        samples = loop.measure(saves, save) | {"restore": [], "restore from disk": []}
+        samples = loop.measure(saves, save)
         for name, end in (("restore", crash), ("restore from disk", Checkpointer.close)):
             for _ in range(saves):
                 end(checkpointer)
                 began = time.perf_counter()
                 checkpointer = resume()
-                samples[name].append(1000 * (time.perf_counter() - began))
+                samples.setdefault(name, []).append(1000 * (time.perf_counter() - began))
                 if end is crash:  # or the snapshot would be suspected of causing the crashes
                     checkpointer.end_step()
         checkpointer.close()

@@ -294,7 +294,8 @@ class ProcGuardTrainer(BaseTrainer):
                 part.load_state_dict(state[name])
         own = {name: getattr(self.state, name) for name in FROM_ARGUMENTS}
         take_over(self, state[PROGRESS])
-        vars(self.state).update(own)
+        for name, value in own.items():
+            setattr(self.state, name, value)
 
     def _heal(self, state: dict[str, Any]) -> None:
         for name, part in self._parts().items():

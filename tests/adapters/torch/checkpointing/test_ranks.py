@@ -14,12 +14,15 @@ from click.testing import CliRunner
 
 pytest.importorskip("torch")
 
+import torch
+
 from benchmarks.fleet import lighthouse
 from procguard.main import main
 from procguard.snapshots import keeper
 from procguard.snapshots.keeper import SnapshotKeeper
 from tests.adapters.torch.checkpointing import trainer
 from tests.adapters.torch.checkpointing.runs import DEADLINE_S, Runs, until
+from tests.adapters.torch.jobs import require_fsdp2
 from tests.nursery import Nursery
 
 MODES = pytest.mark.parametrize(
@@ -67,6 +70,36 @@ def test_a_stopped_job_continues_with_other_numbers_of_ranks(runs, mode):
     runs.run(*mode[:1] if "--checkpointer" in mode else (), ranks=1)
     assert runs.starts() == [0, stopped, 8]
     runs.assert_trained(12)
+
+
+def plain_losses(steps, bias=0):
+    model, data = trainer.setup(width=12)
+    model[0].bias.detach().add_(bias)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    for step in range(steps):
+        inputs, targets = trainer.batch_of(data, step)
+        optimizer.zero_grad()
+        (loss := torch.nn.functional.mse_loss(model(inputs), targets)).backward()
+        optimizer.step()
+        yield pytest.approx(loss.item(), rel=1e-10)
+
+
+def losses(runs, rank):
+    return [event["loss"] for event in runs.events("step") if event["rank"] == rank]
+
+
+def test_a_checkpoint_moves_between_tensor_parallel_and_sharded_layouts(runs):
+    require_fsdp2()
+    for index, (layout, ranks) in enumerate([("tp+fsdp", 4), ("hsdp", 4), ("tp", 2), ("plain", 1)], 1):
+        runs.run(f"--layout={layout}", f"--steps={2 * index}", ranks=ranks)
+    assert losses(runs, 0) == list(plain_losses(8))
+
+
+def test_stages_resume_their_own_values_and_only_with_the_same_ranks(runs):
+    for steps in (2, 4):
+        runs.run("--layout=stages", f"--steps={steps}")
+    assert losses(runs, 1) == list(plain_losses(4, bias=1))
+    runs.run("--layout=stages", ranks=1, code=2)
 
 
 def test_two_replicas_continue_the_checkpoint_of_one_and_back(runs):

@@ -119,12 +119,41 @@ def with_checkpointer(options, model, data, arguments):
         note(options, event="finished")
 
 
+def with_layout(options):
+    """Train on the same batch on all ranks, and note the losses."""
+    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+
+    from procguard.adapters.torch import Checkpointer
+
+    (model, data), ranks = setup(width=12), dist.get_world_size()
+    mesh = dist.device_mesh.init_device_mesh(
+        "cpu", (-(-ranks // 2), min(2, ranks)), mesh_dim_names=("dp", "tp")
+    )
+    if "tp" in options.layout:
+        parallelize_module(model, mesh["tp"], {"0": ColwiseParallel(), "3": RowwiseParallel()})
+    if "sdp" in options.layout:
+        fully_shard(model, mesh=mesh if options.layout == "hsdp" else mesh["dp"])
+    if options.layout == "stages":  # the same keys and shapes, but different values
+        model[0].bias.detach().add_(dist.get_rank())
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01, foreach=False)
+    with Checkpointer(options.directory / "checkpoints", model, optimizer) as saver:
+        for step in range(saver.step, options.steps):
+            inputs, targets = batch_of(data, step)
+            optimizer.zero_grad()
+            (loss := nn.functional.mse_loss(model(inputs), targets)).backward()
+            optimizer.step()
+            saver.end_step()
+            note(options, event="step", step=step + 1, loss=loss.item())
+
+
 def main(words):
     parser = argparse.ArgumentParser()
     parser.add_argument("directory", type=Path)
     parser.add_argument("--steps", type=int, default=12)
     parser.add_argument("--fsdp", action="store_true")
     parser.add_argument("--checkpointer", action="store_true")
+    parser.add_argument("--layout", choices=["plain", "tp", "tp+fsdp", "hsdp", "stages"])
     parser.add_argument("--workers", type=int, default=0)
     parser.add_argument("--pause", type=float, default=0.0)
     parser.add_argument("--faults", nargs="*", default=[])
@@ -133,6 +162,9 @@ def main(words):
     model, data = setup()
     if "WORLD_SIZE" in os.environ:
         dist.init_process_group("gloo")
+    if options.layout:
+        with_layout(options)
+        return
     if options.fsdp:
         from torch.distributed.fsdp import fully_shard
 
@@ -147,6 +179,7 @@ if __name__ == "__main__" and sys.argv[1:]:
 elif __name__ == "__main__":
     import torch._dynamo  # the first optimizer imports it
     import torch.distributed.fsdp
+    import torch.distributed.tensor.parallel
 
     import procguard.adapters.torch  # noqa: F401
     from tests.nursery import serve

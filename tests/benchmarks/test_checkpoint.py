@@ -1,0 +1,21 @@
+"""The checkpoint benchmark runs, and reports all its targets."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from click.testing import CliRunner
+
+from benchmarks.checkpoint import main
+
+pytestmark = pytest.mark.chaos
+
+
+def test_a_small_run_reports_every_target_and_equal_weights():
+    pytest.importorskip("torch", "2.9")
+    flags = "--json --megabytes 100 --saves 1 --kills 1 --spacing 4 --interval 2"
+    result = CliRunner().invoke(main, flags.split(), catch_exceptions=False)
+    targets = json.loads(result.stdout)["targets"]
+    assert len(targets) == 7
+    assert targets[-1]["measured"] == 0
