@@ -26,7 +26,7 @@ from procguard.snapshots import dcp_files
 from procguard.snapshots.format import FORMAT, Chunk, Damaged, Part, missing_tensor
 from procguard.system.files import opened
 
-MANIFEST = "procguard.json"
+MANIFEST = "manifest.json"
 STAGING = ".procguard-staging"
 ABANDONED_AFTER_S = 3600.0
 SYNC_BYTES = 256 << 20

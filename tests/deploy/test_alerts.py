@@ -10,6 +10,8 @@ import pytest
 import yaml
 
 from procguard.web.metrics import exposition
+from procguard.wire.diagnosis_messages import SavedState
+from procguard.wire.outcome_messages import OutcomeView
 from procguard.wire.snapshot_messages import Snapshot
 from tests.cli.incident_views import stalled_job
 from tests.guard.fake_guard import FakeCommands
@@ -22,7 +24,8 @@ needs_promtool = pytest.mark.skipif(not shutil.which("promtool"), reason="promto
 
 
 def scrape():
-    snapshot = Snapshot(7, 600.0, SETTINGS, (stalled_job(),), ())
+    job = stalled_job()._replace(outcome=OutcomeView(), saved=SavedState(1.0, 60.0, 100, False))
+    snapshot = Snapshot(7, 600.0, SETTINGS, (job,), ())
     return exposition(FakeCommands().status(), snapshot, has_lighthouse=True).decode()
 
 

@@ -19,6 +19,7 @@ from procguard.adapters.torchft.messages import MANAGER
 from procguard.errors import ProtocolError
 from procguard.wire import messages as wire
 from procguard.wire.codec import WIRE, Codec, decode, encode
+from procguard.wire.diagnosis_messages import Vitals
 from procguard.wire.group_messages import GROUP
 from procguard.wire.guard_messages import GUARD
 from procguard.wire.listener_messages import LINK, UncaughtError
@@ -479,7 +480,9 @@ def test_every_field_has_its_bounds():
             "run": None,
             "health": None,
             "outcome": None,
+            "saved": None,
         },  # all that may be missing in a frame
+        Vitals: {"saved": None},
         Heartbeat: {"stops": StopScope.NONE},
         MemberView: {"stop_reason": "", "compute_s": None, "straggler": None, "quarantine": None},
         NoticeBatch: {"regroup": None, "asked_at": 0.0},

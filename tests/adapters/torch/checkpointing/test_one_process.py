@@ -150,11 +150,11 @@ def flip(path, offset):
         lambda place, start: flip(place / "__0_0.distcp", start),
         lambda place, start: flip(place / "procguard-0.json", 200),
         lambda place, start: flip(
-            place / "procguard.json", (place / "procguard.json").read_text().index(":1,") + 1
+            place / "manifest.json", (place / "manifest.json").read_text().index(":1,") + 1
         ),
         lambda place, start: (place / "__0_0.distcp").write_bytes(b""),
         lambda place, start: (place / "__0_0.distcp").unlink(),
-        lambda place, start: (place / "procguard.json").unlink(),
+        lambda place, start: (place / "manifest.json").unlink(),
     ],
     ids=["tensor bit", "index bit", "format bit", "truncated", "no data", "no manifest"],
 )
@@ -184,7 +184,7 @@ def test_a_newer_format_is_rejected_and_not_treated_as_damage(tmp_path):
     train(tmp_path, 4)
     manifest = b'{"format": 2}'
     sealed = b'{"crc32":%d,"checkpoint":%s}' % (zlib.crc32(manifest), manifest)
-    (CheckpointDirectory(tmp_path).place(4) / "procguard.json").write_bytes(sealed)
+    (CheckpointDirectory(tmp_path).place(4) / "manifest.json").write_bytes(sealed)
     before = contents(tmp_path)
     with pytest.raises(UsageError, match="format 2"):
         train(tmp_path, 8)
