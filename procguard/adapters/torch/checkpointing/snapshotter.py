@@ -129,7 +129,9 @@ class Snapshotter:
         self._is_write_direct = False
         self._votes: Callable[[], list[int]] | None = None
         self._own_vote = Vote()
-        self._rounds, self._has_trained = 0, False
+        self._rounds = 0
+        self._committed_round = 0
+        """Names the state, equally on all ranks. 0 until a step commits."""
         self._cost_s: float | None = None
         self._checkpoint: tuple[int, float] | None = None
         self._error: str | None = None
@@ -294,7 +296,7 @@ class Snapshotter:
             self._votes = self._ranks.begin_max(Vote(is_discarded=True))
             return
         self.wait()
-        self._has_trained = True
+        self._committed_round = self._rounds
         if self._resumed_slot is not None:
             self._resumed_slot.resumes, self._resumed_slot = 0, None
         timing = self._schedule.vote(step, time.monotonic(), leads=leads)
@@ -346,7 +348,7 @@ class Snapshotter:
         if self._layout is None or self._layout[0] != capture.forms:
             self._layout = capture.forms, *lay_out(capture.forms, rank, self._nodes)
         _, chunks, end = self._layout
-        name, size = f"{self._session}-{self._rounds}", self._ranks.size
+        name, size = f"{self._session}-{self._committed_round}", self._ranks.size
         part = Part(name, step, rank, size, self._replica, self._is_symmetric, capture.structure, chunks)
         return part, capture.sources, end
 
@@ -525,7 +527,7 @@ class Snapshotter:
         elif waits and self._votes is not None:
             self._votes()  # the other ranks have completed the previous snapshot
         patience_s = FINAL_STALL_S if waits and step is not None else 0.0
-        if step is not None and self._has_trained and (self._newest is None or self._newest.step != step):
+        if step is not None and self._committed_round and (self._newest is None or self._newest.step != step):
             index = self._schedule.free_buffer()
             if index is not None and self._take(step, self._buffers[index], blocks=True):
                 self.wait()
