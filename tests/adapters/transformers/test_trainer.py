@@ -327,7 +327,7 @@ def test_what_a_replica_has_logged_is_no_divergence(tmp_path: Path, monkeypatch:
             given["may_differ"] = [*given["may_differ"], *keys]
             raise ZeroDivisionError
 
-    monkeypatch.setattr(trainer_manager, "Manager", Manager)
+    monkeypatch.setattr(trainer_manager, "TrainingManager", Manager)
     trainer = Trainer(tmp_path)
     trainer._replica.arguments["may_differ"] = ["mine"]
     with pytest.raises(ZeroDivisionError):
