@@ -87,6 +87,8 @@ def add_kills(report: Report, kills: int, spacing: int, intervals: tuple[int, ..
         differing += final != weights
         note = f"{kills} kills in {baseline_s:.0f} s of training"
         report.cases.append(Case.of(f"{name}: lost time", RANKS, lost[-1:], note, unit="s"))
+    if min(lost) <= 0:
+        raise click.ClickException("a job with kills was faster than the baseline; use an idle machine")
     report.targets.append(Target.at_most("lost time relative to torchrun", 0.2, lost[-1] / min(lost[:-1])))
     report.targets.append(Target.at_most("jobs whose weights differ from an uninterrupted run", 0, differing))
 
