@@ -141,7 +141,7 @@ class Round:
 
     @property
     def failed_while_behind(self) -> bool:
-        """The training loop failed before it had healed, perhaps because of the state that it must replace."""
+        """The training loop failed before it had healed, perhaps because of its old state."""
         return self.behind and self.error is not None and not isinstance(self.error, ProcGuardError)
 
     def fail(self, error: Exception) -> bool:

@@ -644,11 +644,10 @@ def test_a_quorum_that_changes_during_the_step_does_not_read_the_state(stage: St
 
 
 def test_a_replica_that_fails_on_its_old_state_heals_before_the_next_step(stage: Stage) -> None:
-    stage.serve("b", 8)
     replica = stage.start(of(1, *alike("b", step=8)))
     replica.report_error(ValueError("the loss is NaN"))
     assert not replica.should_commit()
-    stage.weights = "own"
+    assert stage.weights == "own"
     stage.membership.answer(of(2, *alike("b", step=9)))
     stage.serve("b", 9)
     replica.start_quorum()
