@@ -33,7 +33,7 @@ ROUND_PAUSE_S = 0.02
 ROUNDS_MAX = 500
 """Ten seconds. What even then has not died is in a system call that nothing ends."""
 TRACKER = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;")
-TORCH_MANAGER = re.compile(rb"[^\0]*/torch_shm_manager\0")
+TORCH_MANAGER = re.compile(rb"([^\0]*/)?torch_shm_manager\0")
 """The command lines of processes that remove shared memory. See ``procguard.process.cleaners``."""
 CLEANER_ROUNDS = 250
 """They are spared for five seconds."""

@@ -68,6 +68,19 @@ def test_shared_memory_is_removed_when_the_launcher_kills_its_workers_or_is_kill
     until(lambda: not segment.exists(), "the segment is removed")
 
 
+def test_torch_removes_the_shared_tensors_of_a_killed_worker(run):
+    pytest.importorskip("torch")
+    script = """\
+import glob, os, signal, torch
+torch.multiprocessing.set_sharing_strategy("file_system")
+tensor = torch.zeros(4).share_memory_()
+print(*glob.glob(f"/dev/shm/torch_{os.getpid()}_*"), flush=True)
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+    (name,) = run(script, "--max-restarts=0").communicate(timeout=120)[0].split()
+    until(lambda: not Path(name).exists(), "the segment is removed")
+
+
 def test_the_default_store_outlives_rank_0_and_is_empty_for_each_new_group(run):
     pytest.importorskip("torch")
     options = "--nproc-per-node=2", "--max-restarts=1", f"--master-port={free_ports()}"
