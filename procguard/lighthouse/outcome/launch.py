@@ -34,7 +34,7 @@ class Launch:
         synced: the holders that were up to date once, and have been in every quorum since.
         companions: those of them that a finisher has left behind. They may repeat its last steps.
         nodes: by node rank.
-        informed: the groups whose launcher exits knowing that the job has ended.
+        informed: the node rank and the groups of each launcher that exits knowing that the job has ended.
         has_trained: this lighthouse has formed a quorum for it.
         previous_step: the step at which the previous launch finished, until this one trains.
         prequel: the record of the previous launch, if its replicas began this one without a restart.
@@ -47,7 +47,7 @@ class Launch:
         self.synced: set[Member] = set()
         self.companions: set[Member] = set()
         self.nodes: dict[int, Node] = {}
-        self.informed: set[str] = set()
+        self.informed: set[tuple[int, str]] = set()
         self.has_trained = False
         self.prequel: JobRecord | None = None
         self.previous_step = 0

@@ -53,7 +53,7 @@ class Launchers:
         obsolete = [group.group for group in report.groups if self._is_obsolete(launch, view, group, now)]
         others_run = launch.is_running(now, report.node_rank) or launch.awaits_finisher(now, report.node_rank)
         if _exits_informed(view, report, others_run) and len(launch.informed) < GROUPS_KEPT_MAX:
-            launch.informed.update([group.group for group in report.groups])
+            launch.informed.update([(report.node_rank, group.group) for group in report.groups])
         self._outbox.send(
             peer, LaunchStatus(self._ids.epoch, report.serial, view, tuple(obsolete), others_run)
         )
@@ -131,5 +131,5 @@ def _is_requeued(launch: Launch, now: float) -> bool:
 
 def _missed_end(launch: Launch, report: LaunchReport) -> bool:
     record = launch.current_record()
-    is_informed = any(group.group in launch.informed for group in report.groups)
+    is_informed = any((report.node_rank, group.group) in launch.informed for group in report.groups)
     return record.is_final and bool(record.finishers) and record.replicas > 0 and not is_informed

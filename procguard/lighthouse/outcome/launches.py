@@ -109,7 +109,11 @@ class Launches:
 
     def _launch_of(self, job_id: str, member: Member, *, is_new: bool) -> Launch:
         origin = member.provenance or _UNKNOWN
-        launch = self.open(job_id, origin.launch_id) if origin.launch_id else self.latest.get(job_id)
+        launch = self.latest.get(job_id)
+        if origin.launch_id:
+            if launch is not None and not is_new and self.find(job_id, origin.launch_id) is None:
+                self.name(job_id, origin.launch_id, launch)  # the lighthouse has restarted
+            launch = self.open(job_id, origin.launch_id)
         if launch is None:
             return self._begin(job_id, None)
         if not is_new or not _begins_next_launch(launch, member.group, origin):
