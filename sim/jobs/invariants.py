@@ -250,10 +250,11 @@ class Judge:
             self._report("last-copy", f"{self._unreported}, and no launcher reported it")
 
     def _can_know(self, launcher: Launcher) -> bool:
-        if launcher in self._informed or self._success_known_at < inf:
+        asked_at = self._clock.now - TURN_S
+        if launcher in self._informed or self._success_known_at < asked_at:
             return True
         has_witness = any(each.is_alive for each in self._informed)
-        return has_witness and self._cluster.lighthouse.is_up and self._lighthouse_knew_at < inf
+        return has_witness and self._cluster.lighthouse.is_up and self._lighthouse_knew_at < asked_at
 
     def _others_depend_on(self, launcher: Launcher) -> bool:
         cluster = self._cluster

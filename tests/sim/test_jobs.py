@@ -16,7 +16,7 @@ def trace_of(plan):
     return "\n".join(lines)
 
 
-@pytest.mark.parametrize("seed", range(1, 9))
+@pytest.mark.parametrize("seed", [*range(1, 9), 1450, 1840, 1984])
 def test_a_random_job_keeps_the_invariants(seed):
     result = run(plan_of(seed))
     assert result.violations == [] and result.commits
