@@ -24,6 +24,7 @@ SUITE = (
     Benchmark("loss_curve", 4),
     Benchmark("streaming", 1),
     Benchmark("warm_restart", 3),
+    Benchmark("checkpoint", 12),
     Benchmark("monitoring", 1),
     Benchmark("detection", 2.5, ("--kills 6",)),
     Benchmark("ddp", 2.5, ("--mib 25 --mib 100 --turns 5", "--mib 400 --turns 4")),
