@@ -29,6 +29,8 @@ class StopSignals:
     """
 
     def __init__(self, names: Sequence[str | int]) -> None:
+        if isinstance(names, str) and names:
+            raise UsageError(f"stop_signals is {names!r}; pass a list, such as [{names!r}]")
         self._numbers = {signal_number(name, "stop_signals") for name in names}
         self._stop: Callable[[str], object] = lambda name: None
         for number in self._numbers & _NOT_CAUGHT:

@@ -10,6 +10,10 @@ pytest.importorskip("lightning")
 pytest.importorskip("transformers")
 pytest.importorskip("accelerate")
 
+import torch
+import transformers
+
+from procguard.adapters.accelerate import Accelerator
 from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.adapters import framework_checkpoints
@@ -55,6 +59,39 @@ def test_a_crashed_job_resumes_from_memory(tmp_path, monkeypatch, framework, ste
             train(tmp_path, 12, at(step, crash), snapshot_every=1)
         assert train(tmp_path, 12, lambda manager: None, snapshot_every=1) == list(range(step, 13))
     assert_trained(tmp_path, 12)
+
+
+def test_accelerate_does_not_step_an_epoch_scheduler_for_completed_epochs(tmp_path):
+    for run, epochs in enumerate((2, 4, 4)):
+        accelerator = Accelerator(cpu=True, step_scheduler_with_optimizer=False, checkpoint_dir=tmp_path)
+        model = torch.nn.Linear(1, 1)
+        optimizer = torch.optim.SGD(model.parameters(), 1.0)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)
+        loader = torch.utils.data.DataLoader(torch.ones(4, 1), 2)
+        model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
+        for _ in range(epochs):
+            for batch in loader:
+                optimizer.zero_grad()
+                accelerator.backward(model(batch).sum())
+                optimizer.step()
+            scheduler.step()
+        accelerator.save_state(tmp_path / f"final-{run}")
+        accelerator.end_training()
+        assert (tmp_path / f"final-{run}").is_dir()
+        assert scheduler.get_last_lr() == [0.5**epochs]
+
+
+def test_transformers_does_not_end_the_epoch_that_a_stop_interrupts(tmp_path, monkeypatch):
+    ended = []
+    monkeypatch.setattr(
+        transformers.DefaultFlowCallback,
+        "on_epoch_end",
+        lambda self, args, state, control, **others: ended.append(state.global_step),
+    )
+    with pytest.raises(SystemExit):
+        framework_checkpoints.with_transformers(tmp_path, 10, at(2, lambda manager: manager.request_stop()))
+    framework_checkpoints.with_transformers(tmp_path, 10, lambda manager: None)
+    assert ended == [5, 10]
 
 
 @pytest.fixture(scope="module")

@@ -362,7 +362,8 @@ class Accelerator(accelerate.Accelerator):
         elif output_dir is None:
             raise UsageError("save_state() requires output_dir unless automatic_checkpoint_naming is enabled")
         place = Path(output_dir).absolute()
-        if self.is_catching_up:
+        data = self._data  # the previous run may have ended between its last checkpoint and this call
+        if data is not None and data.is_catching_up and (place.exists() or not data.has_just_resumed):
             return place
         if config.automatic_checkpoint_naming and place.exists() and not is_complete(manager, place):
             raise UsageError(f"{place} belongs to another run; call load_state(), or use another project_dir")

@@ -59,6 +59,11 @@ class TrainLoader:
         """The number of epochs that the job has completed."""
         return self.elastic.epoch
 
+    @property
+    def has_just_resumed(self) -> bool:
+        """Whether the loop has passed all epochs of its checkpoint, and has not begun a step yet."""
+        return self._next_epoch >= self.epoch and not self._accelerator.manager.steps_begun()
+
     def __len__(self) -> int:
         """Return the batches per epoch with the expected replicas, or the steps with a fixed global batch."""
         sampler = self.elastic.sampler
@@ -86,6 +91,7 @@ class TrainLoader:
         accelerator, elastic = self._accelerator, self.elastic
         epoch = min(self._next_epoch, elastic.epoch)  # the last pass may have been cut short
         self._next_epoch = epoch + 1
+        self.is_catching_up = elastic.epoch != epoch
         while elastic.epoch == epoch and not self._has_stopped():
             accelerator.begin_step()  # may heal
             self.is_catching_up = elastic.epoch != epoch

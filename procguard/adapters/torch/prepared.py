@@ -10,6 +10,7 @@ from torch import nn
 from procguard.adapters.torch.batch_schedule import BatchSchedule
 from procguard.adapters.torch.ddp import DistributedDataParallel
 from procguard.adapters.torch.optimizer import Optimizer, Schedule
+from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.client.checkpoint.shards import is_dtensor, local
 from procguard.client.manager import Manager
 from procguard.errors import UsageError
@@ -106,6 +107,8 @@ class PreparedOptimizer(Optimizer):
 
     def _begin_step(self) -> None:
         if self._model._sampler is None and not self.manager.is_in_step():
+            if isinstance(self.manager, TrainingManager):
+                self.manager.exit_if_stopped()  # before the loop draws the next step's batch
             super()._begin_step()
 
     def _problem(self) -> str | None:

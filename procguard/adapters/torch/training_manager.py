@@ -30,6 +30,7 @@ from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
 from procguard.client.options import ManagerOptions
 from procguard.client.step.machine import Round
+from procguard.client.uncaught import exit_by_error
 from procguard.env import TrainerSettings
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.format import Job
@@ -46,6 +47,7 @@ class TrainingManager(Manager):
     """A ``Manager`` that also takes the checkpoint arguments of ``prepare``. All ranks must create it."""
 
     def __init__(self, **arguments: Any) -> None:
+        exit_by_error()
         self._checkpoint_options = CheckpointOptions.take(arguments)
         self._snapshots: Snapshotter | None = None
         self._saved: ManagerState | None = None

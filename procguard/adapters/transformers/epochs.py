@@ -48,5 +48,7 @@ class Epochs(TrainerCallback):
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
         """Comes before the other callbacks, which would evaluate and save once more."""
-        if self._has_ended:
+        manager = self._trainer.manager
+        is_interrupted = manager.should_stop() and state.global_step < state.max_steps
+        if self._has_ended or (is_interrupted and manager.has_checkpoints):  # the resumed run ends the epoch
             raise ToldBefore

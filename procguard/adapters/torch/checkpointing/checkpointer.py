@@ -169,6 +169,8 @@ class Checkpointer:
         if self._is_closed or os.getpid() != self._pid:
             return
         self._is_closed = True
+        if self._is_updating and not has_failed:
+            _log.warning("The last update is not saved; call end_step() before you leave the loop")
         try:
             with pause_progress("checkpoint"):
                 step = None if self._is_updating else self._step

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from procguard.errors import UsageError
+from procguard.snapshots.directory import MANIFEST
 from procguard.snapshots.slots import SLOTS_MAX
 
 STOP_SIGNALS = ("SIGTERM", "SIGUSR1")
@@ -52,7 +53,10 @@ class CheckpointOptions:
         name = os.fspath(directory) if isinstance(directory, (str, os.PathLike)) else None
         if not isinstance(name, str) or not name or "://" in name or "\0" in name:
             raise UsageError(f"checkpoint_dir is {directory!r}; use the path of a mounted directory")
-        return cls(Path(name).expanduser().resolve(), **given)
+        path = Path(name).expanduser().resolve()
+        if os.path.exists(path / MANIFEST) and os.path.exists(path / ".metadata"):
+            raise UsageError(f"checkpoint_dir {name!r} is a single checkpoint; pass {str(path.parent)!r}")
+        return cls(path, **given)
 
     def buffers(self, has_keeper: bool) -> int:
         """Return how many snapshots to hold.

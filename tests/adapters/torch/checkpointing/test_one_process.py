@@ -9,7 +9,7 @@ import shutil
 import threading
 import zlib
 from collections import Counter, OrderedDict
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import timedelta
 from pathlib import Path
 
@@ -221,6 +221,7 @@ def test_the_directory_of_another_optimizer_is_rejected(tmp_path, kind):
         {"keep_checkpoints": 0},
         {"snapshot_every": True},
         {"snapshot_buffers": 4},
+        {"stop_signals": "SIGUSR2"},
         {"snapshot_every": 1, "checkpoint_dir": None},
     ],
     ids=str,
@@ -243,6 +244,45 @@ def test_a_stop_saves_and_exits_without_running_the_code_after_the_loop(tmp_path
         train(tmp_path, 100, after_step=lambda manager: manager.request_stop())
     assert stopped.value.code == 143
     assert_equals_reference(CheckpointDirectory(tmp_path).place(2), 2)
+
+
+def test_a_stop_without_a_loader_saves_the_generators_before_the_next_step_draws(tmp_path):
+    def draws(stop_at):
+        torch.manual_seed(0)
+        model = nn.Linear(2, 1)
+        optimizer, drawn = torch.optim.SGD(model.parameters(), 0.1), {}
+        manager, model, optimizer, _ = prepare(model, optimizer, None, checkpoint_dir=tmp_path)
+        with suppress(SystemExit):
+            while (step := manager.current_step()) < 6:
+                optimizer.zero_grad()
+                drawn[step] = torch.rand(2)
+                model(drawn[step]).sum().backward()
+                optimizer.step()
+                if step == stop_at:
+                    manager.request_stop()
+            manager.shutdown()
+        return drawn
+
+    first = draws(stop_at=1)
+    drawn = first | draws(stop_at=None)
+    torch.manual_seed(0)
+    nn.Linear(2, 1)
+    assert len(first) < 6
+    torch.testing.assert_close(drawn, {step: torch.rand(2) for step in range(6)})
+
+
+def test_a_single_checkpoint_is_rejected_as_the_directory(tmp_path):
+    train(tmp_path, 2)
+    with pytest.raises(UsageError, match="is a single checkpoint"):
+        train(CheckpointDirectory(tmp_path).place(2), 4)
+
+
+def test_leaving_the_loop_before_end_step_is_reported(tmp_path, caplog):
+    model, _ = trainer.setup()
+    optimizer = trainer.optimizers(model)[0]
+    with Checkpointer(tmp_path, model, optimizer):
+        optimizer.step()
+    assert "call end_step()" in caplog.text
 
 
 def test_every_kind_of_value_survives(tmp_path):
