@@ -318,7 +318,9 @@ class LocalElasticAgent:
 
     def _finish(self, outcome: Outcome) -> None:
         is_cut_off = isinstance(self._calls.error, LighthouseUnreachable)
-        has_result = outcome.ending is not Ending.SIGNALLED and not is_cut_off
+        has_result = (
+            outcome.ending is not Ending.SIGNALLED or self._snapshots.stop_requested
+        ) and not is_cut_off
         self._supervisor.report(self._ends.round.number, self._steps.last_step, has_result=has_result)
         if outcome.ending is Ending.FAILED:
             is_known_to_all = bool(self._rendezvous and self._rendezvous.called_off())

@@ -294,7 +294,10 @@ class Supervision:
             yield self._start(name, group)
         else:
             self._settle(group, _State.DONE)
-            yield Say(f"Replica {name} failed with exit code {group.exit_code}")
+            departure = group.status.departure
+            has_stopped = group.exit_code == STOPPED and departure is not None and departure.reason in STOPS
+            how = "was stopped on request" if has_stopped else f"failed with exit code {group.exit_code}"
+            yield Say(f"Replica {name} {how}")
 
     def _has_result(self, group: _Group) -> bool:
         return group.status.has_result or group.exit_code in _RESULTS

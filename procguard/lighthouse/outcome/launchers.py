@@ -85,8 +85,8 @@ class Launchers:
         member = launch.members.get(group.group)
         if member is None:  # it may still be starting, and is then told by JobFinished
             return group.is_restart or now - launch.ended_at > self._join_timeout_s
-        if not launch.is_holder(member):
-            return True
+        if not launch.is_holder(member):  # unless it has loaded the last step, and needed no quorum
+            return launch.has_trained or not member.live or member.step < view.step
         if not member.live and now - max(member.state_since, launch.ended_at) > SUSPICION_S:
             return True  # it was evicted at the last step, and has had time to save
         finishers = {each.group for each in view.departures}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from procguard.wire.messages import Blocked, Cause, CauseKind, LeaveReason, Rejected, Rejoin, StopScope
-from procguard.wire.outcome_messages import JobOutcome
+from procguard.wire.outcome_messages import GroupReport, JobOutcome, LaunchReport, LaunchStatus
 from procguard.wire.snapshot_messages import MemberState
 from tests.lighthouse.outcome.launch_scenario import LaunchScenario
 from tests.lighthouse.trainer import JOB
@@ -296,3 +296,15 @@ def test_a_rollback_names_a_replica_that_left_after_an_error():
     job.finish("a", LeaveReason.FAILED)
     job.start("b", attempt=1)
     assert "replica a: left (after an error)" in job.request("b").directive.loss
+
+
+def test_a_replica_that_resumed_at_the_last_step_may_run_its_remaining_code():
+    scenario = LaunchScenario()
+    scenario.start("a", "b", "c")
+    scenario.trainer("a").step = scenario.trainer("b").step = 40
+    scenario.advance(3.0)
+    scenario.finish("a")
+    groups = tuple(GroupReport(name, False, None, None, 0 if name == "a" else None) for name in "abc")
+    effects = scenario.send(b"launcher", LaunchReport(JOB, "first", 1, 3, 0, False, groups, 0, None))
+    (status,) = [each.message for each in effects if isinstance(getattr(each, "message", None), LaunchStatus)]
+    assert {"b", "c"} & set(status.obsolete) == {"c"}

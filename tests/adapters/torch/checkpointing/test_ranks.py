@@ -216,6 +216,32 @@ def launch(runs, *words, shutdown_timeout=1):
         )
 
 
+DRAINED = """\
+import os, pathlib, time, torch
+from procguard.adapters.torch import prepare
+model = torch.nn.Linear(1, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+manager, model, optimizer, _ = prepare(model, optimizer, None, checkpoint_dir="checkpoints")
+while "of replica 1" not in (log := pathlib.Path("log").read_text()) and "Replica 1 was" not in log:
+    optimizer.zero_grad()
+    model(torch.ones(1)).sum().backward()
+    if optimizer.step() and manager.num_participants() == 2 and os.environ["REPLICA_GROUP_ID"] == "1":
+        manager.request_stop()
+    time.sleep(0.05)
+manager.shutdown()
+"""
+
+
+def test_a_replica_that_stopped_on_request_is_not_restarted(tmp_path):
+    (tmp_path / "train.py").write_text(DRAINED)
+    command = [sys.executable, "-m", "procguard.agent", "--replicas=2", "--standalone", "train.py"]
+    with open(tmp_path / "log", "w") as log:
+        ran = subprocess.run(command, cwd=tmp_path, stdout=log, stderr=log, timeout=DEADLINE_S, check=False)
+    output = (tmp_path / "log").read_text()
+    assert ran.returncode == 0, output
+    assert "Replica 1 was stopped on request" in output and "Restarting" not in output
+
+
 def test_procguard_run_restarts_from_memory_and_saves_hung_workers_on_sigterm(runs):
     with launch(runs, "--faults", "4:0:SIGKILL", "8:*:hang") as launcher:
         try:
