@@ -25,6 +25,7 @@ from tests.lighthouse.running import DEADLINE_S, REPOSITORY
 
 Main = Callable[[list[str]], Any]
 """What a child does with its ``args``."""
+END = b"\0"
 STUCK_S = 120
 """After so long a trainer says in its log where its threads are."""
 
@@ -76,8 +77,9 @@ class Nursery:
 
     def close(self) -> None:
         assert self._process.stdin is not None and self._process.stdout is not None
-        with suppress(BrokenPipeError):
-            self._process.stdin.close()
+        if not self._process.stdin.closed:
+            with suppress(BrokenPipeError), self._process.stdin as orders:
+                orders.write(END.decode())  # a fork of this process may keep the pipe open
         self._process.wait(DEADLINE_S)
         self._reader.join(DEADLINE_S)
         self._process.stdout.close()
@@ -130,7 +132,7 @@ def serve(main: Main) -> None:
             reap(children)
         if 0 in ready:
             piece = os.read(0, 1 << 16)
-            if not piece:
+            if not piece or piece.endswith(END):
                 break
             *orders, lines = (lines + piece).split(b"\n")
             for order in orders:

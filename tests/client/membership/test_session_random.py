@@ -100,6 +100,7 @@ trainers = st.builds(
     st.booleans(),
     compute_us=st.integers(0, 10**9),
     nonfinite_steps=st.integers(0, 9),
+    saved=st.sampled_from([None, (0.5, None, None, False), (None, 60.0, 7, True)]),
 )
 
 

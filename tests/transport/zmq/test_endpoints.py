@@ -695,6 +695,7 @@ def test_importing_it_brings_zmq_and_nothing_heavy():
             "diagnosis_messages",
             "legacy",
             "messages",
+            "outcome_messages",
             "protocol",
             "rendezvous_messages",
             "snapshot_messages",
