@@ -88,8 +88,8 @@ def drain(
 ) -> None:
     """Stop a replica gracefully after its next step.
 
-    The other replicas continue without losing a step. The training loop must check manager.should_stop(), and
-    can then save a checkpoint. Requires an operator key.
+    The other replicas continue without losing a step. With checkpoint_dir, the replica saves and exits.
+    Otherwise its training loop must check manager.should_stop(). Requires an operator key.
     """
     name = parsed("REPLICA", parse_name, replica)
     target = find(lighthouse, keys)
