@@ -54,7 +54,7 @@ def test_plots_conditions_and_stack_of_a_stalled_job(browser, width, scheme):
         assert "stalled" in page.title()
         summary = page.locator(".jobs").inner_text()
         for text in ("goodput 62.5 %", "snapshot 2 s ago", "checkpoint 30 s ago", "checkpoints are failing"):
-            assert text in summary
+            assert text in summary.replace("\xa0", " ")
         assert {"blocking", "quarantined", "straggler"} <= {*page.locator("tbody .word").all_text_contents()}
         # The stall covers the last 120 of 600 seconds.
         plot, stall = page.locator(".plot").bounding_box(), page.get_by_label("Stall:").bounding_box()
