@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from contextlib import closing
 
 import pytest
@@ -14,6 +15,7 @@ import torch
 import transformers
 
 from procguard.adapters.accelerate import Accelerator
+from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory
 from tests.adapters import framework_checkpoints
@@ -92,6 +94,21 @@ def test_transformers_does_not_end_the_epoch_that_a_stop_interrupts(tmp_path, mo
         framework_checkpoints.with_transformers(tmp_path, 10, at(2, lambda manager: manager.request_stop()))
     framework_checkpoints.with_transformers(tmp_path, 10, lambda manager: None)
     assert ended == [5, 10]
+
+
+def test_lightning_reports_its_own_exit_on_sigterm_as_unfinished(tmp_path, monkeypatch):
+    stated, shutdown = [], TrainingManager.shutdown
+    monkeypatch.setattr(
+        TrainingManager, "shutdown", lambda self, finished: stated.append(finished) or shutdown(self)
+    )
+    terminate = at(2, lambda manager: signal.raise_signal(signal.SIGTERM))
+    handler = signal.getsignal(signal.SIGTERM)
+    try:
+        with pytest.raises(SystemExit):
+            framework_checkpoints.with_lightning(tmp_path, 10, terminate, stop_signals=())
+    finally:
+        signal.signal(signal.SIGTERM, handler)
+    assert stated == [False]
 
 
 @pytest.fixture(scope="module")

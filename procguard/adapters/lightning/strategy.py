@@ -165,7 +165,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._resumed = None  # a validation may have loaded it
         if self._manager is not None:
             self._loops.restore_callbacks()
-            self._manager.shutdown()
+            # Lightning exits with 0 after SIGTERM, which would otherwise count as a finished job.
+            self._manager.shutdown(finished=False if self._trainer.received_sigterm else None)
             del self._writer
         self._manager, self._loaders = None, []
         super().teardown()
