@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 
 from procguard.agent.diagnosis.evidence import Frame, RankState, Stack, printable
-from procguard.agent.hook.monitor import DUMP_SIGNAL
+from procguard.agent.hook.inspector import DUMP_SIGNAL
 from procguard.agent.worker_hook import WorkerHook, ask
 from procguard.system import proc
 
