@@ -129,7 +129,7 @@ class ManagerState:
         samples, sampler = saved.get("samples"), self._sampler
         progress = {"batches_committed": saved["step"]} | saved
         if sampler is not None and samples is not None and sampler.global_batch is None:
-            progress["batches_committed"] = samples // sampler.order.share_size
+            progress["batches_committed"] = _shares_before(samples, sampler)
         self._state.load_progress(progress)
         if sampler is not None and samples is not None and samples != self._samples():
             _log.warning(
@@ -137,3 +137,9 @@ class ManagerState:
                 self._samples(),
                 samples,
             )
+
+
+def _shares_before(samples: int, sampler: BatchSchedule) -> int:
+    """Convert a position to whole shares. It rounds down, unless that would reopen a finished epoch."""
+    shares, epoch = samples // sampler.order.share_size, sampler.samples_per_epoch
+    return shares + (epoch is not None and sampler.order.epochs_before(shares) < samples // epoch)

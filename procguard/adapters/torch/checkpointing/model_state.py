@@ -9,12 +9,15 @@ import torch
 from torch import nn
 
 from procguard.adapters.torch.parallelism import ddp_modules
+from procguard.adapters.torch.parameter_groups import restore_groups
 from procguard.client.checkpoint.shards import is_dtensor
 from procguard.errors import UsageError
 from procguard.snapshots.format import KeyPath, TensorNode
 
 WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module")
 """The attributes in which ``torch.compile`` and activation checkpointing keep a module."""
+ADDED = "optimizer_added"
+"""The key of the parameters that ``add_param_group`` added, each with its ``requires_grad``."""
 
 
 class ModelState:
@@ -34,6 +37,7 @@ class ModelState:
         prefixes = [f"{name}.".lstrip(".") for name, each in model.named_modules() if id(each) in wrapped]
         self._ddp_prefixes = prefixes[::-1]
         self._names: dict[str, str] = {}
+        self._initial_groups = len(optimizer.param_groups)
         self.parameters: dict[str, torch.Tensor] = {}
         """By name, as of the last ``read``."""
 
@@ -51,10 +55,12 @@ class ModelState:
         groups = [group | {"params": own} for group, own in zip(state["param_groups"], names, strict=True)]
         by_name = {by_index.get(index, index): value for index, value in state["state"].items()}
         kind = type(getattr(self.optimizer, "optimizer", self.optimizer)).__name__  # Accelerate wraps it
+        added = [name for group in names[self._initial_groups :] for name in group]
         return {
             "model": weights,
             "optimizer": state | {"state": by_name, "param_groups": groups},
             "optimizer_class": kind,
+            ADDED: [(name, self.parameters[name].requires_grad) for name in added],
         }
 
     def parameter_at(self, path: KeyPath) -> torch.Tensor | None:
@@ -92,7 +98,9 @@ class ModelState:
     def load_optimizer(self, state: dict[str, Any]) -> None:
         """Raises ``UsageError`` if the saved optimizer trained other parameters."""
         saved = state["optimizer"]
-        ours, theirs = self._optimized(), [group["params"] for group in saved["param_groups"]]
+        theirs = [group["params"] for group in saved["param_groups"]]
+        self._add_groups(theirs[len(self.optimizer.param_groups) :], dict(state[ADDED] or ()))
+        ours = self._optimized()
         if list(map(set, ours)) != list(map(set, theirs)):
             raise UsageError(
                 f"its optimizer has parameter groups of {list(map(len, theirs))} parameters that differ from "
@@ -105,6 +113,14 @@ class ModelState:
         ]
         by_index = {indices.get(name, name): value for name, value in saved["state"].items()}
         self.optimizer.load_state_dict(saved | {"state": by_index, "param_groups": groups})
+
+    def _add_groups(self, missing: list[list[str]], added: dict[str, bool]) -> None:
+        """Add the missing groups, if the saved optimizer gained them during training."""
+        names = {name for group in missing for name in group}
+        if names and names <= added.keys() - {name for group in self._optimized() for name in group}:
+            restore_groups(self.optimizer, [[self.parameters[name] for name in group] for group in missing])
+            for name in names:
+                self.parameters[name].requires_grad_(added[name])
 
     def _weights_now(self) -> OrderedDict[str, Any]:
         weights: OrderedDict[str, Any] = (

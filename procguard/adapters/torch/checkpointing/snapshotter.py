@@ -14,7 +14,6 @@ from __future__ import annotations
 import errno
 import logging
 import os
-import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
@@ -27,6 +26,7 @@ import torch
 
 from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
 from procguard.adapters.torch.checkpointing.capture import Capturer, Form, Source, lay_out
+from procguard.adapters.torch.checkpointing.disk_status import DiskStatus
 from procguard.adapters.torch.checkpointing.generators import generator_state
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.options import CheckpointOptions
@@ -133,8 +133,7 @@ class Snapshotter:
         self._committed_round = 0
         """Names the state, equally on all ranks. 0 until a step commits."""
         self._cost_s: float | None = None
-        self._checkpoint: tuple[int, float] | None = None
-        self._error: str | None = None
+        self._disk = DiskStatus(self.directory, STALL_S)
 
     def _connect(self, job: Job | None) -> None:
         link, ranks = None, self._ranks
@@ -194,7 +193,7 @@ class Snapshotter:
                 self._resumed_slot = slot
             ranks.together(partial(self._load, load, resumed))
         ranks.together(partial(self._on_rank_0, partial(self._claim, resumed)))
-        self._checkpoint = (found := ranks.gather(self._checkpoint)[0]) and tuple(found)
+        self._disk.newest = (found := ranks.gather(self._disk.newest)[0]) and tuple(found)
         self._plan_buffers(resumed)
 
     def _read_state(self, read: Callable[[Reader], dict[str, Any]], reader: Reader) -> dict[str, Any]:
@@ -203,7 +202,10 @@ class Snapshotter:
             raise self._foreign(f"it was saved by {part.ranks} ranks with different stages of a model")
         if difference := self._model.difference(own, reader.skeleton):
             raise self._foreign(difference)
-        state = {key: reader.read((key,), own.get(key), self._model) for key in (*own, "rng")}
+        state = {
+            key: reader.read((key,), own.get(key), self._model) if key in reader.skeleton else None
+            for key in (*own, "rng")
+        }
         if (part.replica, part.rank) != (self._replica, self._ranks.rank):
             state["rng"] = None
         return state | read(reader)
@@ -233,12 +235,12 @@ class Snapshotter:
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
-            self._report(f"cannot claim the directory: {error}")
+            self._disk.report(f"cannot claim the directory: {error}")
         for step in resumed.damaged if resumed else ():
             self.directory.set_aside(step)
         for step in self.directory.steps()[:1]:
             with suppress(Damaged):
-                self._checkpoint = step, self.directory.read(step)[1]
+                self._disk.newest = step, self.directory.read(step)[1]
 
     def _plan_buffers(self, resumed: Resumed | None) -> None:
         """Overwrite the resumed snapshot last, and release the buffers that are not wanted."""
@@ -250,7 +252,7 @@ class Snapshotter:
             copied: Future[None] = Future()
             copied.set_result(None)
             self._newest = _Taken(resumed.reader.part.step, self._buffers[order[-1]], copied, time.time())
-        age_s = max(0.0, time.time() - self._checkpoint[1]) if self._checkpoint else 0.0
+        age_s = max(0.0, time.time() - self._disk.newest[1]) if self._disk.newest else 0.0
         every = self._options.snapshot_every if self._link else 0
         self._schedule = Schedule(
             order[unused:], every, self._options.checkpoint_every, time.monotonic() - age_s
@@ -452,57 +454,29 @@ class Snapshotter:
         self.directory.remove_staged(part.step, self._session)  # left by a write that failed on another rank
         write.write(part, read)
         if not write.is_published:  # for the status only
-            threading.Thread(target=self._watch_publication, args=(part.step,), daemon=True).start()
-
-    def _watch_publication(self, step: int) -> None:
-        watch = Write(self.directory, step, self._options.keep_checkpoints)
-        with suppress(OSError):
-            watch.await_others(STALL_S)
-        if watch.is_published:
-            self._saved(step)
-        elif self._checkpoint is None or self._checkpoint[0] < step:
-            self._report(
-                f"other ranks did not write their parts of step {step}; do they share the directory?"
-            )
+            self._disk.expect(part.step)
 
     def _is_writing(self) -> bool:
         write = self._write
         if write is None:
             return False
-        if write.is_running:
-            if write.stalled_s > STALL_S:
-                self._report(f"the disk has made no progress with step {write.step} for {STALL_S:g} s")
+        if self._disk.observe(write):
             return True
         self._write = None
-        if write.is_published:
-            self._saved(write.step)
-        elif write.error is not None:
-            self._report(f"step {write.step} was not written: {write.error}")
+        if write.error is not None and not write.is_published:
             self._schedule.write_failed(time.monotonic())
         return False
 
-    def _saved(self, step: int) -> None:
-        self._error = None
-        if self._checkpoint is None or step > self._checkpoint[0]:
-            self._checkpoint = step, time.time()
-
-    def _report(self, problem: str) -> None:
-        if problem != self._error:
-            _log.warning(
-                "Checkpoints in %s are failing, and training continues: %s", self.directory.path, problem
-            )
-        self._error = problem
-
     def status(self) -> CheckpointStatus:
         """Return the newest snapshot and checkpoint. It never touches the disk."""
-        now, newest, checkpoint = time.time(), self._newest if self._link else None, self._checkpoint
+        now, newest, checkpoint = time.time(), self._newest if self._link else None, self._disk.newest
         return CheckpointStatus(
             newest.step if newest else None,
             max(0.0, now - newest.at) if newest else None,
             checkpoint[0] if checkpoint else None,
             max(0.0, now - checkpoint[1]) if checkpoint else None,
             len(self._schedule.buffers),
-            self._error,
+            self._disk.error,
         )
 
     # --- the end ------------------------------------------------------------------------------------
@@ -551,7 +525,7 @@ class Snapshotter:
         write = self._begin_write(step, taken, work)
         write.wait(FINAL_STALL_S)
         if write.is_published:
-            self._saved(step)
+            self._disk.saved(step)
             self._newest = None
             for buffer in self._buffers:
                 buffer.release()

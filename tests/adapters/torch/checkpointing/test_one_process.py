@@ -375,6 +375,67 @@ def test_the_data_continues_at_the_same_sample_with_another_batch_size(tmp_path)
     assert batches_seen(tmp_path, 5, data, batch_size=2)[0] == [12, 13, 14, 15]
 
 
+def test_another_batch_size_does_not_reopen_a_finished_epoch(tmp_path):
+    def steps_trained(batch_size):
+        model, data = trainer.setup()
+        manager, model, optimizer, loader = prepare(
+            model, trainer.optimizers(model)[0], DataLoader(data, batch_size), checkpoint_dir=tmp_path
+        )
+        steps = 0
+        while loader.epoch < 1:
+            for inputs, targets in loader:
+                optimizer.zero_grad()
+                nn.functional.mse_loss(model(inputs), targets).backward()
+                steps += optimizer.step()
+        manager.shutdown()
+        return steps
+
+    assert [steps_trained(12), steps_trained(16)] == [5, 0]
+
+
+def unfreezing(path, steps, api, adds):
+    """Train the head, and also the first layer from the step for which ``adds`` is true."""
+    model, data = trainer.setup()
+    body = list(model[0].requires_grad_(False).parameters())
+    optimizer, first, is_added = torch.optim.AdamW(model[3].parameters(), lr=0.01), 0, False
+    if api == "prepare":
+        manager, model, optimizer, _ = prepare(model, optimizer, None, checkpoint_dir=path)
+        first, end_step, close = manager.current_step(), lambda: None, manager.shutdown
+    elif api == "Checkpointer":
+        checkpointer = Checkpointer(path, model, optimizer)
+        first, end_step, close = checkpointer.step, checkpointer.end_step, checkpointer.close
+    else:
+        end_step = close = lambda: None
+    for step in range(first, steps):
+        if adds(step) and not is_added:
+            is_added = True
+            optimizer.add_param_group({"params": (each.requires_grad_() for each in body), "lr": 0.002})
+        optimizer.zero_grad()
+        inputs, targets = trainer.batch_of(data, step)
+        nn.functional.mse_loss(model(inputs), targets).backward()
+        optimizer.step()
+        end_step()
+    close()
+    return getattr(model, "module", model)
+
+
+@pytest.mark.parametrize("api", ["prepare", "Checkpointer"])
+@pytest.mark.parametrize("adds", [lambda step: step == 3, lambda step: step >= 3], ids=["at", "from"])
+def test_parameter_groups_that_were_added_during_training_are_restored(tmp_path, api, adds):
+    for steps in (5, 7, 9):
+        model = unfreezing(tmp_path, steps, api, adds)
+    assert_same(model, unfreezing(None, 9, "plain", adds))
+
+
+def test_a_group_that_the_script_no_longer_creates_is_not_restored(tmp_path):
+    model, _ = trainer.setup()
+    groups = [{"params": model[3].parameters()}, {"params": model[0].parameters()}]
+    with Checkpointer(tmp_path, model, torch.optim.AdamW(groups)) as checkpointer:
+        checkpointer.end_step()
+    with pytest.raises(UsageError, match="parameter groups"):
+        Checkpointer(tmp_path, model, torch.optim.AdamW(model[3].parameters()))
+
+
 def test_what_the_forward_pass_changes_is_copied_at_the_step_boundary(tmp_path, node, monkeypatch):
     """The copy thread runs only after the next forward pass, which changes a buffer and a parameter."""
 
