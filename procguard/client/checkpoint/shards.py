@@ -7,6 +7,7 @@ mesh of its own state. PyTorch is never imported here: a DTensor can only exist 
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from typing import Any
 
 from procguard.errors import UsageError
@@ -70,13 +71,20 @@ def is_packed(value: Any) -> bool:
 
 
 class Unpacker:
-    """Rebuilds a peer's DTensors, given the values of this rank's own state by path."""
+    """Rebuilds a peer's DTensors, given the values of this rank's own state by path.
+
+    A device has no room for a second copy of the state. A shard that already exists there is therefore
+    reused, and receives the peer's values in ``write``.
+    """
 
     def __init__(self, own: dict[str, Any]) -> None:
         self._own = own
         tensors = [value for value in own.values() if is_dtensor(value)]
-        self._meshes = {_mesh_key(tensor.device_mesh): tensor.device_mesh for tensor in tensors}
+        self._examples = {_mesh_key(tensor.device_mesh): tensor for tensor in tensors}
         self._placements = {repr(each): each for tensor in tensors for each in tensor.placements}
+        self._uses = Counter(_memory(value) for value in own.values() if hasattr(value, "untyped_storage"))
+        self._moved: dict[int, Any] = {}
+        self._writes: list[tuple[Any, Any]] = []
 
     def unpack(self, path: str, value: Any) -> Any:
         """Invert ``pack``. Raises ``UsageError`` if this rank shards the tensor differently."""
@@ -87,22 +95,44 @@ class Unpacker:
         if not is_packed(value):
             return value
         # Optimizer state does not exist before the first step, so there may be no tensor to compare with.
-        api, mesh = _module(), self._meshes.get(value["mesh"])
-        if mesh is None:
+        api, example = _module(), self._examples.get(value["mesh"])
+        if example is None:
             raise _mismatch(path, theirs, "in a state dict without such a mesh")
         common = [api.Replicate(), api.Partial(), api.Partial("avg")]
         common += [api.Shard(dim) for dim in range(len(value["shape"]))]
         known = {repr(each): each for each in common} | self._placements
         if not known.keys() >= set(value["placements"]):
             raise _mismatch(path, theirs, "in a state dict without such placements")
-        return api.DTensor.from_local(
-            value["local"],
-            mesh,
+        layout = api.DTensor.from_local(
+            value["local"].to("meta"),
+            example.device_mesh,
             [known[name] for name in value["placements"]],
             run_check=False,
             shape=sys.modules["torch"].Size(value["shape"]),
             stride=tuple(value["stride"]),
         )
+        device = local(example if own is None else own).device  # not the mesh's, with CPU offloading
+        return distributed_like(layout, self._placed(value["local"], local(own), device))
+
+    def write(self) -> None:
+        """Fill the reused shards. Call it once the whole state was unpacked without an error."""
+        for own, fetched in self._writes:
+            own.copy_(fetched)
+
+    def _placed(self, fetched: Any, own: Any, device: Any) -> Any:
+        is_reusable = own is not None and own.device != fetched.device and own.dtype == fetched.dtype
+        # Memory that this state names twice may hold two different tensors on the peer.
+        if is_reusable and self._uses[_memory(own)] == 1:
+            self._writes.append((own.detach(), fetched))
+            return own.detach()
+        if id(fetched) not in self._moved:  # tied weights arrive as one tensor
+            self._moved[id(fetched)] = fetched.to(device)
+        return self._moved[id(fetched)]
+
+
+def _memory(tensor: Any) -> int | None:
+    shard = local(tensor)
+    return None if shard.is_cpu else shard.untyped_storage().data_ptr()
 
 
 def _mesh_key(mesh: Any) -> str:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from procguard.client.checkpoint.transport import CheckpointTransport
 from procguard.client.membership.membership import Membership
 from procguard.client.step.abort import FencedAbort
 from procguard.client.step.description import Description, all_check_steps, difference, secret_of
 from procguard.client.step.heal_plan import DEFERRED, RecoveryPlan
+from procguard.client.step.heal_transfer import fetch_state
 from procguard.client.step.machine import Round, StepMachine
 from procguard.client.step.process_group import ProcessGroup
 from procguard.client.step.recorder import StepRecorder, failure_of
@@ -70,6 +72,8 @@ class Formation:
         self._quarantine = ""
         if hasattr(transport, "on_progress"):
             transport.on_progress = phases.progressed
+        if hasattr(pg, "waiting"):
+            pg.waiting = partial(phases.during, Phase.COLLECTIVE)
         self._machine = machine
         self._options = machine.options
         self._membership = membership
@@ -250,12 +254,10 @@ class Formation:
         if plan.source is None:
             return
         source = quorum.participants[plan.source]
-        where = source.ranks[self._rank].checkpoint_metadata
         try:
             with self._phases.during(Phase.HEAL):
-                this.state = self._transport.recv_checkpoint(
-                    plan.source, where, plan.step, self._options.timeout * STALL_SHARE
-                )
+                stall = self._options.timeout * STALL_SHARE
+                this.state = fetch_state(self._transport, quorum, plan, self._rank, stall)
         except CheckpointError as error:
             _log.warning("Healing from %s failed; retrying in the next step: %s", source.replica_id, error)
             if this.error is None and not self._abort.has_ended(quorum.quorum_id.packed):

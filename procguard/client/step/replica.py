@@ -240,6 +240,16 @@ class Replica(StepDriver):
         ranks = dict.fromkeys((*plan.contributors, *range(plan.replica_world_size)))
         return tuple([quorum.participants[rank] for rank in ranks if rank not in plan.waiting])
 
+    def quorum_id(self) -> int:
+        """Return the ID of this step's quorum. Waits for the quorum.
+
+        It changes when the members do, and after any member has failed to commit a step.
+        """
+        self.wait_quorum()
+        quorum = self._last_round("quorum_id").quorum
+        assert quorum is not None
+        return quorum.quorum_id.packed
+
     def is_participating(self) -> bool:
         """Return whether this replica contributes gradients to this step. Waits for the quorum."""
         return self.participating_rank() is not None
@@ -348,6 +358,15 @@ class Replica(StepDriver):
     def pause_progress(self, why: str) -> AbstractContextManager[None]:
         """Suspend hang detection in a ``with`` block, like ``procguard.client.pause_progress``."""
         return self._progress.pause(why)
+
+    def waiting_for_peers(self) -> AbstractContextManager[None]:
+        """Mark a ``with`` block as a wait in a collective, which does not count as computation."""
+        return self._phases.during(Phase.COLLECTIVE)
+
+    @property
+    def confirms_steps(self) -> bool:
+        """Whether no replica can commit the current step unless this one also reaches ``should_commit``."""
+        return getattr(self._pg, "confirms_steps", False) and self._formation.checks_steps
 
     def _contributors(self) -> tuple[int, ...]:
         assert self._machine.round is not None

@@ -168,7 +168,9 @@ class TrainState:
                 return own[path]
             return unpacker.unpack(path, value)
 
-        return {**state, "user": transform(state["user"], localize)}
+        parts = transform(state["user"], localize)
+        unpacker.write()
+        return {**state, "user": parts}
 
     def disallow_read(self) -> None:
         """Return once nobody is reading, and keep the next ``save`` waiting. Saying it twice is as once."""
