@@ -74,6 +74,8 @@ class CheckpointSource:
         self._aborted: tuple[str, ...] = ()
         """Tokens of rounds that are over: who comes with one waits for nothing, however late."""
         self._closed = False
+        self._ended = 0
+        """Transfers that have ended since the last publication."""
         self.sent_at = 0.0
         """When a transfer last made progress."""
         self._server = _Server(self, listen(address, port, CONNECTION_COUNT_MAX))
@@ -95,8 +97,13 @@ class CheckpointSource:
 
     def publish(self, publication: Publication) -> None:
         with self._changed:
-            self._published = publication
+            self._published, self._ended = publication, 0
             self._changed.notify_all()
+
+    def await_ended(self, count: int, timeout_s: float) -> bool:
+        """Return whether this many transfers have ended in time, or the state is no longer published."""
+        with self._changed:
+            return self._changed.wait_for(lambda: self._ended >= count or self._published is None, timeout_s)
 
     def withdraw(self, timeout_s: float) -> None:
         """Refuse new transfers, wait for the running ones, cut them after that long without progress."""
@@ -155,6 +162,7 @@ class CheckpointSource:
     def release(self, connection: socket.socket) -> None:
         with self._changed:
             self._sending.discard(connection)
+            self._ended += 1
             self._changed.notify_all()
 
     def _verdict(self, token: str, step: int) -> Publication | Refusal | None:

@@ -22,6 +22,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
+import time
 import weakref
 from collections.abc import Callable
 from datetime import timedelta
@@ -32,6 +33,8 @@ from procguard.client.checkpoint.server import PATH_PREFIX, CheckpointSource, Pu
 from procguard.client.checkpoint.stream import encode
 from procguard.errors import CheckpointError, UsageError
 from procguard.system.peer_ports import bind_address
+
+POLL_S = 0.25
 
 
 class CheckpointTransport(Protocol):
@@ -116,6 +119,16 @@ class HTTPTransport:
             if self._aborted:
                 raise CheckpointError(f"aborted: sending step {step}")
             self._source.publish(publication)
+
+    def await_transfers(self, count: int, timeout: timedelta) -> None:
+        """Wait until this many peers have fetched the state, or no transfer progressed for ``timeout``."""
+        active_at = time.monotonic()
+        while not self._source.await_ended(count, POLL_S):
+            if self._source.sent_at > active_at:
+                active_at = self._source.sent_at
+                self.on_progress()
+            elif time.monotonic() - active_at > _seconds(timeout):
+                return
 
     def disallow_checkpoint(self) -> None:
         self._source.withdraw(self._timeout_s)
