@@ -149,7 +149,7 @@ $(TORCH_READY):
 
 # torchft is pinned to its declared lower bound, which test-oldest does not cover.
 $(INTEGRATIONS_READY): $(TORCH_READY) $(READY)
-	$(BIN)/python $(PIP_INSTALL) torchft-nightly==2026.10.26 datasets torchdata \
+	$(BIN)/python $(PIP_INSTALL) torchft-nightly==2026.10.26 datasets torchdata tensorboard \
 		--editable '.[dev,lightning,transformers,torchft]'
 	touch $@
 

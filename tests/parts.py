@@ -44,7 +44,9 @@ INTEGRATIONS = (
 )
 """Patterns of node IDs. The core does not import a file whose path matches."""
 
-PACKAGES = ("accelerate", "datasets", "lightning", "torch", "torchdata", "torchft", "transformers")
+PACKAGES = (
+    *("accelerate", "datasets", "lightning", "tensorboard", "torch", "torchdata", "torchft", "transformers"),
+)
 MISSING_PACKAGE = re.compile(r"could not import|pip install")
 """Matches the reason of a skip for a missing Python package."""
 
