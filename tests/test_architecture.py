@@ -26,6 +26,7 @@ PURE = {
     "adapters.torchelastic.parameters",
     "agent.core",
     "lighthouse.rendezvous.notes",
+    "lighthouse.quorum.observers",
     "agent.hook.locations",
     "agent.diagnosis.evidence",
     "agent.diagnosis.root_cause",

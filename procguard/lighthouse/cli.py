@@ -213,6 +213,7 @@ def _cluster_settings(config: LighthouseConfig) -> Settings:
         config.disconnect_grace_ms / 1000,
         config.join_timeout_ms / 1000,
         config.standing_lease_ms / 1000,
+        observer_wait_s=5.0,
     )
 
 

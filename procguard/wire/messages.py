@@ -295,7 +295,7 @@ class Failure(IntEnum):
     """The training loop reported an error."""
 
 
-@optional_fields()
+@optional_fields("serves_observers", "observes")
 class StepReport(NamedTuple):
     """A replica's account of its last step, sent with its next quorum request."""
 
@@ -316,6 +316,10 @@ class StepReport(NamedTuple):
     batch: UInt63 | None = None
     """The job-wide number of its batch, if the step failed and a data loader named the samples."""
     samples: Text = ""
+    serves_observers: bool = False
+    """It can take part in a transfer quorum."""
+    observes: bool = False
+    """It requests only the job's state, and no place in a quorum."""
 
 
 @optional_fields("can_stand", "stops", "stop_reason", "report")
@@ -439,7 +443,7 @@ class Drain(NamedTuple):
     reason: Text
 
 
-@optional_fields("standing_lease_s")
+@optional_fields("standing_lease_s", "observer_wait_s")
 class Settings(NamedTuple):
     """Cluster-wide, given by the lighthouse, so that it and its members cannot disagree. Seconds."""
 
@@ -450,6 +454,8 @@ class Settings(NamedTuple):
     join_timeout_s: Seconds
     standing_lease_s: Seconds = 0.0
     """How long a member goes on in its quorum without a word of the lighthouse; 0: it asks for each step."""
+    observer_wait_s: Seconds = 0.0
+    """How long an observer waits for peers that take no step; 0: observers are not supported."""
 
 
 @optional_fields("capability_level")
@@ -504,7 +510,7 @@ class BadBatch(NamedTuple):
     """False if all batches of the step fail, so that the cause may be something else."""
 
 
-@optional_fields("loss")
+@optional_fields("loss", "observers")
 class Directive(NamedTuple):
     """The lighthouse's instructions to replicas that send step reports."""
 
@@ -522,6 +528,8 @@ class Directive(NamedTuple):
     """The job ended at ``lost_step`` without these members, so they must not train."""
     loss: Text = ""
     """Explains either of the two."""
+    observers: tuple[Name, ...] = ()
+    """If not empty, this is a transfer quorum: these replicas fetch the others' state, and no step runs."""
 
 
 @optional_fields("formation", "lease_s", "directive")
@@ -540,8 +548,8 @@ class Quorum(NamedTuple):
 
     @property
     def is_trial(self) -> bool:
-        """Whether this only tells a quarantined replica to run a trial step."""
-        return self.directive is not None and bool(self.directive.quarantine)
+        """Whether no step can commit in it, because it is for a quarantined replica or for observers."""
+        return self.directive is not None and bool(self.directive.quarantine or self.directive.observers)
 
     @property
     def claim(self) -> QuorumClaim:

@@ -467,7 +467,8 @@ def test_every_field_has_its_bounds():
         Hello: {"capability_level": 0, "provenance": None, "rounds": 0},
         wire.Leave: {"reason": wire.LeaveReason.UNSTATED},
         wire.Obituary: {"step": 0},
-        wire.Directive: {"loss": ""},
+        wire.Directive: {"loss": "", "observers": ()},
+        wire.StepReport: {"serves_observers": False, "observes": False},
         wire.LookedUp: {"peer_step": None},
         UncaughtError: {"exit_code": None},
         **{kind: {"capability_level": 0} for kind in (Welcome, SnapshotRequest)},
@@ -491,7 +492,7 @@ def test_every_field_has_its_bounds():
         QuorumClaim: {"formation": 0, "lease_s": 0.0},
         QuorumView: {"stands": False},
         Resync: {"asked_at": 0.0},
-        Settings: {"standing_lease_s": 0.0},
+        Settings: {"standing_lease_s": 0.0, "observer_wait_s": 0.0},
     }
 
 

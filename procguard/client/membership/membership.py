@@ -203,7 +203,8 @@ class Membership:
             ReplicaGroupLost: another rank of our group has ended.
         """
         asked_at = time.monotonic()
-        waited_s = self._keeper.await_listener(min(LISTENER_PATIENCE_S, timeout_s / 2))
+        observes = self._group is None and asks.report is not None and asks.report.observes
+        waited_s = 0.0 if observes else self._keeper.await_listener(min(LISTENER_PATIENCE_S, timeout_s / 2))
         timeout_s -= waited_s
         if self._group is not None:
             formed = self._group.quorum(asks, self._client.epoch, timeout_s, waited_s, goes_on=goes_on)
@@ -224,6 +225,11 @@ class Membership:
     def can_stand(self) -> bool:
         """Whether this replica may go on in a standing quorum: it hears when that is over."""
         return self._proactive
+
+    @property
+    def can_observe(self) -> bool:
+        """Whether the lighthouse accepts requests for the job's state alone."""
+        return self._client.welcome.settings.observer_wait_s > 0
 
     def may_go_on(self) -> bool:
         """Whether a step may be begun in the last quorum, if that stands: the lighthouse was heard lately."""

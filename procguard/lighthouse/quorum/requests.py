@@ -15,6 +15,7 @@ from procguard.lighthouse.ids import IdSequence
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member
 from procguard.lighthouse.outcome.launches import Start
+from procguard.lighthouse.quorum.observers import Observers
 from procguard.lighthouse.quorum.rules import (
     Conditions,
     Formed,
@@ -68,6 +69,7 @@ class QuorumRequests:
         self._ids = ids
         self._timers = timers
         self._outbox = outbox
+        self._observers = Observers(settings.observer_wait_s, members, ids, outbox)
 
     # --- requests
 
@@ -85,6 +87,9 @@ class QuorumRequests:
         if not member.complete or len(asks.ranks) != member.group_world_size:
             self._outbox.counters["quorum requests that do not speak for every rank"] += 1
             return
+        job = self._members.jobs[member.job_id]
+        if self._observers.take(job, member, peer, request, now):
+            return
         is_outdated = asks.round < (member.request.round if member.request else member.answered_round)
         if not is_outdated:  # or a delayed copy would redirect answers to a closed connection
             member.request_peer = peer
@@ -100,7 +105,6 @@ class QuorumRequests:
         if not request.ttl_s:
             self._withdraw(peer, member, request, now)
             return
-        job = self._members.jobs[member.job_id]
         asks = self._health.requested(job, member, asks, now)
         is_new = member.request is None
         if is_new:
@@ -139,9 +143,10 @@ class QuorumRequests:
     def repeat_answer(self, peer: bytes, wanted: AnswerWanted, now: float) -> None:
         """Handle ``AnswerWanted``: give the answer to that round again, if there was one."""
         slot = self._members.by_token.get(wanted.token)
-        if slot is None or slot.member.answer is None or slot.member.incarnation != wanted.incarnation:
+        if slot is None or slot.member.incarnation != wanted.incarnation:
             return
-        if slot.member.answered_round == wanted.round:
+        self._observers.repeat(slot.member, peer, wanted.round)
+        if slot.member.answer is not None and slot.member.answered_round == wanted.round:
             self._outbox.send(peer, QuorumFormed(self._ids.epoch, slot.member.answer))
 
     def expire(self, member: Member, now: float) -> None:
@@ -171,7 +176,9 @@ class QuorumRequests:
         regroup = None
         if steps:
             regroup = standing.member_asks(min(steps), now)
-        elif (asking and not job.shrink_only) or _one_is_to_end(job, standing):
+        elif ((asking or self._observers.are_waiting(job)) and not job.shrink_only) or _one_is_to_end(
+            job, standing
+        ):
             regroup = standing.change_wanted(_step_of(job, standing), now)
         if regroup is not None and not standing.is_told and len(steps) < len(standing.members):
             job.notices.regroup(regroup)
@@ -193,7 +200,12 @@ class QuorumRequests:
             [m.request if m.state is MemberState.ALIVE else None for m in live], conditions
         ) or decide(self._statuses(job, live, now), job.previous, conditions)
         job.join_timeout_expired = False
-        if not isinstance(outcome, Formed):
+        if sources := self._observers.answer(job, now, could_form=isinstance(outcome, Formed)):
+            for member in sources:
+                member.stops_asking(now)
+                self._timers.stop(Timer.REQUEST, member)
+            self._wait(job, None, now)
+        elif not isinstance(outcome, Formed):
             self._wait(job, outcome, now)
         elif isinstance(admitted := self._health.admit(job, outcome.participants, now), list):
             start = self._members.launches.review(job, admitted, now)

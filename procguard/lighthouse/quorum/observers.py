@@ -1,0 +1,161 @@
+"""Lets a starting replica fetch the job's state without becoming a member of a quorum. Pure.
+
+An observer's request is kept apart from the quorum rules, so no quorum ever waits for it or counts it. When
+the replicas that are ahead reach a step boundary, they and the observers get a transfer quorum, in which no
+step runs. The former then request their quorum again.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+from procguard.lighthouse.events import Outbox, SendMessage
+from procguard.lighthouse.ids import IdSequence
+from procguard.lighthouse.member_list import MemberList
+from procguard.lighthouse.members import Job, Member
+from procguard.wire.divergence import parted
+from procguard.wire.messages import (
+    Ack,
+    Directive,
+    Participant,
+    Quorum,
+    QuorumFormed,
+    QuorumId,
+    QuorumRequest,
+    QuorumWaiting,
+    Reason,
+    StopScope,
+)
+from procguard.wire.protocol import KIND_OF
+
+WAIT_STEP_TIMES = 3.0
+
+
+class _Request(NamedTuple):
+    participant: Participant
+    asked_at: float
+    expires_at: float
+
+
+@dataclass
+class _Record:
+    waiting: dict[Member, _Request] = field(default_factory=dict)
+    answers: dict[Member, tuple[int, Quorum]] = field(default_factory=dict)
+    """The last transfer quorum of each member, with its round, in case it gets lost."""
+
+
+class Observers:
+    """The observers of all jobs.
+
+    Args:
+        wait_s: how long an observer waits for a step boundary, beyond a few steps and declared pauses.
+    """
+
+    def __init__(self, wait_s: float, members: MemberList, ids: IdSequence, outbox: Outbox) -> None:
+        self._wait_s, self._members, self._ids, self._outbox = wait_s, members, ids, outbox
+        self._records: WeakKeyDictionary[Job, _Record] = WeakKeyDictionary()
+
+    def take(self, job: Job, member: Member, peer: bytes, request: QuorumRequest, now: float) -> bool:
+        """Handle an observer's request, or a repetition of an answered one. Returns False for any other."""
+        asks = request.participant
+        observes = asks.report is not None and asks.report.observes
+        record = self._records.setdefault(job, _Record()) if observes else self._records.get(job)
+        if record is None:
+            return False
+        if member in record.answers and asks.round <= record.answers[member][0]:
+            self.repeat(member, peer, asks.round)
+            return True
+        record.answers.pop(member, None)
+        earlier = record.waiting.pop(member, None)
+        if observes and not request.ttl_s:
+            self._outbox.acknowledge(peer, Ack(KIND_OF[QuorumRequest], request.token))
+        elif observes and not member.has_asked:
+            member.request_peer = peer
+            record.waiting[member] = _Request(asks, earlier.asked_at if earlier else now, now + request.ttl_s)
+            self._members.changed(job.job_id)  # its repetitions also serve as the timer of the wait
+            if earlier is not None:
+                self._outbox.send(peer, QuorumWaiting(Reason.QUORUM_STANDS, 0, 1, ()))
+        return observes
+
+    def repeat(self, member: Member, peer: bytes, round: int) -> None:
+        """Send the transfer quorum of this round again, if there was one."""
+        record = self._records.get(self._members.jobs[member.job_id])
+        if record is not None and member in record.answers and record.answers[member][0] == round:
+            self._outbox.send(peer, QuorumFormed(self._ids.epoch, record.answers[member][1]))
+
+    def are_waiting(self, job: Job) -> bool:
+        """Return whether an observer needs the job to stop at a step boundary."""
+        record = self._records.get(job)
+        return record is not None and any(_ahead_of(job, *each) for each in record.waiting.items())
+
+    def answer(self, job: Job, now: float, *, could_form: bool) -> list[Member]:
+        """Answer the observers that can be answered. Returns the other members whose requests that used up.
+
+        Args:
+            could_form: the next quorum would not wait for the members that have not requested it.
+        """
+        record = self._records.get(job)
+        if record is None or not record.waiting:
+            return []
+        record.answers = {member: each for member, each in record.answers.items() if member.live}
+        served: list[Member] = []
+        sources: dict[Member, Participant] = {}
+        for member, request in list(record.waiting.items()):
+            ahead = _ahead_of(job, member, request)
+            ready = {each: each.request for each in ahead if each.request and not each.request.stops}
+            if not member.live or now >= request.expires_at:
+                del record.waiting[member]
+            elif ready and (could_form or len(ready) == len(ahead)):
+                served.append(member)
+                sources |= ready
+            elif not ahead or job.shrink_only or self._has_waited(job, request, now):
+                # Without their ranks, they only show that the job continues.
+                busy = [each.health.request._replace(ranks=()) for each in ahead if each.health.request]
+                self._send(job, record, [member], {}, busy)
+        newest = max([(each.step, each.committed_in) for each in sources.values()], default=None)
+        sources = {m: each for m, each in sources.items() if (each.step, each.committed_in) == newest}
+        if served:
+            self._send(job, record, served, sources, [])
+        return list(sources)
+
+    def _has_waited(self, job: Job, request: _Request, now: float) -> bool:
+        progress = job.health.progress
+        limit_s = self._wait_s + WAIT_STEP_TIMES * (progress.step_s or 0.0)
+        return min(now - request.asked_at, progress.gap_s(now)) > limit_s
+
+    def _send(
+        self,
+        job: Job,
+        record: _Record,
+        observers: list[Member],
+        sources: dict[Member, Participant],
+        busy: list[Participant],
+    ) -> None:
+        asking = sources | {member: record.waiting.pop(member).participant for member in observers}
+        participants = [
+            each._replace(data=parted(each.data)[0], stops=StopScope.NONE, stop_reason="", report=None)
+            for each in sorted([*asking.values(), *busy], key=lambda each: each.replica_id)
+        ]
+        directive = Directive(observers=tuple([member.replica_id for member in observers]))
+        quorum = Quorum(QuorumId(0, 0), job.job_id, tuple(participants), directive=directive)
+        record.answers |= {member: (each.round, quorum) for member, each in asking.items()}
+        peers = tuple([member.request_peer for member in asking])
+        self._outbox.effects.append(SendMessage(peers, QuorumFormed(self._ids.epoch, quorum)))
+
+
+def _ahead_of(job: Job, observer: Member, request: _Request) -> list[Member]:
+    """Return the members that train at a later step, and can serve their state."""
+    if job.previous is None:
+        return []
+    return [
+        member
+        for member in job.members.values()
+        if member.live
+        and member.step > request.participant.step
+        and member.launch is observer.launch
+        and member.health.report is not None
+        and member.health.report.serves_observers
+        and not (member.is_leaving or member.health.quarantine or member.health.must_heal)
+    ]
