@@ -5,14 +5,18 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from types import FrameType
 from typing import Any
 
 from procguard.errors import UsageError
+from procguard.system.signal_relay import SignalRelay
 from procguard.system.signals import signal_name, signal_number
 
+HANDLER_GRACE_S = 0.2
+"""If the handler has not run by then, the main thread is blocked, and another thread reports the signal."""
 _NOT_CAUGHT = frozenset({signal.SIGKILL, signal.SIGSTOP})
 _ENDS_CHILDREN = frozenset({signal.SIGTERM, signal.SIGINT})
 """``Process.terminate`` of multiprocessing needs the one, a terminal the other."""
@@ -44,9 +48,13 @@ class StopSignals:
         """``stop`` gets the signal's name. It runs in the middle of anything that the main thread does, so it
         must not take a lock."""
         self._stop = stop
+        _handled.difference_update(self._numbers)
         for number in self._numbers:
             if number not in _before:
                 _before[number] = signal.signal(number, _received)
+        if self._numbers:
+            _close_relay()  # another wakeup descriptor may have replaced it
+            _relays.append(SignalRelay(_relayed))
         _installed.append(self)
 
     def close(self) -> None:
@@ -56,6 +64,8 @@ class StopSignals:
             with suppress(ValueError):  # another thread shuts the Manager down: the next signal sees to it
                 for number in self._numbers:
                     _restore(number)
+                if not _before:
+                    _close_relay()
 
     def wants(self, number: int) -> bool:
         return number in self._numbers
@@ -67,14 +77,35 @@ class StopSignals:
 _installed: list[StopSignals] = []
 _before: dict[int, Any] = {}
 """What handled each signal before the first of them."""
+_relays: list[SignalRelay] = []
+_handled: set[int] = set()
 
 
 def _received(number: int, frame: FrameType | None) -> None:
-    for each in tuple(_installed):
-        if each.wants(number):
-            each.tell(number)
+    _handled.add(number)
+    _notify(number, tuple(_installed))
     if _restore(number):
         signal.raise_signal(number)
+
+
+def _relayed(number: int) -> None:
+    if signal.getsignal(number) is _received:
+        installed = tuple(_installed)
+        time.sleep(HANDLER_GRACE_S)
+        if number not in _handled:
+            _notify(number, [each for each in installed if each in _installed])
+
+
+def _notify(number: int, installed: Sequence[StopSignals]) -> None:
+    for each in installed:
+        if each.wants(number):
+            each.tell(number)
+
+
+def _close_relay() -> None:
+    if _relays:
+        _relays[0].close()
+        _relays.clear()
 
 
 def _restore(number: int) -> bool:
@@ -89,6 +120,7 @@ def _restore(number: int) -> bool:
 
 def _in_child() -> None:
     _installed.clear()  # so that a close there changes nothing
+    _close_relay()
     while _before:
         number, _ = _before.popitem()
         signal.signal(number, signal.SIG_DFL if number in _ENDS_CHILDREN else signal.SIG_IGN)

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import signal
 import threading
+import time
 from collections.abc import Iterator
 
 import pytest
@@ -93,3 +95,23 @@ def test_another_thread_cannot_have_them() -> None:
     thread.start()
     thread.join()
     assert "main thread" in str(errors[0])
+
+
+def test_a_signal_is_reported_while_the_main_thread_is_in_native_code():
+    libc, semaphore = ctypes.CDLL(None), ctypes.create_string_buffer(64)
+    libc.sem_init(semaphore, 0, 0)
+    earlier, writer = os.pipe2(os.O_NONBLOCK)
+    signal.set_wakeup_fd(writer)
+    threads, signals = [], StopSignals(["SIGUSR1"])
+    signals.install(lambda name: (threads.append(threading.current_thread()), libc.sem_post(semaphore)))
+
+    def send():  # to this thread, so that the main thread's call is not interrupted
+        signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
+
+    threading.Timer(0.1, send).start()
+    assert libc.sem_timedwait(semaphore, (ctypes.c_long * 2)(int(time.time()) + 30, 0)) == 0
+    signals.close()
+    assert threads and os.read(earlier, 1)[0] == signal.SIGUSR1
+    assert signal.set_wakeup_fd(-1) == writer
+    os.close(earlier)
+    os.close(writer)

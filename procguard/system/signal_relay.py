@@ -1,0 +1,40 @@
+"""Reports signals on a thread, because Python handlers do not run while the main thread is in C++."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+
+
+class SignalRelay:
+    """Calls ``received`` with the number of each signal that has a Python handler.
+
+    Create and close it on the main thread. A wakeup descriptor that was set before, such as asyncio's, still
+    gets every signal. One that is set later ends the relay.
+    """
+
+    def __init__(self, received: Callable[[int], None]) -> None:
+        reader, self._writer = os.pipe()
+        os.set_blocking(self._writer, False)
+        self._previous = signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
+        threading.Thread(
+            target=self._run, args=(reader, received), name="procguard-signals", daemon=True
+        ).start()
+
+    def close(self) -> None:
+        """Restore the previous descriptor. Raises ``ValueError`` on another thread, and keeps running."""
+        current = signal.set_wakeup_fd(-1)
+        with suppress(OSError, ValueError):  # its owner has closed it
+            signal.set_wakeup_fd(self._previous if current == self._writer else current)
+        os.close(self._writer)
+
+    def _run(self, reader: int, received: Callable[[int], None]) -> None:
+        while numbers := os.read(reader, 1):
+            if self._previous >= 0:
+                with suppress(OSError):
+                    os.write(self._previous, numbers)
+            received(numbers[0])
+        os.close(reader)
