@@ -223,6 +223,8 @@ def _variable(name: str, parse: Callable[[str], T]) -> T | None:
 
 GUARD_SOCKET = Variable("PROCGUARD_GUARD_SOCKET", parse_path)
 """The socket of the guard that `procguard` verbs ask, a `pathlib.Path`."""
+HEAL_IFNAME = Variable("PROCGUARD_HEAL_IFNAME", str)
+"""The network interfaces over which replicas heal, in the syntax of ``NCCL_SOCKET_IFNAME``."""
 RUNTIME_DIR = Variable("PROCGUARD_RUNTIME_DIR", parse_path)
 """The one folder where running guards are registered and looked for."""
 
