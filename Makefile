@@ -13,6 +13,7 @@ TORCH ?= torch==2.13.0
 PIP_INSTALL := -m pip install --quiet --disable-pip-version-check --no-compile
 PEERS := .venv-peers
 OLDEST := .venv-oldest
+CUDA := .venv-cuda
 # Python 3.10 if it is installed, directly or with pyenv.
 OLDEST_PYTHON ?= $(shell PYENV_VERSION=3.10 python3.10 -c 'import sys; print(sys.executable)' 2>/dev/null || echo $(PYTHON))
 CHECK_PYTHON = $(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 10) and f"ProcGuard needs Python 3.10 or newer; {sys.executable} is {sys.version.split()[0]}. Run PYTHON=python3.11 make ...")'
@@ -94,6 +95,19 @@ nemesis: $(TORCH_READY) $(READY)
 	$(BIN)/python -m nemesis
 	$(BIN)/python -m nemesis --checkpoints
 
+# The CUDA build of PyTorch, on an emulator of the CUDA runtime and NCCL. Needs g++, but no GPU.
+.PHONY: test-cuda
+test-cuda: $(CUDA)/.ready
+	$(CUDA)/bin/python -m tests.cuda -q -n 2 --dist loadfile
+
+$(CUDA)/.ready: pyproject.toml
+	@$(CHECK_PYTHON)
+	@echo 'Setting up $(CUDA), once. The CUDA build of PyTorch takes about 6 GB.'
+	test -x $(CUDA)/bin/python || $(PYTHON) -m venv $(CUDA)
+	$(CUDA)/bin/python $(PIP_INSTALL) torch==2.14.1 hypothesis pytest pytest-xdist \
+		--editable '.[lightning,transformers]'
+	touch $@
+
 # The process group contract, with killed peers. The NCCL cases need three GPUs and are skipped without them.
 .PHONY: test-gpu
 test-gpu: $(TORCH_READY) $(READY)
@@ -125,7 +139,7 @@ format: $(READY)
 	$(BIN)/ruff check --fix .
 
 clean:
-	rm -rf $(VENV) $(PEERS) $(OLDEST) build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis *.egg-info
+	rm -rf $(VENV) $(PEERS) $(OLDEST) $(CUDA) build dist .mypy_cache .pytest_cache .ruff_cache .hypothesis *.egg-info
 	find . -name __pycache__ -prune -exec rm -rf {} +
 
 # Stale when the dependencies change. The interpreter is checked first, because pip says it less clearly.

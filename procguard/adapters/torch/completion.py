@@ -18,7 +18,7 @@ import queue
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 WAIT_S = 0.05
@@ -30,11 +30,16 @@ POLL_GROWTH = 1.2
 """So an operation is seen to have ended at most a fifth of its time, or a millisecond, late."""
 ABANDONED_POLL_S = 0.05
 EXIT_TIMEOUT_S = 1.0
+STALL_S = 1.0
+"""A collective that has run on a device for this long counts as a wait for peers. Shorter ones overlap with
+computation."""
 
 _log = logging.getLogger(__name__)
 
 Ended = Callable[[Exception | None], None]
 """Told how an operation has ended: None is well. Two threads may do so at once."""
+Waiting = Callable[[], AbstractContextManager[None]]
+"""Marks a block as a wait for peers, from any thread."""
 
 
 class Operation(NamedTuple):
@@ -50,12 +55,17 @@ class Operation(NamedTuple):
     ``has_ended`` it must not let go of the GIL."""
     wait: Callable[[float], None]
     """Blocks until it has ended, or that many seconds have passed."""
+    is_on_device: Callable[[], bool] = lambda: False
+    """Whether a device has reached it. The host may then block in any call that needs that device."""
 
 
 class CompletionWatcher:
     """One thread that looks after the operations of one backend, in the order in which they began."""
 
-    def __init__(self, name: str, on_start: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self, name: str, on_start: Callable[[], None] = lambda: None, waiting: Waiting = nullcontext
+    ) -> None:
+        self._waiting = waiting
         self._begun: queue.SimpleQueue[Operation | None] = queue.SimpleQueue()
         self._is_closed = False
         self._launching = threading.Lock()
@@ -101,12 +111,23 @@ class CompletionWatcher:
 
     def _await(self, operation: Operation) -> bool:
         """Tell of its end; False when the backend was closed before that."""
+        has_ended = self._wait_until(operation, operation.is_on_device)
+        stalls_at = time.monotonic() + STALL_S
+        has_ended = has_ended or self._wait_until(operation, lambda: time.monotonic() > stalls_at)
+        if not has_ended and not self._is_closed:
+            with self._waiting():
+                has_ended = self._wait_until(operation, lambda: False)
+        if has_ended:
+            _tell(operation)
+        return has_ended
+
+    def _wait_until(self, operation: Operation, condition: Callable[[], bool]) -> bool:
+        """Return True when the operation ends, or False when the condition holds or the backend is closed."""
         while not operation.has_ended():
-            if self._is_closed:
+            if self._is_closed or condition():
                 return False
             with interpreter_exit.hold_off():
                 operation.wait(WAIT_S)
-        _tell(operation)
         return True
 
 

@@ -26,7 +26,7 @@ from procguard.adapters.torch.backward_end import NO_BACKWARD, after_backward, c
 from procguard.adapters.torch.bucket import Bucket, buckets_of, layout_of
 from procguard.adapters.torch.loop import begin_step_after_backward, lacks_step, loop_of
 from procguard.adapters.torch.nonfinite import FiniteCheck
-from procguard.adapters.torch.parallelism import ddp_modules, describe, ranks_share_gradients
+from procguard.adapters.torch.parallelism import compute_device, ddp_modules, describe, ranks_share_gradients
 from procguard.adapters.torch.reduction import Reduces, Reduction
 from procguard.adapters.torch.running_statistics import RunningStatistics
 from procguard.errors import ProcGuardError, UsageError
@@ -84,7 +84,7 @@ class DistributedDataParallel(nn.Module):
         """What was trained at first, and what else is now: so replicas have the same buckets whatever they
         have been through."""
         self._own_reduced()
-        loop_of(manager).device = self._reduced[0].device
+        loop_of(manager).device = compute_device(self._reduced[0])
         self._layout: list[tuple[object, ...]] = []
         self._buckets: list[Bucket] = []
         self._places: dict[int, tuple[int, int]] = {}
@@ -301,7 +301,7 @@ class DistributedDataParallel(nn.Module):
         layout = layout_of(self._reduced)
         if layout != self._layout:
             self._layout = layout
-            loop_of(self._manager).device = self._reduced[0].device
+            loop_of(self._manager).device = compute_device(self._reduced[0])
             self._buckets = buckets_of(
                 self._reduced, FIRST_BUCKET_MB * MEBIBYTE, self._bucket_cap_bytes, self._tracks_use
             )

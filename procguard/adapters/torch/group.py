@@ -12,11 +12,13 @@ NCCL, ``completion`` hears of their operations' end, ``payload`` holds what is r
 from __future__ import annotations
 
 import threading
+import time
 import weakref
 import zlib
 from abc import abstractmethod
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
+from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 from typing import Any
@@ -36,7 +38,7 @@ from procguard.adapters.collective.group import RingProcessGroup
 from procguard.adapters.collective.links import split_handle
 from procguard.adapters.collective.ring import Announcement
 from procguard.adapters.torch.backends import DTYPES, GlooBackend, check_gloo_interfaces
-from procguard.adapters.torch.completion import interpreter_exit
+from procguard.adapters.torch.completion import Waiting, interpreter_exit, polled
 from procguard.adapters.torch.futures import torch_future
 from procguard.adapters.torch.nccl import NcclBackend
 from procguard.adapters.torch.payload import Payload, new_pool
@@ -64,7 +66,15 @@ class TorchWork(GroupWork[TorchQuorum]):
         begun: Begun,
     ) -> None:
         super().__init__(group, quorum, future)
-        self._order, self._hurry = begun
+        self._order, self._hurry, self._is_computing = begun
+
+    def wait_for_device(self, limit: timedelta) -> timedelta:
+        """Wait until only peers can delay the result, and return what is left of ``limit``."""
+        is_computing, began = self._is_computing, time.monotonic()
+        if is_computing is None:
+            return limit
+        polled(lambda: self._future.done() or not is_computing(), limit.total_seconds())
+        return max(timedelta(0), limit - timedelta(seconds=time.monotonic() - began))
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         hurry, self._hurry = self._hurry, None
@@ -274,7 +284,7 @@ class ProcessGroupGloo(TorchProcessGroup):
 
 
 class ProcessGroupNCCL(TorchProcessGroup):
-    """Abortable all-reduce with NCCL on the current CUDA device. Not yet tested on hardware.
+    """Abortable all-reduce with NCCL on the current CUDA device. Tested against an emulator, never on a GPU.
 
     Args:
         timeout: for each collective. Default: the Manager's ``timeout``.
@@ -300,9 +310,12 @@ class ProcessGroupNCCL(TorchProcessGroup):
             )
         super().__init__(timeout, host)
         self._device = torch.device("cuda", torch.cuda.current_device())
+        self.waiting: Waiting = nullcontext
+        """Entered while this rank waits for peers outside ``Work.wait``. The Manager sets it."""
 
     def _backend(self, store: dist.Store, place: Place, timeout_s: float) -> Backend:
-        return NcclBackend(store, place, timeout_s, self._device)
+        barrier = partial(_barrier, self._ring, place, timedelta(seconds=timeout_s))
+        return NcclBackend(store, place, timeout_s, self._device, barrier, self.waiting)
 
     def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> Begun:
         """Launch from the caller's thread, which keeps the kernel order across communicators deterministic.
@@ -311,6 +324,10 @@ class ProcessGroupNCCL(TorchProcessGroup):
         """
         self._announce(quorum, announcement, lambda: None)
         return quorum.submit(task)
+
+
+def _barrier(ring: RingProcessGroup, place: Place, timeout: timedelta) -> None:
+    ring.allreduce([], quorum_id=place.quorum_id).wait(timeout)
 
 
 def _announcement(payload: Payload, op: str, step: int) -> Announcement:

@@ -1,4 +1,4 @@
-"""The NCCL backend. It has been checked against upstream source and a stand-in, but not on a GPU.
+"""The NCCL backend. It is tested against an emulator, never on a GPU.
 
 Any call into NCCL can block on a dead peer, so each runs on a thread that can be abandoned: one connects, one
 launches collectives, one delivers results, and one aborts.
@@ -6,16 +6,17 @@ launches collectives, one delivers results, and one aborts.
 
 from __future__ import annotations
 
+import ctypes
 import logging
 import math
 import os
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, wait
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import timedelta
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -23,13 +24,23 @@ import torch.distributed as dist
 
 from procguard.adapters.collective.fenced_group import Place
 from procguard.adapters.torch.backends import allreduce_options, timeout_error
-from procguard.adapters.torch.completion import CompletionWatcher, Ended, Operation, interpreter_exit, polled
+from procguard.adapters.torch.completion import (
+    CompletionWatcher,
+    Ended,
+    Operation,
+    Waiting,
+    interpreter_exit,
+    polled,
+)
 from procguard.adapters.torch.payload import Payload
 from procguard.adapters.torch.quorum import Begun
+from procguard.errors import CollectiveAborted
 from procguard.system.threads import JobThread
 
 TORCH_TIMEOUT = timedelta(days=365)
 """ProcGuard enforces timeouts itself, by ending the quorum."""
+LAUNCH_GRACE_S = 2.0
+"""How long an abort waits for a launch. One takes longer only if a peer fails while NCCL connects."""
 WITHOUT_WATCHDOG = {
     "TORCH_NCCL_BLOCKING_WAIT": "1",
     "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0",
@@ -39,13 +50,28 @@ WITHOUT_WATCHDOG = {
 network error the watchdog sets a process-wide flag, and the default group's monitor kills the process."""
 
 _environment_lock = threading.Lock()
+_idle_launchers: list[JobThread] = []
+"""Reused, because in PyTorch 2.6 a work corrupts memory if it outlives the thread that made it."""
 _log = logging.getLogger(__name__)
 
 
 class NcclBackend:
-    """One nonblocking NCCL communicator."""
+    """One nonblocking NCCL communicator.
 
-    def __init__(self, store: dist.Store, place: Place, timeout_s: float, device: torch.device) -> None:
+    Args:
+        barrier: returns once all ranks have called it, and raises if the quorum ends first.
+        waiting: entered while the host or the device waits for peers.
+    """
+
+    def __init__(
+        self,
+        store: dist.Store,
+        place: Place,
+        timeout_s: float,
+        device: torch.device,
+        barrier: Callable[[], object],
+        waiting: Waiting,
+    ) -> None:
         # torch waits for initialization under a lock that abort needs, by default for 30 minutes.
         os.environ.setdefault("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout_s)))
         options = dist.ProcessGroupNCCL.Options()
@@ -54,13 +80,21 @@ class NcclBackend:
         self._place = place
         self._timeout_s = timeout_s
         self._device = device
+        self._barrier, self._waiting = barrier, waiting
         with torch.cuda.device(device), _environment(WITHOUT_WATCHDOG):
             self._nccl = dist.ProcessGroupNCCL(store, place.rank, place.world_size, options)
             self._completions = torch.cuda.Stream(device)
             self._results = torch.cuda.Stream(device, priority=-1)  # from another pool than NCCL's streams
         self._closed: Future[Any] = Future()
-        self._launcher = JobThread("procguard-nccl-launch")
-        self._watcher = CompletionWatcher("procguard-nccl", partial(torch.cuda.set_device, device))
+        self._communicator = threading.Lock()
+        """Keeps launches, polls and the abort apart. A poll during a launch makes torch cache "in progress"
+        and miss all later errors. A poll during an abort blocks with the GIL held. An abort during a launch
+        leaves the launch polling a null communicator."""
+        self._kinds: set[Hashable] = set()
+        self._newest = torch.cuda.Event()
+        """Completes when the operands of the last collective are ready."""
+        self._launcher = _take_launcher()
+        self._watcher = CompletionWatcher("procguard-nccl", partial(torch.cuda.set_device, device), waiting)
 
     def connect(self) -> None:
         try:
@@ -71,56 +105,92 @@ class NcclBackend:
                 self._abort()
 
     def allreduce(self, payload: Payload, ended: Ended) -> Begun:
-        """Return once the kernels are queued. The first call also waits for NCCL to connect to the peers."""
-        stream, event = torch.cuda.current_stream(self._device), torch.cuda.Event()
-        launched = self._launcher.submit(partial(self._launch, payload, ended, stream, event))
-        wait([launched, self._closed], self._timeout_s, FIRST_COMPLETED)
+        """Return once the kernels are queued.
+
+        NCCL connects to the peers when it first uses an algorithm, and an abort cannot end that cleanly. The
+        first collective of each kind therefore waits for all ranks before it calls NCCL.
+        """
+        stream, done = torch.cuda.current_stream(self._device), torch.cuda.Event()
+        ready = self._newest = stream.record_event()
+        kinds = {(flat.dtype, payload.op, flat.nbytes.bit_length()) for flat in payload.flats}
+        is_new = not kinds <= self._kinds
+        self._kinds |= kinds
+        with self._waiting() if is_new else nullcontext():
+            if is_new:
+                self._barrier()
+            launched = self._launcher.submit(partial(self._launch, payload, ended, stream, ready, done))
+            wait([launched, self._closed], self._timeout_s, FIRST_COMPLETED)
         if not launched.done():
             raise timeout_error(self._place, self._timeout_s)  # ignored if the quorum has already ended
         launched.result()
-        return Begun(order=partial(_wait_in_stream, event, self._device))
+        return Begun(order=partial(_wait_in_stream, done, self._device), is_computing=self._is_computing)
 
     def close(self) -> None:
         self._closed.set_result(None)
         threading.Thread(target=self._abort, name="procguard-nccl-abort", daemon=True).start()
-        self._watcher.close(self._stop_launcher)
+        self._watcher.close(self._release_launcher)
 
-    def _stop_launcher(self) -> None:
-        self._launcher.close(0)
+    def _is_computing(self) -> bool:
+        return not self._newest.query()
+
+    def _release_launcher(self) -> None:
+        self._launcher.call(partial(_idle_launchers.append, self._launcher))
 
     def _abort(self) -> None:
         with interpreter_exit.hold_off():
             torch.cuda.set_device(self._device)
+            if self._communicator.acquire(timeout=LAUNCH_GRACE_S):
+                self._communicator.release()  # later holders see that the backend is closed
             try:
                 self._nccl.abort()
             except RuntimeError as error:
                 _log.warning("Aborting the NCCL communicator of %s failed: %s", self._place, error)
 
     def _launch(
-        self, payload: Payload, ended: Ended, stream: torch.cuda.Stream, event: torch.cuda.Event
+        self,
+        payload: Payload,
+        ended: Ended,
+        stream: torch.cuda.Stream,
+        ready: torch.cuda.Event,
+        done: torch.cuda.Event,
     ) -> None:
         with interpreter_exit.hold_off(), self._watcher.launching():
             torch.cuda.set_device(self._device)
-            with torch.cuda.stream(stream):
-                works = [
-                    self._nccl.allreduce([flat], allreduce_options(payload.op)) for flat in payload.flats
-                ]
+            works = []
+            with self._communicator, torch.cuda.stream(stream):
+                self._check_open()
+                for flat in payload.flats:
+                    works.append(self._nccl.allreduce([flat], allreduce_options(payload.op)))
+                    _retire_for_graph_capture()
             with torch.cuda.stream(self._completions):
                 for work in works:
                     work.get_future().wait()  # blocks the stream only; work.wait() would block this thread
-                event.record()
+                done.record()
             deadline = time.monotonic() + self._timeout_s
 
             def has_ended() -> bool:
-                # is_completed polls the communicator, and is also true after an asynchronous error.
-                return all(work.is_completed() for work in works) or time.monotonic() > deadline
+                return done.query() or self._has_completed(works) or time.monotonic() > deadline
 
             problem, deliver = partial(self._problem, works), partial(self._deliver, ended)
-            is_free = partial(_has_run, payload.flats, event)
-            self._watcher.add(Operation(has_ended, problem, deliver, is_free, partial(polled, has_ended)))
+            is_free, poll = partial(_has_run, payload.flats, done), partial(polled, has_ended)
+            self._watcher.add(Operation(has_ended, problem, deliver, is_free, poll, ready.query))
+
+    def _check_open(self) -> None:
+        if self._closed.done():
+            raise CollectiveAborted(f"{self._place} was aborted", self._place.quorum_id)
+
+    def _has_completed(self, works: Sequence[dist.Work]) -> bool:
+        """Poll the communicator, if it is free. Works also count as completed after an asynchronous error."""
+        if not self._communicator.acquire(blocking=False):
+            return False
+        try:
+            return not self._closed.done() and all(work.is_completed() for work in works)
+        finally:
+            self._communicator.release()
 
     def _problem(self, works: Sequence[dist.Work]) -> Exception | None:
-        with torch.cuda.stream(self._completions):
+        with self._communicator, torch.cuda.stream(self._completions):
+            self._check_open()
             for work in works:
                 if not work.is_completed():
                     return timeout_error(self._place, self._timeout_s)
@@ -131,6 +201,12 @@ class NcclBackend:
         """Copy and divide on a separate stream: the training stream may be waiting for a later collective."""
         with torch.cuda.stream(self._results):
             ended(problem)
+
+
+def _take_launcher() -> JobThread:
+    with suppress(IndexError):
+        return _idle_launchers.pop()
+    return JobThread("procguard-nccl-launch")
 
 
 @contextmanager
@@ -156,3 +232,17 @@ def _wait_in_stream(event: torch.cuda.Event, device: torch.device) -> None:
 def _has_run(flats: Sequence[torch.Tensor], event: torch.cuda.Event) -> bool:
     """Return whether the kernels have finished. The ``flats`` argument keeps their tensors alive."""
     return bool(event.query())
+
+
+def _retire_for_graph_capture() -> None:
+    """PyTorch 2.6 delays graph capture until a watchdog has retired each collective. This group has none."""
+    if (retire := _pending_query_counter()) is not None:
+        retire()
+
+
+@cache
+def _pending_query_counter() -> Callable[[], object] | None:
+    """Return ``at::cuda::CUDAGraph::dec_pending_event_queries``, which has no Python binding."""
+    if not torch.__version__.startswith("2.6."):
+        return None
+    return getattr(ctypes.CDLL(torch._C.__file__), "_ZN2at4cuda9CUDAGraph25dec_pending_event_queriesEv", None)

@@ -16,6 +16,7 @@ import torch
 import torch.distributed as dist
 
 from procguard.adapters.torch.loop import loop_of, share_of
+from procguard.adapters.torch.rank_values import all_gather_values
 
 OVERFLOWS_MAX = 5
 """Consecutive ``GradScaler`` overflows, each while another replica had none, that count as a fault. The scale
@@ -76,9 +77,7 @@ class FiniteCheck:
             self._overflows = 0
         is_faulty = not is_finite and (not loop_of(manager).has_scaler or self._overflows >= OVERFLOWS_MAX)
         if self.defers and dist.is_initialized() and dist.get_world_size() > 1:
-            flag = torch.tensor([int(is_faulty)], device=loop_of(manager).device)
-            dist.all_reduce(flag, dist.ReduceOp.MAX)
-            is_faulty = bool(flag)
+            is_faulty = any(all_gather_values(is_faulty))  # offloaded gradients may not suit the backend
         self._is_excluded = is_faulty and self.defers and not share_of(manager).is_required
         if not is_faulty or manager.errored() is not None:
             return self._is_excluded

@@ -35,6 +35,13 @@ def ddp_modules(model: nn.Module) -> list[Any]:
     return [module for module in model.modules() if isinstance(module, TorchDDP)]
 
 
+def compute_device(parameter: torch.Tensor) -> torch.device:
+    """Return the device that trains a parameter. With FSDP's CPU offloading, it is stored elsewhere."""
+    if is_dtensor(parameter) and parameter.device_mesh.device_type != parameter.device.type:
+        return torch.empty(0, device=parameter.device_mesh.device_type).device
+    return parameter.device
+
+
 def describe(model: nn.Module) -> str:
     """Summarize the trainable parameters in one line that replicas compare."""
     trained = {name: each for name, each in model.named_parameters() if each.requires_grad}

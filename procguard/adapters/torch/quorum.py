@@ -29,6 +29,8 @@ class Begun(NamedTuple):
     order: StreamWait | None = None
     hurry: Callable[[], None] | None = None
     """Waits for its end for a moment, on the thread that needs the result."""
+    is_computing: Callable[[], bool] | None = None
+    """Whether this rank's own device has yet to produce the operands of a collective."""
 
 
 class Backend(Protocol):

@@ -16,6 +16,10 @@ A group whose ``checks_steps`` attribute is true takes ``allreduce(..., step=N)`
 ``CollectiveMismatch`` instead of combining operands of different steps. If ``confirms_steps`` is true as
 well, the group has ``confirm(step)``, whose work must succeed before the step commits.
 
+A group whose collectives can block a rank outside ``Work.wait``, as on a GPU, has a ``waiting`` attribute.
+The Manager sets it to a context manager for such waits. Its works may have ``wait_for_device(limit)``, which
+does the part of a wait that is this rank's own computation and returns the rest of the limit.
+
 If ``accepts_probes`` is true, peers may open and close TCP connections to the handle to test the network. A
 ``CollectiveTimeout`` from ``configure`` should name the handles that did not respond, each in parentheses.
 """

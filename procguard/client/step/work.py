@@ -69,6 +69,7 @@ class AwaitedFuture(Future[Any], ABC):
         """Return when it is settled: True, whatever became of it, as torchft has it."""
         limit = self._timeout if timeout is None else a_timedelta("timeout", timeout)
         if self._is_under_way():
+            limit = self._await_own_device(limit)
             with self._waiting():
                 self._await(limit)
         return True
@@ -89,6 +90,10 @@ class AwaitedFuture(Future[Any], ABC):
     def _is_under_way(self) -> bool:
         """Whether there is anything left to wait for, or to do."""
         return not self.done()
+
+    def _await_own_device(self, limit: timedelta) -> timedelta:
+        """Do the part of a wait that counts as computation, and return what is left of ``limit``."""
+        return limit
 
     @abstractmethod
     def _await(self, limit: timedelta) -> None:
@@ -199,6 +204,10 @@ class ManagedWork(AwaitedFuture):
 
     def _is_under_way(self) -> bool:
         return (self._work is not None and not self.done()) or self._has_failed
+
+    def _await_own_device(self, limit: timedelta) -> timedelta:
+        wait_for_device = getattr(self._work, "wait_for_device", None)
+        return limit if wait_for_device is None else wait_for_device(limit)
 
     def _await(self, limit: timedelta) -> None:
         work = self._work

@@ -1,0 +1,42 @@
+"""These tests run only under the emulator, which ``python -m tests.cuda`` loads."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from benchmarks.fleet import lighthouse
+from tests.adapters.torch.jobs import Job
+from tests.cuda import emulator
+from tests.nursery import Nursery
+
+FAULTS = ("launch_delay_ms", "abort_delay_ms", "link_is_down", "link_error_is_reported")
+
+collect_ignore_glob = [] if emulator.is_loaded() else ["test_*"]
+
+
+@pytest.fixture
+def cuda():
+    """The emulator's kernels, in this process. Faults are cleared afterward."""
+    from tests.cuda.emulator import kernels
+
+    kernels.install()
+    yield kernels
+    for name in FAULTS:
+        emulator.variable(name).value = 0
+
+
+@pytest.fixture(scope="module")
+def cluster(request):
+    patient = ("--heartbeat-timeout-ms", "20000", "--thread-heartbeat-timeout-ms", "20000")
+    nursery = Nursery(getattr(request.module, "PROGRAMS", "tests.cuda.programs"), environ={})
+    with closing(nursery), lighthouse(*patient) as address:
+        yield nursery, address
+
+
+@pytest.fixture
+def job(cluster, tmp_path):
+    job = Job(*cluster, tmp_path)
+    yield job
+    job.kill()

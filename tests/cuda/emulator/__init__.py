@@ -1,0 +1,46 @@
+"""Runs the real CUDA build of PyTorch without a GPU.
+
+A preloaded library replaces the CUDA runtime (``runtime.cpp``) and NCCL (``nccl.cpp``), and ``kernels``
+replaces each CUDA kernel with its CPU version. Everything above that is PyTorch's own code: the caching
+allocator, stream pools, autograd's device threads, FSDP2 and ``ProcessGroupNCCL``.
+
+It shows ordering, blocking and memory use. It shows nothing about speed, drivers or hardware.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import subprocess
+import sysconfig
+from pathlib import Path
+
+HERE = Path(__file__).parent
+LIBRARY = "libcuda.so.1"
+"""PyTorch opens the driver under this name."""
+
+
+def build(directory):
+    """Compile the library against the headers in PyTorch's wheels, if it is outdated. Return its path."""
+    library = Path(directory, LIBRARY).resolve()
+    sources = [*HERE.glob("*.cpp"), *HERE.glob("*.h")]
+    if library.exists() and all(each.stat().st_mtime < library.stat().st_mtime for each in sources):
+        return library
+    packages = Path(sysconfig.get_path("platlib"))
+    headers = [*packages.glob("nvidia/*/include"), packages / "triton/backends/nvidia/include"]
+    headers.append(packages / "torch/include")
+    if not any((each / "nccl.h").exists() for each in headers):
+        raise SystemExit(f"{packages} has no CUDA build of PyTorch; run `make test-cuda`")
+    options = ["-std=c++20", "-O1", "-Wall", "-shared", "-fPIC", "-pthread", f"-Wl,-soname,{LIBRARY}"]
+    options += [f"-isystem{each}" for each in headers]
+    subprocess.run([os.environ.get("CXX", "g++"), *options, *HERE.glob("*.cpp"), "-o", library], check=True)
+    return library
+
+
+def is_loaded():
+    return hasattr(ctypes.CDLL(None), "host_synchronizations")
+
+
+def variable(name):
+    """Return a counter or fault switch that the library exports. Read and assign its ``value``."""
+    return ctypes.c_long.in_dll(ctypes.CDLL(None), name)

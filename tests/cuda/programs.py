@@ -1,0 +1,232 @@
+"""Training programs on emulated GPUs that ``jobs`` forks, one process per rank."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import threading
+import time
+from datetime import timedelta
+from pathlib import Path
+
+import torch
+import torch._dynamo
+import torch.distributed as dist
+from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
+from torch.nn.parallel import DistributedDataParallel as TorchDDP
+from torch.utils.data import DataLoader
+
+from procguard.adapters.torch import prepare
+from tests.adapters.torch.programs import await_file, replica
+from tests.adapters.torch.reference import MAX_NORM, SAMPLES, WIDTH, Net, optimizer_of
+from tests.cuda.emulator import kernels
+from tests.nursery import serve
+
+BATCH, GLOBAL_BATCH = 3, 12
+INPUTS = torch.randn(SAMPLES, WIDTH, generator=torch.Generator().manual_seed(1))
+
+
+def distribute(model, mode):
+    model.cuda()
+    if mode == "ddp":
+        return TorchDDP(model)
+    if "fsdp" in mode:
+        options = {}
+        if "bf16" in mode:
+            options["mp_policy"] = MixedPrecisionPolicy(torch.bfloat16, torch.float32)
+        if "offload" in mode:
+            options["offload_policy"] = CPUOffloadPolicy()
+        for module in (*model.blocks, model):
+            fully_shard(module, **options)
+    return model
+
+
+def loss_of(model, indices):
+    """The reference's loss, on a device that lags behind the host."""
+    inputs = INPUTS[indices.cpu()].pin_memory().cuda(non_blocking=True)
+    kernels.occupy(0.03)
+    return (model(inputs).float() - inputs[:, :1].sin()).square().mean()
+
+
+def weights(model):
+    whole = [each.detach().cuda() for each in model.parameters()]
+    whole = [each.full_tensor() if hasattr(each, "full_tensor") else each for each in whole]
+    return torch.cat([each.flatten() for each in whole]).tolist()
+
+
+def is_last_rank():
+    return dist.get_rank() == dist.get_world_size() - 1
+
+
+def die(*_):
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def clip(model):
+    if next(model.parameters()).is_cuda:
+        model.clip_grad_norm_(MAX_NORM)
+        return
+    shards = [each.grad.to_local() for each in model.parameters()]  # offloaded, and NCCL needs CUDA tensors
+    dist.all_reduce(squares := sum(each.square().sum() for each in shards).cuda())
+    torch._foreach_mul_(shards, min(1, MAX_NORM / (squares.sqrt().item() + 1e-6)))
+
+
+def train_step(model, optimizer, loader, scaler=None):
+    """Return whether the step committed."""
+    optimizer.zero_grad()
+    batches = loader.micro_batches()
+    for batch in batches:
+        loss = loss_of(model, batch) / len(batches)
+        (scaler.scale(loss) if scaler else loss).backward()
+    if not next(model.parameters()).is_cuda:
+        batches.average(loss)  # a collective within the replica, where NCCL needs a CUDA tensor
+    if scaler:
+        scaler.unscale_(optimizer)
+    clip(model)
+    if not scaler:
+        return optimizer.step()
+    committed = scaler.step(optimizer)
+    scaler.update(None if committed else scaler.get_scale())
+    return committed
+
+
+def prepared(net, mode, **options):
+    model = distribute(net, mode)
+    sgd, scheduler = optimizer_of(model)
+    loader = DataLoader(range(SAMPLES), BATCH)
+    return prepare(model, sgd, loader, scheduler, global_batch_size=GLOBAL_BATCH, **options)
+
+
+def kill_and_rejoin(role, mode, scaled=False, environ=None, **options):
+    """The victim is killed during backward. The survivor trains alone, and then both finish."""
+    os.environ.update(environ or {})
+    net, state = Net(replica()), {"shared": 0}
+    scaler = torch.amp.GradScaler(init_scale=4.0, growth_interval=2) if scaled else None
+
+    def load(saved):
+        state.update(saved["counts"])
+        if scaler:
+            scaler.load_state_dict(saved["scaler"])
+
+    def arm(module, inputs, output):
+        if role == "victim" and state["shared"] == 3 and is_last_rank():
+            output.register_hook(die)
+
+    net.blocks[0].register_forward_hook(arm)
+    if role != "survivor":
+        await_file("survivor joined" if role == "victim" else "trained alone")
+    manager, model, optimizer, loader = prepared(
+        net,
+        mode,
+        check_state_every=2,
+        state_dict=lambda: {"counts": dict(state), "scaler": scaler and scaler.state_dict()},
+        load_state_dict=load,
+        **options,
+    )
+    Path(f"{role} joined").touch()
+    await_file("victim joined")
+    while state["shared"] < 6:
+        if train_step(model, optimizer, loader, scaler):
+            state["shared"] += manager.num_participants() == 2
+            if manager.num_participants() == 1 and state["shared"] == 3:
+                Path("trained alone").touch()
+                await_file("restarted joined")
+    result = {
+        "weights": weights(model),
+        "steps": manager.current_step(),
+        "diverged": len(manager.divergences()),
+        "scale": scaler and scaler.get_scale(),
+    }
+    manager.shutdown()
+    return result
+
+
+def with_checkpoints(mode, steps, dies_at=None):
+    """Resume from the newest checkpoint, if any, and train."""
+    is_resumed = Path("checkpoints").exists()
+    dist.barrier()
+    manager, model, optimizer, loader = prepared(
+        Net(int(is_resumed)), mode, checkpoint_dir="checkpoints", checkpoint_every=1
+    )
+    first = manager.current_step()
+    while manager.current_step() < steps:
+        train_step(model, optimizer, loader)
+        if dies_at is not None and (manager.checkpoint_status().checkpoint_step or 0) >= dies_at:
+            die()
+    result = {"weights": weights(model), "first": first}
+    manager.shutdown()
+    return result
+
+
+def slow_peer(fault):
+    """Replica 1 heals slowly, or hangs in its backward pass. Return the participants of each attempt."""
+    net = Net()
+    loss_of(net.cuda(), torch.arange(1)).backward()  # so that the first step is as short as the others
+
+    def hang(gradient):
+        if fault == "hangs" and replica() and manager.current_step() == 2:
+            threading.Event().wait()
+
+    net.blocks[0].up.weight.register_hook(hang)
+    if replica():
+        await_file("0 joined")
+    manager, model, optimizer, loader = prepared(
+        net,
+        "plain",
+        min_replica_size=2 if fault == "heals" else 1,
+        progress_timeout=timedelta(seconds=4),
+        state_dict=dict,
+        load_state_dict=lambda _: time.sleep(6 if fault == "heals" else 0),
+    )
+    Path(f"{replica()} joined").touch()
+    await_file("1 joined")
+    attempts = []
+    while manager.current_step() < 4:
+        optimizer.zero_grad()
+        for batch in loader.micro_batches():
+            loss = loss_of(model, batch)
+            loss.backward()
+        loss.item()  # blocks the host in the user's code until the gradients have been averaged
+        attempts.append([optimizer.step(), manager.num_participants()])
+    failed = [each.replica_id for each in manager.failures() if not each.left]
+    manager.shutdown()
+    return {"attempts": attempts, "failed": failed}
+
+
+def stops_while_waiting():
+    """Replica 0 gets a stop signal while its device waits for replica 1, which does not continue."""
+    manager, model, optimizer, loader = prepared(Net(), "plain", min_replica_size=2, stop_signals=["SIGUSR1"])
+    while not manager.should_stop():
+        if manager.current_step() == 4 and replica():
+            await_file("never")
+        if manager.current_step() == 4:
+            threading.Timer(1, os.kill, (os.getpid(), signal.SIGUSR1)).start()
+        optimizer.zero_grad()
+        for batch in loader.micro_batches():
+            loss = loss_of(model, batch)
+            loss.backward()
+        loss.item()
+        optimizer.step()
+    manager.shutdown()
+    return manager.current_step()
+
+
+def run(programs, args):
+    """Run one rank. Each replica sees its own GPUs, as under ``procguard-run --replicas``."""
+    name, arguments, log = args[0], json.loads(args[1]), Path(args[2])
+    os.chdir(log.parent)
+    rank, ranks = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+    visible = ",".join(str(replica() * ranks + each) for each in range(ranks))
+    os.environ.update(CUDA_VISIBLE_DEVICES=visible, LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE=str(ranks))
+    torch.cuda.set_device(rank)
+    store = dist.FileStore(os.environ["TORCHELASTIC_RUN_ID"], ranks)
+    dist.init_process_group("nccl", store=store, rank=rank, world_size=ranks)
+    log.with_suffix(".json").write_text(json.dumps(programs[name](**arguments)))
+    dist.barrier()
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    kernels.install()
+    serve(lambda args: run(globals(), args))

@@ -1,0 +1,297 @@
+"""``ProcessGroupNCCL`` over PyTorch's own NCCL backend. Each rank is a thread with its own device."""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from datetime import timedelta
+
+import pytest
+import torch
+
+from procguard.adapters.torch import DistributedDataParallel, ProcessGroupGloo, ProcessGroupNCCL, nccl
+from procguard.errors import (
+    CollectiveAborted,
+    CollectiveError,
+    CollectiveMismatch,
+    CollectiveTimeout,
+    UsageError,
+)
+from procguard.wire.messages import Phase
+from tests.adapters.ranks import DEADLINE_S, LONG, GroupRanks, until
+from tests.cuda.emulator import variable
+from tests.replicas import World
+
+LARGE = 1 << 15
+"""NCCL connects again for this many elements."""
+
+
+def full(rank, value, size=2):
+    return torch.full((size,), float(value), device=rank)
+
+
+def group_on(device, timeout=LONG):
+    with torch.cuda.device(device):
+        return ProcessGroupNCCL(timeout)
+
+
+def busy_threads():
+    started = sum(thread.name.startswith("procguard-nccl") for thread in threading.enumerate())
+    return started - len(nccl._idle_launchers)
+
+
+def blocked(cuda, device):
+    with torch.cuda.device(device):
+        return cuda.block()
+
+
+class Ranks(GroupRanks):
+    def make(self, timeout):
+        self.made = getattr(self, "made", 0) + 1
+        return group_on(self.made - 1, timeout)
+
+    def full(self, size, value):
+        return full(int(value) - 1, value, size)
+
+    def warm(self, timeout=LONG):
+        """Return two groups that have connected, so that a small collective starts without its peer."""
+        groups = self.connected(2, timeout=timeout)
+        assert self.reduce(groups, [[full(rank, 0)] for rank in range(2)]) == [True, True]
+        return groups
+
+
+@pytest.fixture(autouse=True)
+def _leaves_no_thread(cuda, monkeypatch):
+    monkeypatch.setenv("TORCH_NCCL_ASYNC_ERROR_HANDLING", "1")  # as torchrun does
+    monkeypatch.setenv("TORCH_NCCL_NONBLOCKING_TIMEOUT", "60")
+    polls = variable("polls_after_abort").value
+    yield
+    until(lambda: not busy_threads())
+    assert variable("polls_after_abort").value == polls, "each such poll logs a warning"
+
+
+@pytest.fixture
+def ranks():
+    with Ranks() as ranks:
+        yield ranks
+
+
+@pytest.fixture
+def world():
+    """Two replicas within a step, connected for small collectives."""
+    with closing(World([group_on(rank) for rank in range(2)])) as world:
+        world.gather()
+        world.all_do(
+            lambda rank, replica: (replica.start_quorum(), replica.allreduce(full(rank, 0), "sum").wait())
+        )
+        yield world
+
+
+def test_a_collective_follows_the_work_in_its_stream(cuda, ranks):
+    groups, release = ranks.warm(), blocked(cuda, 1)
+    values = [full(0, 1), full(1, 2)]
+    works = [group.allreduce([each]) for group, each in zip(groups, values, strict=True)]
+    assert not works[0].get_future().done()
+    release.set()
+    assert works[0].wait() and values[0].tolist() == [3, 3]
+
+
+@pytest.mark.parametrize("size", [2, LARGE])
+def test_abort_while_a_peer_has_not_reached_the_first_collective_of_an_algorithm(ranks, size):
+    group, _ = ranks.warm() if size == LARGE else ranks.connected(2)
+    trainer = ranks.start(lambda: group.allreduce([full(0, 1, size)]).wait())
+    time.sleep(0.2)
+    assert not trainer.done()
+    group.abort(1)
+    assert isinstance(trainer.exception(DEADLINE_S), CollectiveAborted)
+
+
+def test_abort_during_a_launch(ranks):
+    group, _ = ranks.warm()
+    variable("launch_delay_ms").value, launched = 300, variable("nonblocking_collectives").value
+    trainer = ranks.start(lambda: group.allreduce([full(0, 1)]).wait())
+    until(lambda: variable("nonblocking_collectives").value > launched)
+    group.abort(1)
+    assert isinstance(trainer.exception(DEADLINE_S), CollectiveAborted)
+
+
+def test_abort_frees_the_device_and_leaves_the_tensor(ranks):
+    (group, _), values = ranks.warm(), full(0, 1)
+    assert group.allreduce([full(0, 1)], in_place=True).synchronize()
+    work = group.allreduce([values])
+    assert not torch.cuda.current_stream(0).query()
+    group.abort(1)
+    assert isinstance(work.get_future().exception(DEADLINE_S), CollectiveAborted)
+    assert values.tolist() == [1, 1]
+
+
+def test_python_threads_run_during_a_slow_abort(ranks):
+    group, _ = ranks.warm()
+    variable("abort_delay_ms").value = 1000
+    for _ in range(3):
+        group.allreduce([full(0, 1)])
+    time.sleep(0.02)
+    group.abort(1)
+    aborts = variable("aborts_in_progress")
+    until(lambda: aborts.value)
+    time.sleep(0.1)  # many polling intervals
+    assert aborts.value, "this thread ran only after the abort"
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+def test_a_timeout_ends_the_quorum(ranks, is_first):
+    timeout = timedelta(seconds=1)
+    (group, _), values = ranks.connected(2, timeout=timeout) if is_first else ranks.warm(timeout), full(0, 1)
+    assert isinstance(group.allreduce([values]).get_future().exception(DEADLINE_S), CollectiveTimeout)
+    assert values.tolist() == [1, 1]
+
+
+def test_a_network_error_is_seen_after_overlapping_launches(ranks):
+    group, _ = ranks.warm()
+    variable("link_is_down").value, variable("launch_delay_ms").value = 1, 20
+    works = [group.allreduce([full(0, 1)]) for _ in range(3)]
+    variable("link_error_is_reported").value = 1
+    error = works[0].get_future().exception(DEADLINE_S / 2)
+    assert type(error) is CollectiveError and "remote peer" in str(error)
+    assert (
+        os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "1" and "TORCH_NCCL_BLOCKING_WAIT" not in os.environ
+    )
+
+
+def test_a_pytorch_that_cannot_abort_is_rejected(monkeypatch):
+    monkeypatch.setattr(torch.distributed, "ProcessGroupNCCL", object)
+    with pytest.raises(UsageError, match=r"2\.6"):
+        ProcessGroupNCCL()
+
+
+def test_two_replicas_on_one_device_get_nccls_reason(ranks):
+    ranks.make = lambda timeout: group_on(0, timeout)
+    groups = ranks.add(2)
+    handles = [group.handle() for group in groups]
+
+    def use(rank, group):
+        group.configure(handles, rank, 1, LONG)
+        group.allreduce([full(0, 1)]).wait()
+
+    assert "Duplicate GPU" in str(ranks.outcomes(use, groups))
+
+
+def test_abort_while_a_peer_has_not_created_its_communicator(ranks, monkeypatch):
+    first, second = groups = ranks.add(2)
+    created, release = threading.Event(), threading.Event()
+    connect = nccl.NcclBackend.connect
+
+    def connect_late(backend):
+        if backend._place.rank:
+            until(stores[1].num_keys)  # the unique ID, after which rank 0 waits in NCCL
+            created.set()
+            release.wait(DEADLINE_S)
+        connect(backend)
+
+    stores, create = {}, second._backend
+    second._backend = lambda store, *others: create(stores.setdefault(1, store), *others)
+    monkeypatch.setattr(nccl.NcclBackend, "connect", connect_late)
+    handles = [group.handle() for group in groups]
+    configuring = [ranks.start(group.configure, handles, rank, 1, LONG) for rank, group in enumerate(groups)]
+    assert created.wait(DEADLINE_S)
+    first.abort(1)
+    assert isinstance(configuring[0].exception(DEADLINE_S), CollectiveAborted)
+    release.set()
+
+
+def test_collectives_of_different_steps_fail(ranks):
+    works = [group.allreduce([full(step, 1)], step=step) for step, group in enumerate(ranks.warm())]
+    until(lambda: all(group.errored() for group in ranks.groups))
+    assert any(isinstance(group.errored(), CollectiveMismatch) for group in ranks.groups)
+    assert all(work.get_future().done() for work in works)
+
+
+def test_graph_capture_can_begin_after_a_collective(ranks):
+    ranks.warm()
+
+    def capture():
+        with torch.cuda.stream(torch.cuda.Stream()):
+            torch.cuda.CUDAGraph().capture_begin()
+
+    # The emulator cannot capture, so its error shows that PyTorch has stopped waiting.
+    assert "not supported" in str(ranks.start(capture).exception(DEADLINE_S))
+
+
+def test_an_average_is_delivered_while_the_training_stream_waits_for_a_later_collective(world):
+    works = [replica.allreduce(full(rank, rank + 1)) for rank, replica in enumerate(world.replicas)]
+    world.replicas[0].allreduce(full(0, 1), "sum", on_lost=lambda: None).synchronize()
+    average = works[0].result(DEADLINE_S)
+    assert not torch.cuda.current_stream(0).query()
+    with torch.cuda.stream(torch.cuda.Stream(0, priority=-1)):
+        assert average.tolist() == [1.5, 1.5]
+
+
+def test_a_finished_kernel_does_not_commit_if_a_peer_aborted(cuda, world):
+    release = blocked(cuda, 1)
+    works = [replica.allreduce(full(rank, 1), "sum") for rank, replica in enumerate(world.replicas)]
+    backend = world.groups[1]._quorum._backend
+    aborting = threading.Thread(target=backend._abort)  # before the news reaches the peer
+    with backend._communicator:
+        aborting.start()
+        until(lambda: variable("aborts_in_progress").value)
+        release.set()
+        assert works[0].result(DEADLINE_S).tolist() != [2, 2], "wrong, and without any error"
+        assert world.replicas[0].errored() is None
+    world.replicas[1].report_error(RuntimeError("aborted"))
+    assert world.replicas[0].should_commit() is False
+    aborting.join()
+
+
+@pytest.mark.parametrize("size", [2, LARGE])
+def test_a_wait_for_a_peer_is_not_computation_wherever_the_host_blocks(world, size):
+    def train(rank):
+        values = full(rank, 1, size)
+        world.replicas[rank].allreduce(values, "sum", on_lost=lambda: None).synchronize()
+        return values[0].item()
+
+    with ThreadPoolExecutor(1) as thread:
+        early = thread.submit(train, 0)
+        world.memberships[0].wait_until_shown(Phase.COLLECTIVE)
+        assert train(1) == early.result(DEADLINE_S) == 2
+    world.memberships[0].wait_until_shown(Phase.COMPUTE)
+
+
+def test_a_wait_for_its_own_device_is_computation(cuda, world):
+    release = blocked(cuda, 1)
+    for rank, replica in enumerate(world.replicas):
+        replica.allreduce(full(rank, 1), "sum")
+    with ThreadPoolExecutor(2) as threads:
+        commits = [threads.submit(replica.should_commit) for replica in world.replicas]
+        world.memberships[0].wait_until_shown(Phase.COLLECTIVE)
+        time.sleep(1.3)
+        phase = world.memberships[1].status["phase"]
+        release.set()
+        assert [each.result(DEADLINE_S) for each in commits] == [True, True]
+    assert phase is Phase.COMPUTE
+
+
+@pytest.mark.parametrize("aborts", [False, True])
+def test_backward_does_not_block_the_host(world, aborts):
+    layers = [torch.nn.Linear(2, 1, bias=False, device=rank) for rank in range(2)]
+    wrappers = [*map(DistributedDataParallel, world.replicas, layers)]
+    wrappers[0](full(0, 1)).backward()
+    assert not torch.cuda.current_stream(0).query()
+    if aborts:
+        world.replicas[0].report_error(RuntimeError("aborted"))
+        assert not world.replicas[0].should_commit()
+    else:
+        wrappers[1](full(1, 2)).backward()
+        assert world.all_do(lambda rank, replica: replica.should_commit()) == [True, True]
+    assert layers[0].weight.grad.tolist() == [[0.0 if aborts else 1.5] * 2]
+
+
+def test_gloo_reduces_cuda_tensors_through_host_copies(cuda, ranks):
+    ranks.make = ProcessGroupGloo
+    groups = ranks.connected(2)
+    cuda.occupy(0.1)
+    values = [full(0, value) for value in (1, 2)]
+    works = [group.allreduce([each], in_place=True) for group, each in zip(groups, values, strict=True)]
+    assert all(work.wait() for work in works) and values[0].tolist() == values[1].tolist() == [3, 3]

@@ -1,0 +1,26 @@
+"""Reading a state from a device, and loading one into it."""
+
+from __future__ import annotations
+
+import torch
+
+from procguard.client.checkpoint.device import QueuedWork
+from procguard.client.checkpoint.transport import HTTPTransport
+from tests.adapters.ranks import LONG
+
+
+def test_a_transfer_follows_the_last_update_but_not_a_collective_that_waits_for_it(cuda):
+    source, target = HTTPTransport(LONG, "127.0.0.1"), HTTPTransport(LONG, "127.0.0.1")
+    with torch.cuda.device(3):
+        weights = torch.zeros(1000, device="cuda")
+        cuda.occupy(0.2)
+        weights += 1
+        queued, collective = QueuedWork(), cuda.block()
+    try:
+        with queued.done():
+            source.send_checkpoint([1], 1, weights, LONG)
+        assert target.recv_checkpoint(0, source.metadata(), 1, LONG).unique().tolist() == [1]
+    finally:
+        collective.set()
+        source.shutdown()
+        target.shutdown()

@@ -1,0 +1,86 @@
+"""Two replicas of two emulated GPUs take the steps of one plain PyTorch process on a CPU."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from tests.adapters.torch import reference
+from tests.cuda.programs import GLOBAL_BATCH
+
+
+def batches(steps):
+    return [
+        [(GLOBAL_BATCH * step + i) % reference.SAMPLES for i in range(GLOBAL_BATCH)] for step in range(steps)
+    ]
+
+
+def assert_weights(results, steps, tolerance=1e-5, train=reference.train):
+    for result in results:
+        assert result["weights"] == results[0]["weights"]
+    expected = train(batches(steps))[0]
+    torch.testing.assert_close(torch.tensor(results[0]["weights"]), expected, rtol=0, atol=tolerance)
+
+
+def kill_and_rejoin(job, program, ranks=2, **options):
+    survivor = job.start(program, 0, ranks, role="survivor", **options)
+    victim = job.start(program, 1, ranks, role="victim", **options)
+    job.wait(victim[-1:])
+    assert victim[-1].code == -9, job.logs()
+    job.kill(victim)
+    return job.results(survivor + job.start(program, 1, ranks, role="restarted", **options))
+
+
+ORDERED = {"NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
+"""The emulator then deadlocks unless all ranks launch on both communicators in the same order."""
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"mode": "plain"},
+        {"mode": "plain", "use_async_quorum": True, "environ": ORDERED},
+        {"mode": "plain", "scaled": True},
+        {"mode": "plain", "ranks": 1},
+        {"mode": "ddp"},
+        {"mode": "fsdp", "use_async_quorum": True, "environ": ORDERED},
+        {"mode": "fsdp-bf16"},
+        {"mode": "fsdp-offload"},
+    ],
+    ids=lambda options: "-".join([options["mode"], *list(options)[1:]]),
+)
+def test_weights_after_a_kill_and_a_rejoin(job, options):
+    results = kill_and_rejoin(job, "kill_and_rejoin", **options)
+    assert_weights(results, results[0]["steps"], 1e-2 if "bf16" in options["mode"] else 1e-5)
+    assert not any(each["diverged"] for each in results)
+    if "scaled" in options:
+        assert {each["scale"] for each in results} == {4 << results[0]["steps"] // 2}
+
+
+@pytest.mark.parametrize("mode", ["plain", "fsdp", "fsdp-offload"])
+def test_a_killed_job_resumes_from_its_checkpoint(job, mode):
+    killed = job.start("with_checkpoints", 0, 2, mode=mode, steps=1000, dies_at=2)
+    job.wait(killed[:1])
+    job.kill(killed)
+    job.wait(killed)
+    first = job.run("with_checkpoints", ranks=2, mode=mode, steps=0)[0]["first"]
+    results = job.run("with_checkpoints", ranks=2, mode=mode, steps=first + 2)
+    assert results[0]["first"] == first >= 2
+    assert_weights(results, first + 2)
+    assert "could not pin" not in job.logs()
+
+
+def test_a_replica_that_waits_for_a_healing_peer_is_not_evicted(job):
+    for result in job.run("slow_peer", 2, 2, fault="heals"):
+        assert result == {"attempts": [[True, 2]] * 4, "failed": []}
+
+
+def test_only_the_hung_replica_is_evicted(job):
+    job.start("slow_peer", 1, 2, fault="hangs")
+    for result in job.results(job.start("slow_peer", 0, 2, fault="hangs")):
+        assert result["failed"] == ["1"] and result["attempts"][-3:] == [[False, 2], [True, 1], [True, 1]]
+
+
+def test_a_stop_signal_ends_a_wait_on_the_device(job):
+    job.start("stops_while_waiting", 1)
+    assert job.results(job.start("stops_while_waiting", 0)) == [4]
