@@ -158,12 +158,11 @@ def parse_core_dumping(content: bytes) -> bool:
     return b"\nCoreDumping:\t1\n" in content
 
 
-def catches(pid: int, signal_number: int) -> bool:
-    """Whether the process has a handler of its own for this signal (``SigCgt``), so that it will not die of
-    it."""
+def catches(pid: int, signal_number: int, mask: bytes = b"SigCgt") -> bool:
+    """Whether the process has a handler for this signal, or has it in another mask of its ``status``."""
     for line in (read_entry(f"{pid}/status") or b"").splitlines():
         name, _, value = line.partition(b":")
-        if name == b"SigCgt":
+        if name == mask:
             return bool(int(value, 16) >> (signal_number - 1) & 1)
     return False
 

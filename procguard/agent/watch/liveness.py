@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import signal
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import ExitStack, suppress
@@ -22,12 +21,11 @@ from procguard.agent.watch.timers import Timer
 from procguard.errors import UsageError
 from procguard.process.health.stacks import take_stacks, threads
 from procguard.system import proc
+from procguard.system.stacks import STACK_SIGNAL
 
 _log = logging.getLogger(__name__)
 
 LOOK_INTERVAL_S = 5.0
-STACK_SIGNAL = int(signal.SIGRTMIN) + 9
-"""As in ``procguard.client.stack_dumps``; a worker that does not expect it does not get it."""
 PIPE = "timers"
 STEPS_VARIABLE = "PROCGUARD_STEPS"
 """As ``procguard.client.step_reports`` reads it."""

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
 
+from procguard.system import stacks
 from procguard.wire.diagnosis_messages import Diagnose, Diagnosis
 from procguard.wire.messages import TEXT_MAX, clipped
 
@@ -78,7 +79,8 @@ def stack_of(thread_id: int | None) -> str:
     """Return the Python stack of a thread, by default of the main thread."""
     frames = sys._current_frames()
     frame = frames.get(thread_id or 0) or frames.get(threading.main_thread().ident or 0)
-    return clipped("".join(traceback.format_stack(frame, FRAMES_MAX))[-TEXT_MAX:]) if frame else ""
+    stack = stacks.stack_of(stacks.walk(frame))[-FRAMES_MAX:]
+    return clipped("".join(traceback.format_list([(*each, None) for each in stack]))[-TEXT_MAX:])
 
 
 def in_thread(work: Callable[[], None]) -> None:

@@ -1,0 +1,55 @@
+"""Python stacks in one form, from the frames of this process or from the ``faulthandler`` dump of another.
+
+``procguard-run``'s worker hook loads this file too, so it uses only the standard library.
+"""
+
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Iterable, Iterator
+from types import FrameType
+
+STACK_SIGNAL = int(signal.SIGRTMIN) + 9
+"""Dumps to stderr. ``faulthandler`` allows one destination per signal."""
+HOOK_SIGNAL = int(signal.SIGRTMIN) + 10
+"""Dumps to the hook's file, which can be read even if stderr is a terminal."""
+OUTER_FRAMES_MAX, INNER_FRAMES_MAX = 30, 30
+_FRAME = re.compile(r'^  File "(.*)", line (\d+),? in (.*)$', re.MULTILINE)
+_THREAD = re.compile(r"^(?:Current thread|Thread) (0x[0-9a-f]+).*$", re.MULTILINE)
+_ESCAPE = re.compile(r"\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U[0-9a-f]{8})")
+
+Stack = list[tuple[str, int, str]]
+"""The file, line and function of each frame, innermost last."""
+
+
+def walk(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
+    """Yield a thread's frames and their lines, innermost last like ``traceback.walk_tb``."""
+    frames = []
+    while frame is not None:
+        frames.append((frame, frame.f_lineno))
+        frame = frame.f_back
+    return reversed(frames)
+
+
+def stack_of(frames: Iterable[tuple[FrameType, int]]) -> Stack:
+    """Describe the result of ``walk`` or ``traceback.walk_tb``."""
+    return _shortened([(frame.f_code.co_filename, line or 0, frame.f_code.co_name) for frame, line in frames])
+
+
+def parse_traceback(text: str) -> Stack:
+    """Return the frames of a printed traceback, in the order of the text."""
+    return [(file, int(line), function) for file, line, function in _FRAME.findall(text)]
+
+
+def parse_dump(text: str) -> dict[int, Stack]:
+    """Return the stacks in a ``faulthandler`` dump by thread ID. The main thread is last."""
+    _, *parts = _THREAD.split(_ESCAPE.sub(lambda escape: chr(int(escape[0][2:], 16)), text))
+    return {
+        int(parts[at], 16): _shortened(parse_traceback(parts[at + 1])[::-1]) for at in range(0, len(parts), 2)
+    }
+
+
+def _shortened(stack: Stack) -> Stack:
+    stack = [frame for frame in stack if not frame[0].startswith("<frozen ")]
+    return stack[:OUTER_FRAMES_MAX] + stack[OUTER_FRAMES_MAX:][-INNER_FRAMES_MAX:]
