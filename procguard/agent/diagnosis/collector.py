@@ -6,12 +6,14 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 import msgspec
 
 from procguard.agent.diagnosis import evidence, probe
 from procguard.agent.diagnosis.evidence import NodeNote, RankState, printable
 from procguard.agent.diagnosis.root_cause import diagnose
+from procguard.agent.diagnosis.wording import describe_stall
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
 from procguard.agent.worker_hook import WorkerHook
 from procguard.client.rendezvous.rounds import Round
@@ -42,7 +44,7 @@ class Collector:
         self._world_size = sum(node.local_world_size for node in round_.nodes)
         self._states: dict[int, RankState] = {}
         self._is_stopping = self._is_final = False
-        self._is_stalled = False
+        self._is_stalled = self._is_late = False
         self._lock = threading.Lock()
 
     def announce(self) -> None:
@@ -53,10 +55,11 @@ class Collector:
         """Query the running workers during a stall, and return all states by local rank."""
         states = self._query(pids, may_signal)
         for local_rank in self._blank.keys() - pids.keys():
-            states[local_rank] = msgspec.structs.replace(self._blank[local_rank], has_succeeded=True)
+            state = probe.final_state(self._hook, local_rank, self._blank[local_rank])
+            states[local_rank] = msgspec.structs.replace(state, has_succeeded=True)
         with self._lock:
             if not self._is_stopping:
-                self._states = states
+                self._states, self._is_late = states, True
         return states
 
     def withdraw(self) -> bool:
@@ -64,7 +67,7 @@ class Collector:
         with self._lock:
             if self._is_stopping or not self._states:
                 return False
-            self._states = {}
+            self._states, self._is_late = {}, False
             return True
 
     def stop_begins(self, pids: Mapping[int, int], *, is_stalled: bool) -> None:
@@ -76,7 +79,7 @@ class Collector:
         with self._lock:
             self._states = {
                 **self._states,
-                **{rank: state for rank, state in fresh.items() if state.stack or state.condition},
+                **{rank: state for rank, state in fresh.items() if state != self._blank[rank]},
             }
 
     def stop_ends(self, failures: Mapping[int, ProcessFailure], succeeded: frozenset[int]) -> None:
@@ -85,7 +88,9 @@ class Collector:
         for local_rank, blank in self._blank.items():
             failure = failures.get(local_rank)
             state = self._states.get(local_rank, blank)
-            state = probe.final_state(self._hook, local_rank, state, has_failed=failure is not None)
+            if failure or local_rank in succeeded:
+                has_crashed = failure is not None and failure.exitcode != 0
+                state = probe.final_state(self._hook, local_rank, state, may_have_crashed=has_crashed)
             if failure:
                 state = msgspec.structs.replace(
                     state,
@@ -111,7 +116,12 @@ class Collector:
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, LAST_PAUSE_S)
         states = [*(state for note in notes for state in note.ranks), *self._states.values()]
-        return diagnose(states, self._world_size, is_stalled=self._is_stalled or not is_final)
+        found = diagnose(states, self._world_size, is_stalled=self._is_stalled or not is_final)
+        # An expired timer or an exit names its rank. The progress timeout expires for all ranks alike.
+        has_timed_out = self._is_late and (self._is_stalled or not is_final)
+        return (
+            replace(found, summary=describe_stall(states)) if has_timed_out and not found.summary else found
+        )
 
     def _was_waiting(self, local_rank: int) -> bool:
         state = self._states.get(local_rank)
@@ -124,7 +134,9 @@ class Collector:
             return {rank: self._blank[rank] for rank in pids}
         with ThreadPoolExecutor(PROBES_MAX, "procguard-probe") as pool:
             states = pool.map(
-                lambda rank: probe.live_state(self._hook, rank, self._blank[rank], may_signal=may_signal),
+                lambda rank: probe.live_state(
+                    self._hook, rank, pids[rank], self._blank[rank], may_signal=may_signal
+                ),
                 pids,
             )
             return dict(zip(pids, states, strict=True))

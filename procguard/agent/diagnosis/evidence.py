@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -13,13 +13,17 @@ from procguard.agent.hook.locations import is_installed
 from procguard.wire.messages import DATA_BYTES_MAX
 
 DECODED_BYTES_MAX = 16 << 20
-_WAITS = re.compile(r"/torch/distributed/(distributed_c10d|rendezvous)\.py|/procguard/client/(step|group)/")
+_WAITS = re.compile(
+    r"/torch/(distributed/(distributed_c10d|rendezvous|elastic/utils/store|rpc/api)|futures/__init__)\.py"
+    r"|/procguard/client/(step|group)/"
+)
 _COMMUNICATION = re.compile(
     r"\A(Dist(Network|Backend|Store)Error|ReplicaGroupLost|CollectiveError|QuorumTimeout):"
     r"(?!.*failed to (listen|bind))"
-    r"|\ARuntimeError: .*(gloo/transport|Gloo connectFullMesh|NCCL communicator was aborted)"
+    r"|\ARuntimeError: .*(gloo/transport|Gloo connectFullMesh|NCCL communicator was aborted|monitoredBarrier)"
+    r"|\ARuntimeError: (Operation timed out!|Wait timeout|Socket Timeout)"
 )
-_TIMEOUT = re.compile(r"timed out|timeout", re.IGNORECASE)
+_TIMEOUT = re.compile(r"timed out|timeout|failed to pass monitoredBarrier", re.IGNORECASE)
 
 
 class Frame(NamedTuple):
@@ -61,16 +65,55 @@ class Group(msgspec.Struct, frozen=True):
     calls: tuple[Call, ...]
 
 
+class Wait(msgspec.Struct, frozen=True):
+    """A wait for other ranks outside a collective.
+
+    ``members`` are those of the group being created, or the peer of a send or receive. They are unknown in
+    ``Work.wait()`` and in a store.
+    """
+
+    members: tuple[int, ...] = ()
+    new_group: str = ""
+
+
+class Helper(msgspec.Struct, frozen=True):
+    """A thread or child process of a rank. ``is_blocking`` means that the main thread waits for it."""
+
+    name: str
+    stack: Stack
+    is_blocking: bool = False
+
+
+class Caught(msgspec.Struct, frozen=True):
+    """An exception that did not reach the top of the main thread.
+
+    Attributes:
+        when: ``now`` if the rank is handling it or exited in its handler. ``recently`` if the rank printed it
+            in the last minute and has not communicated since.
+        thread: The name of the thread that it terminated, if any.
+    """
+
+    error: str
+    stack: Stack
+    traceback: str = ""
+    when: Literal["now", "recently", "earlier"] = "now"
+    at: float = 0.0
+    thread: str = ""
+
+
 class RankState(msgspec.Struct, frozen=True):
     """Everything known about one rank.
 
     Attributes:
         groups: Its process groups by name. None if its collectives are unknown.
         condition: Why it did not answer, such as "is suspended".
-        error: Its uncaught exception, as "Type: message".
+        error: Its uncaught exception, or the communication error that stopped it, as "Type: message".
         exit: How it failed, unless the agent terminated it.
         failed_at: Unix time of the exception or exit.
         aborted_in_background: A native thread, such as Gloo's or NCCL's, aborted the process.
+        exit_call: Where it called an exit function.
+        is_exiting: Its script has finished, and the interpreter is shutting down or has exited.
+        has_left: It has destroyed its process groups.
     """
 
     rank: int
@@ -84,24 +127,69 @@ class RankState(msgspec.Struct, frozen=True):
     failed_at: float = 0.0
     has_succeeded: bool = False
     aborted_in_background: bool = False
+    wait: Wait | None = None
+    helpers: tuple[Helper, ...] = ()
+    caught: Caught | None = None
+    exit_call: Stack = ()
+    is_exiting: bool = False
+    has_left: bool = False
 
     @property
     def lost_peer(self) -> bool:
         """Whether its exception only reports that another rank was lost or late."""
-        return bool(_COMMUNICATION.search(self.error))
+        return is_communication_error(self.error)
 
     @property
     def timed_out(self) -> bool:
         return self.lost_peer and bool(_TIMEOUT.search(self.error))
 
     @property
+    def has_departed(self) -> bool:
+        """Whether it will not enter another collective."""
+        return self.has_succeeded or self.is_exiting or self.has_left
+
+    @property
+    def has_pending_call(self) -> bool:
+        return any(call.is_pending for group in (self.groups or {}).values() for call in group.calls)
+
+    @property
+    def blocker(self) -> Helper | None:
+        """The thread or child process that keeps its main thread from running."""
+        blocking = [helper for helper in self.helpers if helper.is_blocking]
+        if not blocking and self.waits_for_thread and len(self.helpers) == 1:
+            return self.helpers[0]
+        return blocking[0] if blocking else None
+
+    @property
+    def waits_for_thread(self) -> bool:
+        """Whether its main thread is blocked on a queue, event or future."""
+        return (
+            bool(self.stack) and self.stack[-1].is_library and self.stack[-1].file.endswith("/threading.py")
+        )
+
+    @property
     def is_waiting(self) -> bool:
         """Whether it is blocked on other ranks, or failed while it was."""
-        if self.has_succeeded:
+        if self.lost_peer or self.has_succeeded:
+            return self.lost_peer
+        stack = next((helper.stack for helper in self.helpers if helper.is_blocking), self.stack)
+        if self.is_exiting and not stack:
             return False
-        is_pending = any(call.is_pending for group in (self.groups or {}).values() for call in group.calls)
-        below = self.stack[_innermost_own(self.stack) + 1 :]
-        return is_pending or self.lost_peer or any(_WAITS.search(frame.file) for frame in below)
+        below = library_frames(stack)
+        return self.has_pending_call or self.wait is not None or any(_WAITS.search(f.file) for f in below)
+
+    @property
+    def cause(self) -> Caught | None:
+        """The caught exception that would explain why this rank has stopped."""
+        caught = self.caught
+        if caught is None:
+            return None
+        has_ended = self.has_departed or bool(self.exit)
+        if caught.thread:
+            return caught if self.waits_for_thread or (has_ended and caught.when == "recently") else None
+        if caught.when == "now":  # libraries handle exceptions of their own while they work
+            return caught if has_ended or self.is_waiting or has_own_code(caught.stack) else None
+        return caught if caught.when == "recently" and (self.has_departed or self.is_waiting) else None
 
 
 class NodeNote(msgspec.Struct, frozen=True):
@@ -109,6 +197,21 @@ class NodeNote(msgspec.Struct, frozen=True):
 
     ranks: tuple[RankState, ...]
     is_final: bool = False
+
+
+def is_communication_error(error: str) -> bool:
+    """Whether "Type: message" only reports that another rank was lost or late."""
+    return bool(_COMMUNICATION.search(error))
+
+
+def has_own_code(stack: Stack) -> bool:
+    """Whether any frame is in the user's code."""
+    return _innermost_own(stack) >= 0
+
+
+def library_frames(stack: Stack) -> Stack:
+    """Return the frames below the user's innermost one."""
+    return stack[_innermost_own(stack) + 1 :]
 
 
 def location(stack: Stack) -> Frame | None:
@@ -122,7 +225,15 @@ def encode(note: NodeNote) -> bytes:
     if len(data) <= DATA_BYTES_MAX:
         return data
     brief = [
-        msgspec.structs.replace(rank, groups=None, traceback="", stack=rank.stack[-8:]) for rank in note.ranks
+        msgspec.structs.replace(
+            rank,
+            groups=None,
+            traceback="",
+            stack=rank.stack[-8:],
+            helpers=tuple(helper for helper in rank.helpers if helper.is_blocking)[:1],
+            caught=rank.caught and msgspec.structs.replace(rank.caught, traceback=""),
+        )
+        for rank in note.ranks
     ]
     data = zlib.compress(msgspec.json.encode(NodeNote(tuple(brief), note.is_final)))
     return data if len(data) <= DATA_BYTES_MAX else b""

@@ -8,7 +8,7 @@ from concurrent.futures import Future
 from typing import NamedTuple
 
 from procguard.agent.diagnosis.collector import Collector, Share
-from procguard.agent.diagnosis.root_cause import grouped_stacks
+from procguard.agent.diagnosis.wording import grouped_stacks
 from procguard.agent.spec import Diagnosis, ProcessFailure, Worker
 from procguard.agent.watch.liveness import Hang, stacks_of
 from procguard.agent.watch.step_watch import Lateness, StepWatch
@@ -122,13 +122,16 @@ class Investigator:
             self._recorded(diagnosis)
 
     def _log_cause(self, collector: Collector) -> None:
-        diagnosis = self._recorded(collector.diagnose(is_over=lambda: self._is_closed))
+        diagnosis = collector.diagnose(is_over=lambda: self._is_closed)
         if diagnosis.summary:
+            self._write(diagnosis, collector)
             _log.warning("Cause of the restart: %s", diagnosis.summary)
 
     def _recorded(self, diagnosis: Diagnosis) -> Diagnosis:
         if diagnosis.summary and not diagnosis.is_failure:  # a failure has its own event and error file
-            self._record(
-                "diagnosis", summary=diagnosis.summary, ranks=diagnosis.culprits, details=diagnosis.details
-            )
+            self._write(diagnosis, self._collector)
         return diagnosis
+
+    def _write(self, diagnosis: Diagnosis, collector: Collector | None) -> None:
+        fields = {"summary": diagnosis.summary, "ranks": diagnosis.culprits, "details": diagnosis.details}
+        self._record("diagnosis", attempt=collector.round.restart_count if collector else 0, **fields)

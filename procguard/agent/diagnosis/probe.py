@@ -3,94 +3,197 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import msgspec
+from msgspec.structs import replace
 
-from procguard.agent.diagnosis.evidence import Frame, RankState, Stack, printable
-from procguard.agent.hook.inspector import DUMP_SIGNAL
+from procguard.agent.diagnosis.evidence import (
+    Frame,
+    Helper,
+    RankState,
+    Stack,
+    has_own_code,
+    is_communication_error,
+    library_frames,
+    printable,
+)
+from procguard.agent.hook import gil
 from procguard.agent.worker_hook import WorkerHook, ask
-from procguard.system import proc
+from procguard.process.health.process_tree import descendants
+from procguard.process.health.stacks import dump
+from procguard.system import proc, stacks
 
 ANSWER_TIMEOUT_S = 2.0
-DUMP_TIMEOUT_S = 1.0
-POLL_S = 0.05
+USUAL_EXIT_S = 1.0
+"""A process that has been exiting for less time than this is not examined."""
+CHILDREN_MAX, CHILDREN_TIMEOUT_S = 64, 2.0
 ERROR_CHARS_MAX = 1_000
 _CONDITIONS = {"T": "is suspended", "t": "is suspended", "D": "is blocked in a system call"}
-_FRAME = re.compile(r'^  File "(.*)", line (\d+) in (.*)$', re.MULTILINE)
-_THREAD = re.compile(r"^(?:Current thread|Thread) 0x.*$", re.MULTILINE)
+_DATA_LOADER = "/torch/utils/data/"
+_WAITS_FOR_CHILD = re.compile(rf"{_DATA_LOADER}dataloader\.py|/multiprocessing/|/concurrent/futures/")
+_FROM_DATA_LOADER = re.compile(r"\A\w+: Caught \w+ in DataLoader worker process \d+")
 
 
-def live_state(hook: WorkerHook, local_rank: int, blank: RankState, *, may_signal: bool) -> RankState:
+def live_state(
+    hook: WorkerHook, local_rank: int, root: int, blank: RankState, *, may_signal: bool
+) -> RankState:
     """Query a running worker. Behind a wrapper script, prefer the Python process that runs collectives.
 
     Args:
-        may_signal: Get the stack of an unresponsive worker with a signal. That can crash an interpreter
-            that is still running, so it is only for workers that are about to be terminated.
+        root: The worker's first process.
+        may_signal: The worker is about to be terminated. A stack dump can crash an interpreter that is
+            executing Python code, so otherwise only processes that stand still are signaled.
     """
     found = []
     for pid, path in hook.processes(local_rank).items():
-        if (stat := proc.find_stat(pid)) is None or stat.ended:
-            continue
-        with suppress(OSError, ValueError):  # it raised an exception and has not exited yet
-            return _parse(json.loads(path.with_suffix(".json").read_bytes()), blank)
-        try:
-            found.append(_parse(ask(path, "state", ANSWER_TIMEOUT_S), blank))
-        except (TimeoutError, BlockingIOError):
-            is_running = stat.letter not in _CONDITIONS
-            stack = _signaled_stack(pid, path.with_suffix(".stacks")) if may_signal and is_running else ()
-            condition = _CONDITIONS.get(stat.letter, "is unresponsive")
-            found.append(msgspec.structs.replace(blank, stack=stack, condition=condition))
-        except OSError:  # it has just exited
-            continue
+        state = _examine(pid, path, blank, may_signal)
+        if state is None and pid == root:
+            state = _recorded(path, blank)
+        if state and state.error:
+            return state
+        found += [state] if state else []
     return max(found, key=lambda state: (state.groups is not None, bool(state.condition)), default=blank)
 
 
-def final_state(hook: WorkerHook, local_rank: int, known: RankState, *, has_failed: bool) -> RankState:
-    """Add what the worker wrote when it raised an exception or crashed."""
-    for path in list(hook.processes(local_rank).values())[:1] if has_failed else ():
-        with suppress(OSError, ValueError):
-            return _parse(json.loads(path.with_suffix(".json").read_bytes()), known)
+def final_state(
+    hook: WorkerHook, local_rank: int, known: RankState, *, may_have_crashed: bool = False
+) -> RankState:
+    """Add what a worker wrote when it raised an exception, exited or crashed."""
+    for path in list(hook.processes(local_rank).values())[:1]:
+        known = _recorded(path, known) or known
         with suppress(OSError):
-            _, fatal, dump = (
+            _, fatal, text = (
                 path.with_suffix(".stacks").read_text(errors="replace").rpartition("Fatal Python")
             )
-            if fatal:
-                in_background = dump.startswith(" error: Aborted") and "Current thread" not in dump
-                return msgspec.structs.replace(
-                    known, stack=_main_stack(dump), aborted_in_background=in_background
+            if fatal and may_have_crashed and not (known.error or known.exit_call):
+                _, current, rest = text.partition("Current thread")
+                threads = list(stacks.parse_dump(current + rest or text).values()) or [[]]
+                return replace(
+                    known,
+                    stack=_frames(threads[0] if current else threads[-1]),
+                    helpers=(),
+                    caught=known.caught if known.is_exiting else None,
+                    aborted_in_background=text.startswith(" error: Aborted") and not current,
                 )
     return known
 
 
-def _parse(answer: dict[str, Any], known: RankState) -> RankState:
-    answer = json.loads(printable(json.dumps(answer, ensure_ascii=False)).replace("\\udc", "\\\\udc"))
-    state = msgspec.convert({**answer, "rank": known.rank, "host": known.host}, RankState)
-    return msgspec.structs.replace(state, error=state.error[:ERROR_CHARS_MAX])
+def parse(answer: dict[str, Any], known: RankState) -> RankState:
+    """Convert what the hook reports, and separate the rank's own exception from a communication error."""
+    fields = json.loads(printable(json.dumps(answer, ensure_ascii=False)).replace("\\udc", "\\\\udc"))
+    if exception := fields.pop("exception", None):
+        chain, when = [_unwrapped(link) for link in exception.pop("chain")], exception["when"]
+        has_stopped = when in ("now", "uncaught") or (when == "recently" and fields.get("is_exiting"))
+        lost = next((at for at, link in enumerate(chain) if is_communication_error(link["error"])), None)
+        if lost is not None:  # what was raised after it is a consequence
+            if has_stopped or (when == "recently" and fields.get("has_left")):
+                fields.update(chain[lost], helpers=())
+            chain, when = chain[:lost], "now" if when == "uncaught" else when
+        elif when == "uncaught":
+            fields.update(chain[-1])
+            chain = []
+        if errors := [link for link in chain if not link["error"].startswith("SystemExit:")] or chain:
+            fields["caught"] = {**exception, **errors[-1], "when": when}
+    return msgspec.convert({**fields, "rank": known.rank, "host": known.host}, RankState)
 
 
-def _signaled_stack(pid: int, path: Path) -> Stack:
-    dump = ""
-    with suppress(OSError), path.open(errors="replace") as file:
-        file.seek(0, os.SEEK_END)
-        if proc.catches(pid, DUMP_SIGNAL):
-            os.kill(pid, DUMP_SIGNAL)
-            deadline = time.monotonic() + DUMP_TIMEOUT_S
-            while time.monotonic() < deadline:
-                time.sleep(POLL_S)
-                chunk = file.read()
-                if dump and not chunk:
-                    break
-                dump += chunk
-    return _main_stack(dump)
+def _unwrapped(link: dict[str, Any]) -> dict[str, Any]:
+    """Replace the exception that a ``DataLoader`` raises for its worker with the original one."""
+    error, stack = link["error"], link["stack"]
+    if _FROM_DATA_LOADER.match(error):
+        stack = [*stack, *stacks.parse_traceback(error)]
+        originals = re.findall(rf"^(?:\w+\.)*({error.partition(':')[0]}: .*)", error, re.MULTILINE)
+        error = f"{originals[-1]} (in a DataLoader worker)" if len(originals) > 1 else error
+    return {**link, "error": error[:ERROR_CHARS_MAX], "stack": stack}
 
 
-def _main_stack(dump: str) -> Stack:
-    """Parse ``faulthandler`` output, which lists the main thread last."""
-    frames = _FRAME.findall(_THREAD.split(dump)[-1])
-    return tuple(Frame(file, int(line), function) for file, line, function in reversed(frames))
+def _recorded(path: Path, known: RankState) -> RankState | None:
+    with suppress(OSError, ValueError):
+        return parse(json.loads(path.with_suffix(".json").read_bytes()), known)
+    return None
+
+
+def _examine(pid: int, path: Path, blank: RankState, may_signal: bool) -> RankState | None:
+    """Return None if the process has exited."""
+    if (stat := proc.find_stat(pid)) is None or stat.ended:
+        return None
+    file, threads = path.with_suffix(".stacks"), {}
+    if state := _recorded(path, blank):  # its monitor thread may be gone
+        with suppress(OSError):
+            is_stuck = (
+                not state.error and time.time() > path.with_suffix(".json").stat().st_mtime + USUAL_EXIT_S
+            )
+            if is_stuck and (may_signal or stat.letter == "S"):
+                return replace(state, stack=_main_stack(_dump(pid, file)))
+        return state
+    with suppress(OSError, ValueError):
+        threads = json.loads(path.with_suffix(".threads").read_bytes())
+    before = gil.holder(pid, threads.get("gil"))
+    try:
+        state = parse(ask(path, "state", ANSWER_TIMEOUT_S), blank)
+    except (TimeoutError, BlockingIOError):
+        holder = gil.holder(pid, threads.get("gil"))
+        state = replace(blank, condition=_CONDITIONS.get(stat.letter, "is unresponsive"))
+        if stat.letter in "Tt" or not (may_signal or (holder and holder == before)):
+            return state
+        dumped = _dump(threads.get("monitor_task", pid), file)
+        dumped.pop(threads.get("monitor", 0), None)
+        return _with_dump(state, dumped, holder.thread if holder and holder == before else 0)
+    except OSError:  # it has just exited
+        return None
+    if any(_WAITS_FOR_CHILD.search(frame.file) for frame in library_frames(state.stack)):
+        return replace(state, helpers=(*_busy_children(pid, file, may_signal), *state.helpers))
+    return state
+
+
+def _with_dump(state: RankState, dumped: dict[int, Stack], holder: int) -> RankState:
+    helpers = tuple(
+        Helper(
+            "thread that holds the GIL" if thread == holder else f"thread {thread}", stack, thread == holder
+        )
+        for thread, stack in list(dumped.items())[:-1]
+        if thread == holder or has_own_code(stack)
+    )
+    condition = "holds the GIL" if holder in list(dumped)[-1:] else state.condition
+    return replace(state, stack=_main_stack(dumped), helpers=helpers, condition=condition)
+
+
+def _busy_children(pid: int, file: Path, may_signal: bool) -> Iterator[Helper]:
+    """Yield the child processes that are not waiting for work. They share a file, so they dump in turn."""
+    deadline = time.monotonic() + CHILDREN_TIMEOUT_S
+    for child in descendants(pid)[:CHILDREN_MAX]:
+        stat = proc.find_stat(child)
+        if time.monotonic() > deadline or stat is None or not proc.catches(child, stacks.HOOK_SIGNAL):
+            continue
+        if stat.letter in _CONDITIONS or not (may_signal or stat.letter == "S"):
+            yield Helper(f"child process {child} {_CONDITIONS.get(stat.letter, 'is running')}", (), True)
+            continue
+        stack = _main_stack(_dump(child, file))
+        # A forked child still has its parent's frames.
+        starts = [at for at, frame in enumerate(stack) if frame.function in ("_bootstrap", "_worker_loop")]
+        stack = stack[max(starts, default=0) :]
+        is_loader = any(_DATA_LOADER in frame.file for frame in stack)
+        is_fetching = any(frame.file.endswith(f"{_DATA_LOADER}_utils/fetch.py") for frame in stack)
+        if has_own_code(stack) or is_fetching:
+            yield Helper(
+                f"{'DataLoader worker' if is_loader else 'child process'} (pid {child})", stack, True
+            )
+
+
+def _dump(thread: int, file: Path) -> dict[int, Stack]:
+    text = dump(thread, stacks.HOOK_SIGNAL, file)
+    return {ident: _frames(stack) for ident, stack in stacks.parse_dump(text).items()}
+
+
+def _frames(stack: stacks.Stack) -> Stack:
+    return tuple(Frame(printable(file), line, function) for file, line, function in stack)
+
+
+def _main_stack(dumped: dict[int, Stack]) -> Stack:
+    return next(reversed(dumped.values()), ())

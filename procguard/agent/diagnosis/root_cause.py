@@ -1,187 +1,289 @@
 """Names the ranks that caused a hang or failure, from the states of all ranks. Pure.
 
-A rank is blamed only with evidence: it failed for its own reason, called a different collective than its
-peers, or did not enter one that they are waiting in. Waiting and losing a connection are not evidence.
+A rank is blamed only with evidence: it failed for its own reason, disagrees with its peers about the next
+operation, or did not enter one that they are waiting in. Waiting and losing a connection are not evidence.
+A summary that blames no rank names none.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
-from itertools import groupby
 
-from procguard.agent.diagnosis.evidence import Call, RankState, Stack, location
+import msgspec
+
+from procguard.agent.diagnosis.blockages import (
+    Blockage,
+    States,
+    blocked_calls,
+    call_name,
+    find_blockages,
+    group_members,
+    is_in_cycle,
+)
+from procguard.agent.diagnosis.evidence import Call, RankState, location
+from procguard.agent.diagnosis.wording import (
+    activity,
+    at,
+    describe_ranks,
+    grouped_stacks,
+    places,
+    raised,
+    shortened,
+    who,
+)
 from procguard.agent.spec import Diagnosis
 
-FINDINGS_MAX = 4
-STACKS_MAX = 8
-FRAMES_MAX = 12
-DEFAULT_GROUP = "0"
 SAME_INPUTS = ("all_reduce", "broadcast", "reduce")
 """Collectives whose input shapes must be equal on all ranks."""
-
-States = Mapping[int, RankState]
+NEED_ALL_RANKS = ("all_reduce", "all_gather", "barrier")
+"""Collectives that cannot succeed on any rank until all have entered."""
+UNSEEN_ERROR = "DistBackendError: a collective failed, and the script discarded the exception"
 
 
 def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -> Diagnosis:
     """Find the root cause. ``is_stalled`` means that an absent rank is not merely late."""
-    states = {state.rank: state for state in sorted(ranks, key=lambda state: state.rank)}
-    unknown = [rank for rank in range(world_size) if rank not in states]
+    states = _with_unseen_errors({state.rank: state for state in sorted(ranks, key=lambda state: state.rank)})
     failed = [state for state in states.values() if (state.error or state.exit) and not state.lost_peer]
     if certain := [state for state in failed if not state.aborted_in_background]:
         return _failure(certain)
-    nccl_timed_out = bool(failed) and any(call.backend == "nccl" for _, call in _blocked_calls(states))
+    nccl_timed_out = bool(failed) and any(call.backend == "nccl" for _, _, call in blocked_calls(states))
     is_stalled = is_stalled or nccl_timed_out or any(state.timed_out for state in states.values())
-    found = _mismatch(states) or _absent(states, is_stalled)
-    if found is None and failed:
+    blockages = find_blockages(states)
+    found = _mismatch(states) or _absent(states, blockages, is_stalled)
+    if found is None and failed and not (found := _held_exception(states)):
         return _failure(failed)
-    if found is None and is_stalled:
-        found = _not_waiting(states, world_size)
+    if found is None and (is_stalled or any(state.lost_peer for state in states.values())):
+        found = (
+            (_not_waiting(states, blockages, is_stalled) if len(states) == world_size else None)
+            or _held_exception(states)
+            or (_deadlock(states, blockages) if is_stalled else None)
+            or _only_waiting(states, blockages, is_stalled)
+        )
     if found is None:
-        if not any(state.lost_peer for state in states.values()):
-            return Diagnosis(details=grouped_stacks(states.values()))
-        found = Diagnosis("the failed ranks only lost their connection to a peer")
+        return Diagnosis(details=grouped_stacks(states.values()))
+    unknown = [rank for rank in range(world_size) if rank not in states]
     missing = f"; no report from {describe_ranks(unknown)}" if unknown else ""
-    return replace(found, summary=found.summary + missing, details=grouped_stacks(states.values()))
+    details = [
+        *_caught(states[rank] for rank in found.culprits),
+        grouped_stacks(states.values(), found.culprits),
+    ]
+    return replace(found, summary=found.summary + missing, details="\n".join(details).rstrip())
 
 
-def grouped_stacks(states: Iterable[RankState]) -> str:
-    """Format each distinct stack once, rarest first."""
-    ranks: dict[Stack, list[int]] = {}
-    for state in states:
-        if state.stack:
-            ranks.setdefault(state.stack, []).append(state.rank)
-    lines = []
-    for stack in sorted(ranks, key=lambda stack: len(ranks[stack]))[:STACKS_MAX]:
-        lines.append(f"Stack of {describe_ranks(ranks[stack])} (most recent call last):")
-        shown = [f for index, f in enumerate(stack) if not f.is_library or index >= len(stack) - FRAMES_MAX]
-        lines += [f'  File "{frame.file}", line {frame.line}, in {frame.function}' for frame in shown]
-    if len(ranks) > STACKS_MAX:
-        lines.append(f"{len(ranks) - STACKS_MAX} more stacks are not shown")
-    return "\n".join(lines)
+def _with_unseen_errors(states: States) -> States:
+    """Mark the ranks that exited after a Gloo collective which cannot have succeeded."""
+    lowest: dict[str, int] = {}
+    for state in states.values():
+        for name, group in (state.groups or {}).items():
+            lowest[name] = min(group.last, lowest.get(name, group.last))
 
+    def has_failed(state: RankState) -> bool:
+        latest = ((name, call) for name, group in (state.groups or {}).items() for call in group.calls[-1:])
+        return any(
+            call.backend == "gloo"
+            and call.name in NEED_ALL_RANKS
+            and not call.is_pending
+            and call.number > lowest[name]
+            for name, call in latest
+        )
 
-def describe_ranks(ranks: Iterable[int]) -> str:
-    """Return text such as "rank 2" or "ranks 0-3, 7"."""
-    ordered = sorted(ranks)
-    runs = [[rank for _, rank in run] for _, run in groupby(enumerate(ordered), lambda at: at[1] - at[0])]
-    parts = [f"{run[0]}-{run[-1]}" if len(run) > 1 else str(run[0]) for run in runs]
-    return f"rank{'s' if len(ordered) > 1 else ''} {', '.join(parts)}"
+    return {
+        rank: msgspec.structs.replace(state, error=UNSEEN_ERROR)
+        if state.is_exiting and not (state.error or state.cause) and has_failed(state)
+        else state
+        for rank, state in states.items()
+    }
 
 
 def _failure(failed: Sequence[RankState]) -> Diagnosis:
-    first = min(failed, key=lambda state: state.failed_at)
-    where = f" in {location(first.stack)}" if first.stack else ""
+    first = min(failed, key=lambda s: s.cause.at if s.cause and not s.error else s.failed_at)
+    details = first.traceback.rstrip()
     if first.error:
-        kind, _, message = first.error.splitlines()[0].partition(": ")
-        what = f"raised {kind}{where}{': ' if message else ''}{message}"
+        what = raised(first.error, first.stack)
+    elif first.cause:
+        what = f"{raised(first.cause.error, first.cause.stack)}; it then failed with {first.exit}"
     else:
-        what = f"failed{where}: {first.exit}"
-    details = first.traceback.rstrip() or grouped_stacks([first])
-    return Diagnosis(f"{_who([first])} {what}", (first.rank,), details, is_failure=True)
+        what = f"failed{at(first.exit_call or first.stack)}: {first.exit}"
+    details = details or "\n".join([*_caught([first]), grouped_stacks([first])]).rstrip()
+    return Diagnosis(f"{who([first])} {what}", (first.rank,), details, is_failure=True)
 
 
-def _blocked_calls(states: States) -> Iterator[tuple[str, Call]]:
-    """Yield the first collective of each group that a rank could not complete, with the group's name."""
-    for state in states.values():
-        for name, group in (state.groups or {}).items():
-            if pending := next((call for call in group.calls if call.is_pending), None):
-                yield name, pending
-            elif state.lost_peer and group.calls:
-                yield name, group.calls[-1]
+def _credibility(states: States, ranks: Collection[int], call: Call | None) -> tuple[bool, int, bool]:
+    """Rank the sides of a disagreement: by having no exception, by size, and by repeating an earlier call."""
+    has_raised = all(states[rank].cause for rank in ranks if rank in states)
+    return not has_raised, len(ranks), not (call and call.is_unusual)
 
 
 def _mismatch(states: States) -> Diagnosis | None:
-    calls: dict[tuple[int, str], dict[int, Call]] = {}
-    blocked = {name for name, _ in _blocked_calls(states)}
+    calls: dict[tuple[int, str, tuple[int, ...]], dict[int, Call]] = {}
+    blocked = {name for _, name, _ in blocked_calls(states)}
+    members = group_members(states)
     for state in states.values():
         for name, group in (state.groups or {}).items():
             for call in group.calls if name in blocked else ():
-                calls.setdefault((call.number, name), {})[state.rank] = call
+                key = call.number, name, group.members or members[name]
+                calls.setdefault(key, {})[state.rank] = call
     aborted = [state.rank for state in states.values() if state.aborted_in_background]
-    for (number, name), by_rank in sorted(calls.items()):
+    for (number, name, _), by_rank in sorted(calls.items()):
         variants: dict[str, list[int]] = {}
         for rank, call in by_rank.items():
             tensors = f" with {call.tensors}" if call.name in SAME_INPUTS else ""
-            variants.setdefault(f"{call.name} {_number(number, name)}{tensors}", []).append(rank)
-        # The majority is presumed right. In a tie, so is the call that was made before.
-        weights = {text: (len(ranks), not by_rank[ranks[0]].is_unusual) for text, ranks in variants.items()}
+            variants.setdefault(f"{call_name(call, name)}{tensors}", []).append(rank)
+        weights = {text: _credibility(states, ranks, by_rank[ranks[0]]) for text, ranks in variants.items()}
         *others, usual = sorted(variants, key=weights.__getitem__)
-
-        def called(text: str, ranks: Sequence[int], by_rank: Mapping[int, Call] = by_rank) -> str:
-            frame = location(by_rank[ranks[0]].stack or states[ranks[0]].stack)
-            return f"{_who([states[rank] for rank in ranks])} called {text}{f' in {frame}' if frame else ''}"
-
+        placed = {t: t + at(by_rank[r[0]].stack or states[r[0]].stack) for t, r in variants.items()}
+        called = {t: f"{who([states[r] for r in ranks])} called {placed[t]}" for t, ranks in variants.items()}
+        if others and weights[others[-1]] == weights[usual]:
+            return Diagnosis(f"mismatched collectives: {shortened(list(placed.values()), ' and ')}")
         if others:
-            odd = "; ".join(called(text, variants[text]) for text in others[:FINDINGS_MAX])
-            is_tie = weights[others[-1]] == weights[usual]
-            culprits = by_rank if is_tie else [rank for text in others for rank in variants[text]]
-            summary = f"mismatched collectives: {odd}, but {called(usual, variants[usual])}"
-            return Diagnosis(summary, tuple(sorted(culprits)))
+            culprits = sorted(rank for text in others for rank in variants[text])
+            summary = f"mismatched collectives: {shortened([called[t] for t in others])}, but {called[usual]}"
+            return _explained(states, culprits) or Diagnosis(summary, tuple(culprits))
         # Gloo aborts the rank that receives too much data, so that rank's own call is not on record.
         rank, *more = variants[usual]
         call, group = by_rank[rank], (states[rank].groups or {})[name]
         is_suspect = call.backend == "gloo" and call.name in SAME_INPUTS and call.is_unusual
         if is_suspect and not more and number == group.last and set(aborted) & set(group.members):
             consequence = f"unlike its earlier calls, and {describe_ranks(aborted)} aborted"
-            return Diagnosis(f"mismatched collectives: {called(usual, [rank])}, {consequence}", (rank,))
+            return Diagnosis(f"mismatched collectives: {called[usual]}, {consequence}", (rank,))
     return None
 
 
-def _absent(states: States, is_stalled: bool) -> Diagnosis | None:
-    missed: dict[int, str] = {}
-    blocked = {(call.number, name): call for name, call in _blocked_calls(states)}
-    members = {
-        name: group.members for state in states.values() for name, group in (state.groups or {}).items()
-    }
-    for (number, name), call in sorted(blocked.items()):
-        for state in (states[rank] for rank in members[name] if rank in states):
-            if state.groups is None:
-                is_absent = not (state.is_waiting or state.exit) and bool(state.stack or state.condition)
-            else:
-                is_absent = name not in state.groups or state.groups[name].last < number
-            if state.has_succeeded or (is_absent and is_stalled):
-                missed.setdefault(state.rank, f"did not enter {call.name} {_number(number, name)}")
-    if not missed:
+def _absent(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
+    """Blame the ranks that others wait for, and that are not waiting themselves."""
+    faults: dict[int, str] = {}
+    for blockage in blockages:
+        absent = [states[rank] for rank in sorted(blockage.absent) if not states[rank].is_waiting]
+        gone = [state.rank for state in absent if state.has_departed]
+        if blockage.name and gone and _is_extra(states, blockage, gone):
+            return _blame_callers(states, blockage, f"{describe_ranks(gone)} had finished")
+        for state in absent:
+            if is_stalled or state.has_departed:
+                waiting = f"is keeping {describe_ranks(blockage.present)} waiting"
+                faults.setdefault(state.rank, f"did not enter {blockage.name}" if blockage.name else waiting)
+    # On an overloaded machine, a rank that only waits may fail to respond.
+    proven = {rank: fault for rank, fault in faults.items() if not _is_unknown(states[rank])}
+    return _blame(states, proven or faults) if faults else None
+
+
+def _is_extra(states: States, blockage: Blockage, gone: Sequence[int]) -> bool:
+    """Whether the call came after the end of the job, rather than the other ranks leaving early."""
+    if any(states[rank].cause for rank in gone):
+        return False
+    is_unusual = bool(blockage.call and blockage.call.is_unusual) and len(gone) >= len(blockage.present)
+    return is_unusual or 2 * len(gone) > len(blockage.members)
+
+
+def _is_unknown(state: RankState) -> bool:
+    return state.condition == "is unresponsive" and not state.stack
+
+
+def _not_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
+    """Fall back on stacks, for waits that do not tell which rank they need."""
+    idle = [state for state in states.values() if not state.is_waiting]
+    running = [state for state in idle if not state.has_succeeded]
+    if len(idle) == len(states):
+        if running and len(states) == 1:
+            return _blame(states, {running[0].rank: "made no progress"})
+        is_last = 0 < len(running) < len(states)
+        return (
+            _blame(states, {s.rank: "is still running after the others have exited" for s in running})
+            if is_last
+            else None
+        )
+    explained = {rank for blockage in blockages for rank in blockage.present}
+    waiting = [r for r, s in states.items() if s.is_waiting and not s.has_pending_call and r not in explained]
+    busy = [state for state in running if state.stack or state.condition] if is_stalled else []
+    busy = [state for state in busy if not state.has_departed] or busy
+    suspects = [s for s in busy if not _is_unknown(s)] or busy or [s for s in idle if s.has_departed]
+    suspects = [state for state in suspects if state.cause] or suspects
+    is_clear = len(suspects) == 1 or (bool(busy) and len({location(state.stack) for state in suspects}) == 1)
+    if not (waiting and is_clear):
         return None
-    culprits = [rank for rank in missed if not states[rank].is_waiting] or list(missed)
-    return _blame(states, {rank: missed[rank] for rank in culprits})
+    return _blame(states, {state.rank: f"is keeping {describe_ranks(waiting)} waiting" for state in suspects})
 
 
-def _not_waiting(states: States, world_size: int) -> Diagnosis | None:
-    """Fall back on stacks, which also cover ``init_process_group`` and point-to-point operations."""
+def _held_exception(states: States) -> Diagnosis | None:
+    """Blame the ranks that raised an exception and then waited, or left, in its cleanup."""
+    suspects = [rank for rank, s in states.items() if s.cause and (s.is_waiting or s.has_departed)]
+    has_victim = any(not s.cause and (s.is_waiting or s.aborted_in_background) for s in states.values())
+    return _explained(states, suspects) if suspects and has_victim else None
+
+
+def _deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None:
+    """Let the members of the smallest group in a cycle vote. Ranks outside it only follow them."""
+
+    def order(blockage: Blockage) -> tuple[int, bool, int, int]:
+        number = int(blockage.new_group) if blockage.new_group.isdigit() else 0
+        callers = -len(blockage.present) if blockage.new_group else len(blockage.present)
+        return len(blockage.members), not blockage.new_group, callers, -number
+
+    blockage = next((each for each in sorted(blockages, key=order) if is_in_cycle(each, blockages)), None)
+    if blockage is None or not blockage.name:
+        return None
+    entered = _credibility(states, blockage.members - blockage.absent, blockage.call)
+    skipped = _credibility(states, blockage.absent, None)
+    others = [states[rank] for rank in sorted(blockage.absent)]
+    if entered < skipped:
+        verb = "is" if len(others) == 1 else "are"
+        return _blame_callers(
+            states, blockage, f"{describe_ranks(blockage.absent)} {verb} waiting {places(others)}"
+        )
+    if entered == skipped and not blockage.new_group:  # every rank must call new_group()
+        return None
+    callers = f"{describe_ranks(blockage.present)} called{at(states[min(blockage.present)].stack)}"
+    return _blame(states, {state.rank: f"skipped {blockage.name}, which {callers}" for state in others})
+
+
+def _only_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
     waiting = [state for state in states.values() if state.is_waiting]
-    busy = [s for s in states.values() if not s.is_waiting and (s.stack or s.condition or s.has_succeeded)]
-    if world_size == 1 and busy and not busy[0].has_succeeded:
-        return _blame(states, {busy[0].rank: "made no progress"})
-    if not waiting:
-        return None
-    peers = describe_ranks(state.rank for state in waiting)
-    if busy and len(states) == world_size:
-        return _blame(states, {state.rank: f"is keeping {peers} waiting" for state in busy})
-    return Diagnosis(f"{peers} waited for a peer or the network")
+    if not is_stalled:
+        return Diagnosis("the failed ranks only lost their connection to a peer")
+    what = "each other" if blockages and len(waiting) == len(states) else "a peer or the network"
+    return Diagnosis(f"the workers waited for {what} {places(waiting)}".rstrip()) if waiting else None
+
+
+def _blame_callers(states: States, blockage: Blockage, others: str) -> Diagnosis:
+    callers = [states[rank] for rank in sorted(blockage.present)]
+    where = at((blockage.call and blockage.call.stack) or callers[0].stack)
+    summary = f"{who(callers)} called {blockage.name}{where}, but {others}"
+    return _explained(states, blockage.present) or Diagnosis(summary, tuple(sorted(blockage.present)))
+
+
+def _explained(states: States, culprits: Collection[int]) -> Diagnosis | None:
+    """Blame ranks by their exceptions, if they all have one."""
+    has_causes = all(states[rank].cause for rank in culprits) and _causes(states, culprits)
+    return _blame(states, dict.fromkeys(culprits, "raised an exception")) if has_causes else None
+
+
+def _causes(states: States, culprits: Collection[int]) -> dict[int, str]:
+    """Describe the culprits' exceptions, except those that other ranks have too, as in a fallback path."""
+    shared = {state.caught.stack for rank, state in states.items() if state.caught and rank not in culprits}
+    causes = {rank: cause for rank in culprits if (cause := states[rank].cause) and cause.stack not in shared}
+    return {
+        rank: raised(cause.error, cause.stack) + (f" (in thread {cause.thread})" if cause.thread else "")
+        for rank, cause in causes.items()
+    }
 
 
 def _blame(states: States, faults: Mapping[int, str]) -> Diagnosis:
     findings: dict[tuple[str, str], list[RankState]] = {}
-    for rank, fault in sorted(faults.items()):
-        state = states[rank]
-        frame = location(state.stack)
-        parts = [part for part in (state.condition, f"is in {frame}" if frame else "") if part]
-        now = "has exited with code 0" if state.has_succeeded else " and ".join(parts)
-        findings.setdefault((fault, now), []).append(state)
+    for rank, fault in sorted({**faults, **_causes(states, faults)}.items()):
+        findings.setdefault((fault, activity(states[rank])), []).append(states[rank])
     texts = [
-        f"{_who(group)} {fault}" + (f"; {'it' if len(group) == 1 else 'each'} {now}" if now else "")
+        "; ".join(
+            filter(None, [f"{who(group)} {fault}", now if len(group) == 1 else activity(group[0], "each")])
+        )
         for (fault, now), group in findings.items()
     ]
-    more = [f"and {len(texts) - FINDINGS_MAX} more"] if len(texts) > FINDINGS_MAX else []
-    return Diagnosis("; ".join([*texts[:FINDINGS_MAX], *more]), tuple(sorted(faults)))
+    return Diagnosis(shortened(texts), tuple(sorted(faults)))
 
 
-def _who(states: Sequence[RankState]) -> str:
-    hosts = {state.host for state in states}
-    return describe_ranks(state.rank for state in states) + (f" on {hosts.pop()}" if len(hosts) == 1 else "")
-
-
-def _number(number: int, group: str) -> str:
-    return f"#{number}" if group == DEFAULT_GROUP else f"#{number} of group {group}"
+def _caught(culprits: Iterable[RankState]) -> list[str]:
+    """Format the first caught exception. One that is not the cause may still be a hint."""
+    for state in culprits:
+        if state.caught and state.caught.traceback:
+            kind = "Exception" if state.cause else "Last caught exception"
+            return [f"{kind} of rank {state.rank}:", state.caught.traceback.rstrip()]
+    return []

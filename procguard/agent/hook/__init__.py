@@ -17,6 +17,9 @@ from typing import Any
 VARIABLE = "PROCGUARD_HOOK"
 """The hook's settings as JSON. See ``procguard.agent.worker_hook``."""
 
+# Makes procguard/system/stacks.py importable as ``.stacks``.
+__path__.append(os.path.join(os.path.dirname(os.path.dirname(os.path.dirname(__file__))), "system"))
+
 
 def install() -> None:
     """Start the hook. In a standby, this returns only in the forked workers."""

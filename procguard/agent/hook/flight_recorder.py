@@ -32,25 +32,46 @@ class FlightRecorder:
             self._give_up(error)
             return []
 
-    def groups(self) -> dict[str, Any] | None:
-        """Return the members and latest collectives of each group, or None if they are unknown."""
-        if not self.counters():
-            return {} if self._is_active and not self._has_failed else None
+    def is_initialized(self) -> bool:
+        """Whether the default process group exists."""
+        c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
+        return hasattr(c10d, "get_rank") and bool(c10d.is_initialized())
+
+    def position(self) -> list[str] | None:
+        """Return values that change only when a collective is enqueued, or None if they are unknown."""
+        c10d = sys.modules.get("torch.distributed.distributed_c10d")
+        self._is_active |= hasattr(c10d, "destroy_process_group")
+        self.counters()
+        if self._has_failed:
+            return None
+        try:
+            statuses = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dumps("_json")]
+            return [group["last_enqueued_collective"] for status in statuses for group in status.values()]
+        except Exception as error:  # noqa: BLE001 - private API can change in any way
+            self._give_up(error)
+            return None
+
+    def groups(self, *, with_stacks: bool = True) -> dict[str, Any] | None:
+        """Return the members and latest collectives of each group, or None if they are unknown.
+
+        The members are empty for a group that was destroyed before this recorder saw it.
+        """
+        if self.position() is None:
+            return None
         import pickle  # noqa: TID251 - only this format has call stacks, and this process wrote it
 
         try:
             # Resolving call stacks imports this module, which takes seconds.
-            with_stacks = "torch._inductor.codecache" in sys.modules
+            with_stacks &= "torch._inductor.codecache" in sys.modules
             traces = [pickle.loads(dump(True, with_stacks, False)) for dump in self._dumps("")]
             entries: dict[str, list[Any]] = {}
             for entry in (entry for trace in traces for entry in trace.get("entries", ())):
                 if not entry["is_p2p"]:
                     entries.setdefault(entry["process_group"][0], []).append(entry)
             return {
-                name: {"members": members, **_summarize(entries[name])}
-                for name, members in self._members.items()
-                if name in entries
-            }
+                name: {"members": self._members.get(name, []), **_summarize(entries.get(name, []))}
+                for name in {**self._members, **entries}
+            } or None
         except Exception as error:  # noqa: BLE001 - private API can change in any way
             self._give_up(error)
             return None
@@ -84,6 +105,8 @@ class FlightRecorder:
 
 
 def _summarize(entries: list[Any]) -> dict[str, Any]:
+    if not entries:
+        return {"last": 0, "calls": []}
     # A group that was destroyed and created again keeps its name but gets a new ID.
     entries = [entry for entry in entries if entry["pg_id"] == entries[-1]["pg_id"]]
     seen: set[str] = set()

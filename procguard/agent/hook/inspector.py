@@ -1,32 +1,48 @@
-"""The worker's side of diagnosis: describes this process to the agent, and records how it fails.
+"""The worker's side of diagnosis: describes this process to the agent, and records how it exits.
 
 Each process creates these files in the agent's private directory, named ``PREFIX-PID``:
 
-- ``.stacks`` receives ``faulthandler`` output, after a fatal signal or ``DUMP_SIGNAL``.
-- ``.json`` holds the state at an uncaught exception.
+- ``.stacks`` receives ``faulthandler`` output, after a fatal signal or ``HOOK_SIGNAL``. Child processes of
+  ``multiprocessing`` dump to it too.
+- ``.threads`` tells the agent where the GIL is, and which thread to signal.
+- ``.json`` holds the state at an uncaught exception, or else at exit.
 """
 
 from __future__ import annotations
 
-import _thread
 import atexit
 import faulthandler
 import json
+import multiprocessing
 import os
 import signal
 import sys
+import threading
 import time
-from contextlib import suppress
-from types import FrameType, TracebackType
-from typing import Any
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from types import TracebackType
+from typing import TYPE_CHECKING, Any
 
+from . import gil, waits
+from .exceptions import ExceptionLog, message_of
 from .flight_recorder import FlightRecorder
+from .locations import is_installed
 
-DUMP_SIGNAL = int(signal.SIGRTMIN) + 10
-"""Dumps the main stack of a process whose monitor thread cannot get the GIL."""
-OUTER_FRAMES_MAX, INNER_FRAMES_MAX = 30, 30
+if TYPE_CHECKING:
+    from procguard.system import stacks
+else:
+    from . import stacks
+
 LOCK_TIMEOUT_S = 5.0
+THREADS_MAX = 16
 ERROR_MARKER = "writtenByHook"
+_REGISTER = """\
+import contextlib, faulthandler, os
+with contextlib.suppress(OSError):
+    faulthandler.register(number, os.open(path, os.O_WRONLY | os.O_APPEND))
+"""
 
 
 class Inspector:
@@ -34,30 +50,60 @@ class Inspector:
 
     def __init__(self, path: str) -> None:
         self._path, self._pid = path, os.getpid()
-        self._main_thread = _thread.get_ident()
+        self._main_thread = threading.get_ident()
         self._recorder = FlightRecorder()
-        self._lock = _thread.allocate_lock()
+        self._exceptions = ExceptionLog(self._position, lambda: self._record_exit(is_hard=True))
+        self._lock = threading.Lock()
         """Held during calls into torch, which must not overlap with interpreter shutdown."""
         self._error_file = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
-        self._has_recorded = False
+        self._threads: dict[str, Any] = {}
+        self._stacks_fd = -1
+        self._uncaught: Exception | None = None
+        """Set until it is recorded."""
+        self._has_recorded = self._has_exited = False
 
     def install(self) -> None:
-        """Record crashes and uncaught exceptions from now on."""
-        stacks = os.open(f"{self._path}.stacks", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        faulthandler.register(DUMP_SIGNAL, stacks, all_threads=False)
+        """Record crashes, exceptions and the exit from now on. Call it before starting any thread."""
+        self._threads["gil"] = gil.locate()
+        self.reopen()
+        faulthandler.register(stacks.HOOK_SIGNAL, self._stacks_fd)
         if not faulthandler.is_enabled():
-            faulthandler.enable(stacks)
+            faulthandler.enable(self._stacks_fd)
+        # Forked children inherit the handler. Spawned ones unpickle this dictionary.
+        config = getattr(multiprocessing.current_process(), "_config", {})
+        config["procguard_stacks"] = _RegisterInChild(f"{self._path}.stacks")
         with suppress(OSError), open(self._error_file, encoding="utf-8") as file:
             if ERROR_MARKER in file.read():  # the wrapper script continued after an earlier command failed
                 os.unlink(self._error_file)
         previous = sys.excepthook
 
         def excepthook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
-            self._record(error)
+            self._record_uncaught(error)
             previous(kind, error, trace)
 
         sys.excepthook = excepthook
+        self._exceptions.install()
         atexit.register(self._exit)
+
+    def attach(self) -> None:
+        """Receive the agent's signal on this thread, where it interrupts no system call of the script."""
+        if self._threads:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [stacks.HOOK_SIGNAL])
+            self._threads.update(monitor=threading.get_ident(), monitor_task=threading.get_native_id())
+            with suppress(OSError):
+                _write(f"{self._path}.threads", self._threads)
+
+    def reopen(self) -> None:
+        """Create the files, or create them again after they were deleted. Raises ``OSError``."""
+        if not self._threads:
+            return
+        fd = os.open(f"{self._path}.stacks", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
+        if self._stacks_fd < 0:
+            self._stacks_fd = fd
+        else:
+            os.dup2(fd, self._stacks_fd, inheritable=False)
+            os.close(fd)
+        _write(f"{self._path}.threads", self._threads)
 
     def counters(self) -> list[str]:
         """Return values that change whenever a collective is enqueued or completes."""
@@ -65,31 +111,77 @@ class Inspector:
             return self._recorder.counters()
 
     def state(self) -> dict[str, Any]:
-        """Return the stack of the main thread and the latest collectives."""
-        stack, groups = _stack(sys._current_frames().get(self._main_thread)), None
-        if self._lock.acquire(timeout=LOCK_TIMEOUT_S):
-            try:
-                groups = self._recorder.groups()
-            finally:
-                self._lock.release()
-        return {"stack": stack, "groups": groups}
+        """Describe the threads, the latest collectives and any exception. See ``evidence.RankState``."""
+        if self._uncaught is not None:
+            return self._failed_state(self._uncaught)
+        state: dict[str, Any] = {"is_exiting": bool(getattr(threading, "_SHUTTING_DOWN", False))}
+        with suppress(Exception):  # it reads the script's objects; partial evidence is still useful
+            self._add_threads(state)
+        with suppress(Exception):  # Python 3.9 lacks this function, and before 3.12 it returns tuples
+            handled: Any = sys._current_exceptions().get(self._main_thread)
+            error = handled[1] if isinstance(handled, tuple) else handled
+            state.update(self._exceptions.latest(error, is_exiting=state["is_exiting"]))
+        return {**state, **self._collectives(with_stacks=True)}
 
-    def _record(self, error: BaseException | None) -> None:
+    def _add_threads(self, state: dict[str, Any]) -> None:
+        frames = {ident: list(stacks.walk(frame)) for ident, frame in sys._current_frames().items()}
+        del frames[threading.get_ident()]  # it refers to this frame, and the cycle would keep all alive
+        main = frames.pop(self._main_thread, [])
+        state["stack"] = stacks.stack_of(main)
+        joined, names = waits.joined_thread(main), {each.ident: each.name for each in threading.enumerate()}
+        state["helpers"] = [
+            {"name": f"thread {names.get(ident, ident)}", "stack": stack, "is_blocking": ident == joined}
+            for ident in sorted(frames, key=lambda ident: ident != joined)
+            if (stack := stacks.stack_of(frames[ident]))
+            and (ident == joined or not all(is_installed(file) for file, _, _ in stack))
+        ][:THREADS_MAX]
+        state["wait"] = waits.for_ranks(frames.get(joined or 0, main))
+
+    @contextmanager
+    def _locked(self, timeout_s: float) -> Iterator[bool]:
+        is_held = not self._has_exited and self._lock.acquire(timeout=timeout_s)
+        try:
+            yield is_held
+        finally:
+            if is_held:
+                self._lock.release()
+
+    def _position(self) -> object:
+        with self._locked(0.1) as is_held:
+            return self._recorder.position() if is_held else None
+
+    def _collectives(self, *, with_stacks: bool) -> dict[str, Any]:
+        with self._locked(LOCK_TIMEOUT_S) as is_held:
+            groups = self._recorder.groups(with_stacks=with_stacks) if is_held else None
+            return {"groups": groups, "has_left": groups is not None and not self._recorder.is_initialized()}
+
+    def _record_uncaught(self, error: BaseException | None) -> None:
         if self._has_recorded or os.getpid() != self._pid or not isinstance(error, Exception):
             return
-        self._has_recorded = True
+        self._has_recorded, self._uncaught = True, error
         with suppress(Exception):  # the traceback is printed regardless
-            import traceback
-
             if self._error_file and not os.path.exists(self._error_file):  # @record writes the same format
                 text = "".join(traceback.format_exception(type(error), error, error.__traceback__))
                 extra = {"py_callstack": text, "timestamp": str(int(time.time())), ERROR_MARKER: True}
-                message = {"message": f"{type(error).__name__}: {error}", "extraInfo": extra}
-                _write(self._error_file, {"message": message})
-            frames = traceback.walk_tb(error.__traceback__)
-            stack = [[frame.f_code.co_filename, line, frame.f_code.co_name] for frame, line in frames]
-            state = {**self.state(), "stack": _shortened(stack)}
-            _write(f"{self._path}.json", {**state, "error": f"{type(error).__name__}: {error}"})
+                _write(self._error_file, {"message": {"message": message_of(error), "extraInfo": extra}})
+            _write(f"{self._path}.json", self._failed_state(error))
+        self._uncaught = None
+
+    def _failed_state(self, error: BaseException | None) -> dict[str, Any]:
+        state = self._collectives(with_stacks=True)
+        with suppress(Exception):  # it reads the script's objects
+            state["exception"] = self._exceptions.describe(error, "uncaught")
+        return state
+
+    def _record_exit(self, *, is_hard: bool) -> None:
+        """``os._exit`` must not block, so a hard exit does not read the collectives."""
+        if not self._has_recorded:
+            self._has_recorded = True
+            with suppress(Exception):  # the process must exit regardless
+                state = {"is_exiting": True, **self._exceptions.latest(None, is_exiting=True)}
+                _write(
+                    f"{self._path}.json", state if is_hard else state | self._collectives(with_stacks=False)
+                )
 
     def _exit(self) -> None:
         if os.getpid() != self._pid:
@@ -97,22 +189,20 @@ class Inspector:
         error = getattr(sys, "last_value", None)  # in case the script replaced sys.excepthook
         trace = getattr(error, "__traceback__", None)
         if trace is not None and trace.tb_frame.f_back is None:  # pytest also sets last_value
-            self._record(error)
+            self._record_uncaught(error)
+        self._record_exit(is_hard=False)
+        self._has_exited = True
         self._lock.acquire(timeout=LOCK_TIMEOUT_S)
 
 
-def _stack(frame: FrameType | None) -> list[list[Any]]:
-    """Return file, line and function of each frame, innermost last."""
-    frames: list[list[Any]] = []
-    while frame is not None:
-        frames.append([frame.f_code.co_filename, frame.f_lineno or 0, frame.f_code.co_name])
-        frame = frame.f_back
-    return _shortened(frames[::-1])
+class _RegisterInChild:
+    """Installs the stack handler in the process that unpickles it, which may not have ProcGuard."""
 
+    def __init__(self, path: str) -> None:
+        self._path = path
 
-def _shortened(stack: list[list[Any]]) -> list[list[Any]]:
-    stack = [frame for frame in stack if not frame[0].startswith("<frozen ")]
-    return stack[:OUTER_FRAMES_MAX] + stack[OUTER_FRAMES_MAX:][-INNER_FRAMES_MAX:]
+    def __reduce__(self) -> tuple[Any, ...]:
+        return exec, (_REGISTER, {"number": stacks.HOOK_SIGNAL, "path": self._path})
 
 
 def _write(path: str, content: Any) -> None:

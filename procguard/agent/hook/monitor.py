@@ -50,6 +50,7 @@ class Monitor:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def _serve(self, fd: int) -> None:
+        self._inspector.attach()
         poll = select.poll()
         poll.register(fd, select.POLLIN)
         with suppress(OSError):  # the script closed our descriptor

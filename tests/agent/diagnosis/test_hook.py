@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import linecache
+import os
+import re
 import sys
 from types import SimpleNamespace
 
 import pytest
 
+from procguard.agent.hook import waits
 from procguard.agent.hook.flight_recorder import FlightRecorder
 from tests.agent.conftest import REPOSITORY
 
@@ -50,3 +54,133 @@ def test_missing_flight_recorder_warns_once(monkeypatch, capsys):
     recorder = FlightRecorder()
     assert (recorder.counters(), recorder.groups()) == ([], None)
     assert capsys.readouterr().err.count("flight recorder") == 1
+
+
+def marked_line(program):
+    return next(number for number, text in enumerate(program.splitlines(), 1) if text.endswith("# <-"))
+
+
+def root_cause(run, program, *options):
+    _, errors = run(program, *options).communicate()
+    found = re.search(r"[Rr]oot cause: (.*)", errors)
+    assert found, errors
+    return found[1]
+
+
+HANGS = """\
+import atexit, ctypes, threading, time
+def work():
+    {work}  # <-
+if __name__ == "__main__":
+    from procguard.client import report_progress
+    threading.Thread(target=lambda: time.sleep(1000), daemon=True).start()
+    report_progress(1)
+    {start}
+"""
+SLEEP, HOLD_GIL = "time.sleep(1000)", "ctypes.PyDLL(None).sleep(1000)"
+
+
+@pytest.mark.parametrize(
+    ("work", "start", "text"),
+    [
+        (
+            HOLD_GIL,
+            "threading.Thread(target=work, daemon=True).start(); time.sleep(1000)",
+            "thread that holds",
+        ),
+        (SLEEP, "threading.Thread(target=work, name='writer').start()", "is exiting, but its thread writer"),
+        (SLEEP, "atexit.register(work)", "it is exiting"),
+    ],
+    ids=["gil", "thread at exit", "atexit"],
+)
+def test_hang_outside_the_main_flow_is_located(run, work, start, text):
+    program = HANGS.format(work=work, start=start)
+    cause = root_cause(run, program, "--progress-timeout=0.5")
+    assert text in cause
+    assert re.search(r"\(train.py:(\d+)", cause)[1] == str(marked_line(program))
+
+
+@pytest.mark.parametrize("method", ["fork", "spawn", "forkserver"])
+def test_hung_child_process_is_located(run, method):
+    program = f"""\
+import multiprocessing, time
+def work(started):
+    started.set()
+    time.sleep(1000)  # <-
+if __name__ == "__main__":
+    from procguard.client import report_progress
+    context = multiprocessing.get_context({method!r})
+    started = context.Event()
+    child = context.Process(target=work, args=[started])
+    child.start(); started.wait(); report_progress(1)
+    child.join()
+"""
+    cause = root_cause(run, program, "--progress-timeout=0.5")
+    assert re.search(r"its child process \(pid \d+\) is in work \(train.py:4\)", cause)
+
+
+@pytest.mark.parametrize(
+    ("handler", "after", "text"),
+    [
+        ("print(error); sys.exit(1)", "", "raised KeyError in step (train.py:3)"),
+        ("logging.exception('failed')", "raise SystemExit(1)", "raised KeyError in step (train.py:3)"),
+        ("logging.error(error)", "raise SystemExit(1)", "raised KeyError in step (train.py:3)"),
+        ("os._exit(1)", "", "raised KeyError in step (train.py:3)"),
+        ("pass", "exit(3)", "failed in <module> (train.py:8)"),
+        ("logging.exception('retrying')", "os.abort()", "failed in <module> (train.py:8)"),
+    ],
+)
+def test_caught_exception_is_the_cause_only_if_it_ends_the_script(run, handler, after, text):
+    program = (
+        "import logging, os, sys\ndef step():\n    raise KeyError(7)\n"
+        f"try:\n    step()\nexcept KeyError as error:\n    {handler}\n{after}"
+    )
+    assert text in root_cause(run, program)
+
+
+def test_headline_names_no_rank_if_all_hang(run):
+    program = "import time, procguard.client as c; c.report_progress(1); time.sleep(1000)"
+    for diagnosis in ("on", "off"):
+        options = ("--nproc-per-node=2", "--progress-timeout=0.5", f"--diagnosis={diagnosis}")
+        headline = run(program, *options).communicate()[1].partition("FAILED")[2].splitlines()[0]
+        assert "No rank can be blamed" in headline
+        assert not re.search(r"ranks? \d", headline)
+
+
+def test_wrapped_functions_behave_like_the_originals(run):
+    program = """\
+import gc, logging, os, pickle, sys, weakref
+class Holder:
+    leave = sys.exit
+def fail(data):
+    raise KeyError(7)
+data = Holder(); reference = weakref.ref(data)
+try:
+    fail(data)
+except KeyError:
+    logging.exception("retrying")
+del data
+assert reference() is None
+assert all(pickle.loads(pickle.dumps(each)) is each for each in (sys.exit, os._exit))
+if os.fork() == 0:
+    os._exit(5)
+assert os.waitstatus_to_exitcode(os.wait()[1]) == 5
+Holder().leave(7)
+"""
+    running = run(program)
+    _, errors = running.communicate()
+    assert running.returncode == 7, errors
+
+
+def test_native_waits_are_recognized_from_the_frame():
+    store = type("TCPStore", (type("Store", (), {"__module__": "torch._C._distributed_c10d"}),), {})()
+    owner, items = SimpleNamespace(store=store), {}
+
+    def wait_in(text):
+        linecache.cache["<script>"] = (len(text), None, [text], "<script>")
+        scope = {"os": os, "owner": owner, "items": items}
+        frame = SimpleNamespace(f_code=SimpleNamespace(co_filename="<script>"), f_globals=scope, f_locals={})
+        return waits.for_ranks([(frame, 1)])
+
+    assert wait_in("works[0].wait()") == wait_in("value = owner.store.get('key')") == {}
+    assert wait_in("os.wait()") is wait_in("items.get()") is wait_in("time.sleep(1)") is None

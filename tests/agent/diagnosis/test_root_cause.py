@@ -3,11 +3,26 @@
 from __future__ import annotations
 
 import os
+import random
+import re
 
 from msgspec.structs import replace
 
-from procguard.agent.diagnosis.evidence import Call, Frame, Group, NodeNote, RankState, decode, encode
-from procguard.agent.diagnosis.root_cause import describe_ranks, diagnose
+from procguard.agent.diagnosis.evidence import (
+    Call,
+    Caught,
+    Frame,
+    Group,
+    Helper,
+    NodeNote,
+    RankState,
+    Wait,
+    decode,
+    encode,
+)
+from procguard.agent.diagnosis.probe import parse
+from procguard.agent.diagnosis.root_cause import diagnose
+from procguard.agent.diagnosis.wording import describe_ranks
 from procguard.wire.messages import DATA_BYTES_MAX
 
 TORCH = "/venv/site-packages/torch/distributed/distributed_c10d.py"
@@ -49,9 +64,14 @@ def test_rank_that_waits_in_another_group_is_not_blamed():
     assert stalled(waiting(0), relay, loading(2), waiting(3)).culprits == (2,)
 
 
-def test_deadlock_between_groups_names_both_ranks():
+def test_deadlock_between_groups_blames_the_minority_or_else_no_rank():
     pair = (0, 1)
-    assert stalled(waiting(0, members=pair), waiting(1, group="1", members=pair)).culprits == pair
+    assert stalled(waiting(0, members=pair), waiting(1, group="1", members=pair)).culprits == ()
+    assert stalled(waiting(0), waiting(1, group="1"), waiting(2), waiting(3)).culprits == (1,)
+
+
+def test_ranks_that_only_follow_a_deadlock_do_not_vote():
+    assert stalled(waiting(0, group="1", members=(0, 1)), waiting(1), waiting(2), waiting(3)).culprits == ()
 
 
 def test_ranks_outside_the_group_are_not_blamed():
@@ -66,9 +86,9 @@ def test_minority_is_blamed_for_a_mismatch():
         assert "mismatched" in found.summary
 
 
-def test_tie_blames_the_unusual_call_or_else_both():
+def test_tie_blames_the_unusual_call_or_else_no_rank():
     assert stalled(waiting(0), waiting(1, "barrier", is_unusual=True)).culprits == (1,)
-    assert stalled(waiting(0), waiting(1, "barrier")).culprits == (0, 1)
+    assert stalled(waiting(0), waiting(1, "barrier")).culprits == ()
 
 
 def test_nobody_is_blamed_without_evidence():
@@ -113,3 +133,114 @@ def test_notes_are_bounded_and_unreadable_ones_are_skipped():
 
 def test_ranks_are_listed_as_ranges():
     assert describe_ranks([7, 0, 2, 1]) == "ranks 0-2, 7"
+
+
+def blocked(rank, *members, new_group=""):
+    return replace(loading(rank), stack=(Frame("/job/train.py", 30, "main"),), wait=Wait(members, new_group))
+
+
+def test_rank_that_skipped_new_group_is_blamed_even_in_a_tie():
+    creating = [blocked(rank, *ALL, new_group="1") for rank in ALL]
+    found = stalled(creating[0], waiting(1), creating[2], creating[3])
+    assert (found.culprits, "train.py:30" in found.summary) == ((1,), True)
+    assert stalled(blocked(0, 0, 1, new_group="1"), waiting(1), waiting(2), waiting(3)).culprits == (1,)
+    assert stalled(blocked(0, 0, 1, new_group="2"), blocked(1, 0, 1, new_group="1")).culprits == (1,)
+    assert stalled(creating[0], waiting(1), waiting(2), waiting(3)).culprits == (0,)
+
+
+def test_rank_in_a_store_or_work_wait_is_not_blamed():
+    assert stalled(blocked(0), loading(1), waiting(2), blocked(3)).culprits == (1,)
+    assert stalled(blocked(0), waiting(1), waiting(2), waiting(3)).culprits == ()
+
+
+def test_receive_blames_only_its_peer_and_an_unknown_wait_needs_one_suspect():
+    elsewhere = replace(loading(2), stack=(Frame("/job/train.py", 9, "evaluate"),))
+    assert stalled(blocked(0, 1), loading(1), elsewhere).culprits == (1,)
+    assert stalled(blocked(0), loading(1), elsewhere).culprits == ()
+    assert stalled(blocked(0), loading(1), RankState(2, "a", has_succeeded=True)).culprits == (1,)
+
+
+def test_exception_held_up_by_a_barrier_outweighs_the_majority():
+    raising = [
+        replace(waiting(rank, "barrier"), caught=Caught("KeyError: 7", LOADING, "trace")) for rank in ALL
+    ]
+    found = stalled(waiting(0), *raising[1:])
+    assert found.culprits == (1, 2, 3)
+    assert "raised KeyError in load_batch (data.py:88): 7" in found.summary
+    assert "trace" in found.details
+
+
+def test_exception_handler_alone_is_not_evidence():
+    caught = Caught("FileNotFoundError: cache", WAITING[:1])
+    found = stalled(replace(waiting(0), caught=caught), loading(1))
+    assert found.culprits == (1,)
+    found = stalled(replace(waiting(0), caught=caught), replace(loading(1), caught=caught))
+    assert (found.culprits, "raised" in found.summary) == ((1,), False)
+
+
+def test_rank_that_exits_after_a_failed_collective_is_not_blamed():
+    groups = {"0": Group(ALL, 41, (Call(41, "all_reduce"),))}
+    victim = RankState(0, "a", groups=groups, is_exiting=True, exit="exit code 1", failed_at=1.0)
+    assert failed(
+        victim, replace(loading(1), is_exiting=True, exit="exit code 1", failed_at=2.0)
+    ).culprits == (1,)
+    assert failed(victim, replace(loading(1), has_left=True), loading(2)).culprits == (1,)
+    assert failed(victim, loading(1)).culprits == ()
+
+
+def test_collective_after_the_majority_has_finished_is_the_fault():
+    finished = [replace(loading(rank), stack=(), has_succeeded=True) for rank in ALL]
+    assert failed(replace(waiting(0), error=LOST), *finished[1:]).culprits == (0,)
+    assert failed(replace(waiting(0), error=LOST), finished[1], loading(2), loading(3)).culprits == (1,)
+
+
+def test_last_running_rank_is_named_even_if_it_does_not_respond():
+    assert stalled(
+        RankState(0, "a", has_succeeded=True), RankState(1, "a", condition="is unresponsive")
+    ).culprits == (1,)
+
+
+def test_unresponsive_rank_is_not_blamed_next_to_a_proven_culprit():
+    assert stalled(waiting(0), RankState(1, "a", condition="is unresponsive"), loading(2)).culprits == (2,)
+
+
+def test_thread_that_holds_the_gil_overrides_a_waiting_main_thread():
+    held = RankState(1, "a", WAITING, helpers=(Helper("thread that holds the GIL", LOADING, True),))
+    found = stalled(waiting(0), held)
+    assert (found.culprits, re.findall(r"\w+\.py:\d+", found.summary)[0]) == ((1,), "data.py:88")
+
+
+def test_communication_error_is_separated_from_the_exceptions_around_it():
+    def state(*errors):
+        chain = [{"error": error, "stack": [list(LOADING[0])], "wait": None} for error in errors]
+        return parse(
+            {"exception": {"chain": chain, "traceback": "", "when": "uncaught", "at": 0}}, waiting(0)
+        )
+
+    assert (state(LOST, "OSError: wrapped").error, state(LOST, "OSError: wrapped").caught) == (LOST, None)
+    assert state("KeyError: 7", TIMED_OUT).cause.error == "KeyError: 7"
+    assert state("KeyError: 7", "OSError: wrapped").error == "OSError: wrapped"
+
+
+def test_summary_names_ranks_exactly_when_it_blames_some():
+    rng = random.Random(0)
+    kinds = [
+        *(
+            waiting,
+            loading,
+            blocked,
+            lambda rank: waiting(rank, "barrier"),
+            lambda rank: waiting(rank, group="1"),
+        ),
+        *(lambda rank: blocked(rank, (rank + 1) % 4), lambda rank: blocked(rank, *ALL, new_group="2")),
+        lambda rank: RankState(rank, "a"),
+    ]
+    changes = [
+        *[{}] * 6,
+        *({"error": LOST}, {"error": TIMED_OUT}, {"is_exiting": True}, {"has_succeeded": True}),
+        *({"caught": Caught("KeyError: 7", LOADING)}, {"exit": "SIGABRT", "aborted_in_background": True}),
+    ]
+    for _ in range(3000):
+        states = [replace(rng.choice(kinds)(rank), **rng.choice(changes)) for rank in ALL]
+        found = diagnose(states, len(ALL), is_stalled=rng.random() < 0.7)
+        assert bool(re.search(r"ranks? \d", found.summary)) == bool(found.culprits), states

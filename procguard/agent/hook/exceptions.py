@@ -1,0 +1,153 @@
+"""Observes exceptions that never reach ``sys.excepthook``, and the call that exits the process.
+
+Scripts, and frameworks such as Hydra, print an exception and then exit. Python has no event for either, so
+this module wraps the exit functions, the class that formats tracebacks, and the factory of log records.
+It keeps only text, because an exception would keep the tensors of its frames alive.
+"""
+
+from __future__ import annotations
+
+import builtins
+import logging
+import os
+import sys
+import threading
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from functools import update_wrapper, wraps
+from typing import TYPE_CHECKING, Any
+
+from . import waits
+from .locations import is_installed
+
+if TYPE_CHECKING:
+    from procguard.system import stacks
+else:
+    from . import stacks
+
+CHAIN_MAX = 8
+RECENT_S = 60.0
+TEXT_CHARS_MAX = 8_000
+
+
+class ExceptionLog:
+    """The latest exception that the script reported, and where it called an exit function.
+
+    Args:
+        position: Returns a value that changes when this rank communicates.
+        before_hard_exit: Called by ``os._exit``, which skips ``atexit``.
+    """
+
+    def __init__(self, position: Callable[[], object], before_hard_exit: Callable[[], None]) -> None:
+        self._position, self._before_hard_exit, self._pid = position, before_hard_exit, os.getpid()
+        self._logged: tuple[dict[str, Any], object] | None = None
+        self._exit: tuple[stacks.Stack, dict[str, Any] | None] = [], None
+        self._busy = threading.local()
+
+    def install(self) -> None:
+        """Wrap the functions. Their behavior does not change."""
+        initialize, thread_hook = traceback.TracebackException.__init__, threading.excepthook
+        make_record = logging.getLogRecordFactory()
+
+        @wraps(initialize)
+        def formatting(instance: Any, exc_type: Any, exc_value: Any, *args: Any, **kwargs: Any) -> None:
+            if kwargs.get("_seen") is None:  # otherwise it is the cause of the exception being formatted
+                self._log(exc_value)
+            initialize(instance, exc_type, exc_value, *args, **kwargs)
+
+        def logging_error(*args: Any, **kwargs: Any) -> logging.LogRecord:
+            record = make_record(*args, **kwargs)
+            if isinstance(record.levelno, int) and record.levelno >= logging.ERROR:
+                self._log(sys.exc_info()[1])
+            return record
+
+        def thread_failed(failure: Any) -> None:
+            thread_hook(failure)
+            self._log(failure.exc_value, getattr(failure.thread, "name", ""))
+
+        traceback.TracebackException.__init__ = formatting  # type: ignore[method-assign,assignment]
+        threading.excepthook = thread_failed
+        logging.setLogRecordFactory(logging_error)
+        for module, name in ((sys, "exit"), (os, "_exit"), (builtins, "exit"), (builtins, "quit")):
+            if hasattr(module, name):
+                setattr(module, name, _ExitFunction(module, name, self._exiting))
+
+    def latest(self, handled: BaseException | None, *, is_exiting: bool) -> dict[str, Any]:
+        """Return the exit call and the most relevant exception, given the one that is being handled."""
+        exit_call, at_exit = self._exit if is_exiting else ([], None)
+        exception = self.describe(handled, "now") or at_exit
+        if exception is None and (logged := self._logged):
+            exception, position = logged
+            if position != self._position() or time.time() - exception["at"] > RECENT_S:
+                exception = {**exception, "when": "earlier"}
+        return {"exit_call": exit_call, "exception": exception}
+
+    def describe(self, error: BaseException | None, when: str) -> dict[str, Any] | None:
+        """Describe an exception and those that led to it, oldest first. See ``probe.parse``."""
+        if not isinstance(error, (Exception, SystemExit)):
+            return None
+        self._busy.is_set = True
+        try:
+            text = "".join(traceback.format_exception(type(error), error, error.__traceback__))
+            chain: list[dict[str, Any]] = []
+            while error is not None and len(chain) < CHAIN_MAX:
+                frames = list(traceback.walk_tb(error.__traceback__))
+                link = {"stack": stacks.stack_of(frames), "wait": waits.for_ranks(frames, is_blocked=False)}
+                chain.insert(0, {"error": message_of(error)[:TEXT_CHARS_MAX], **link})
+                error = error.__cause__ or error.__context__
+            return {"chain": chain, "traceback": text[-TEXT_CHARS_MAX:], "when": when, "at": time.time()}
+        finally:
+            self._busy.is_set = False
+
+    def _log(self, error: Any, thread: str = "") -> None:
+        if (
+            getattr(self._busy, "is_set", False)
+            or os.getpid() != self._pid
+            or not isinstance(error, Exception)
+        ):
+            return
+        with suppress(Exception):  # the script's own logging must not fail
+            files = (frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__))
+            # Libraries format exceptions that the script never sees.
+            if (thread or not all(map(is_installed, files))) and (found := self.describe(error, "recently")):
+                self._logged = {**found, "thread": thread}, self._position()
+
+    def _exiting(self, name: str) -> None:
+        is_hard = name == "_exit"
+        if os.getpid() == self._pid and (is_hard or threading.current_thread() is threading.main_thread()):
+            with suppress(Exception):  # the script must exit regardless
+                stack = stacks.stack_of(stacks.walk(sys._getframe(2)))
+                self._exit = stack, self.describe(sys.exc_info()[1], "now")
+                if is_hard:
+                    self._before_hard_exit()
+
+
+class _ExitFunction:
+    """Like the built-in that it replaces, it is pickled by name and does not bind as a method."""
+
+    def __init__(self, module: Any, name: str, notify: Callable[[str], None]) -> None:
+        update_wrapper(self, getattr(module, name), updated=())
+        self.__module__, self._name, self._notify = module.__name__, name, notify
+        self._function = getattr(module, name)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        try:
+            self._notify(self._name)
+        finally:  # module globals are gone late in interpreter shutdown
+            self._function(*args, **kwargs)
+
+    def __reduce__(self) -> str:
+        return self._name
+
+    def __repr__(self) -> str:
+        return repr(self._function)
+
+
+def message_of(error: BaseException) -> str:
+    """Return "Type: message", even if the exception cannot be printed."""
+    try:
+        return f"{type(error).__name__}: {error}"
+    except Exception:  # noqa: BLE001 - __str__ is the script's code
+        return f"{type(error).__name__}: "

@@ -1,0 +1,59 @@
+"""Finds the thread that holds a worker's GIL, which ``faulthandler`` does not show.
+
+The worker locates the GIL in its own memory at startup, and the agent reads it when the worker does not
+respond. CPython's GIL is a struct that begins with the switch interval, the last holder's thread state, a
+flag that is 1 while it is locked, and the number of switches. Both sides only read, through ``/proc``.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+import sys
+from collections.abc import Sequence
+from typing import NamedTuple
+
+RUNTIME_BYTES = 256 << 10
+THREAD_STATE_BYTES = 256
+_GIL = struct.Struct("LPiL")
+
+
+class Holder(NamedTuple):
+    """Two equal values mean that no other thread took the GIL in between."""
+
+    thread: int
+    switches: int
+
+
+def locate() -> tuple[int, int] | None:
+    """Return the address of the GIL and the offset of the ID in a thread state. Call it single-threaded."""
+    try:
+        import ctypes
+        from _thread import get_ident
+
+        runtime = ctypes.addressof(ctypes.c_char.in_dll(ctypes.pythonapi, "_PyRuntime"))
+        state = ctypes.PYFUNCTYPE(ctypes.c_void_p)(("PyThreadState_Get", ctypes.pythonapi))()
+        start = struct.pack("LP", round(sys.getswitchinterval() * 1e6), state)
+        return (
+            runtime + _read("self", runtime, RUNTIME_BYTES).index(start),
+            _read("self", state, THREAD_STATE_BYTES).index(struct.pack("L", get_ident())),
+        )
+    except (ImportError, AttributeError, OSError, ValueError):  # another layout, or another interpreter
+        return None
+
+
+def holder(pid: int, location: Sequence[int] | None) -> Holder | None:
+    """Return the holder of a process's GIL, or None if the GIL is free or cannot be read."""
+    if not location:
+        return None
+    try:
+        _, state, is_locked, switches = _GIL.unpack(_read(pid, location[0], _GIL.size))
+        (thread,) = struct.unpack("L", _read(pid, state + location[1], struct.calcsize("L")))
+    except (OSError, OverflowError, struct.error):
+        return None
+    return Holder(thread, switches) if is_locked == 1 else None
+
+
+def _read(pid: int | str, address: int, size: int) -> bytes:
+    with open(f"/proc/{pid}/mem", "rb", buffering=0) as memory:
+        return os.pread(memory.fileno(), size, address)

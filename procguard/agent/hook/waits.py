@@ -1,0 +1,65 @@
+"""Reads from a thread's frames what it is waiting for. Costs nothing until a worker is examined."""
+
+from __future__ import annotations
+
+import linecache
+import os
+import re
+import threading
+from collections.abc import Sequence
+from types import FrameType
+from typing import Any
+
+C10D = "/torch/distributed/distributed_c10d.py"
+PEERS = {"send": "dst", "recv": "src"}
+_NATIVE_CALL = re.compile(r"([\w.]*)\.(wait|get|multi_get|queue_pop)\(")
+
+Frames = Sequence[tuple[FrameType, int]]
+"""Innermost last."""
+
+
+def for_ranks(frames: Frames, *, is_blocked: bool = True) -> dict[str, Any] | None:
+    """Describe a wait for other ranks that the flight recorder does not show. See ``evidence.Wait``."""
+    for frame, _ in reversed(frames):
+        name = frame.f_code.co_name if frame.f_code.co_filename.endswith(C10D) else ""
+        if name == "_new_process_group_helper":
+            arguments = frame.f_locals
+            members = arguments.get("global_ranks_in_group") or range(arguments.get("group_size", 0))
+            return {"new_group": str(arguments.get("group_name")), "members": sorted(map(int, members))}
+        if name in PEERS and isinstance(peer := frame.f_locals.get(PEERS[name]), int):
+            return {"members": [peer]}
+    return {} if is_blocked and frames and _is_native_wait(*frames[-1]) else None
+
+
+def joined_thread(frames: Frames) -> int | None:
+    """Return the ID of the thread that these frames wait for, in ``join()`` or at interpreter shutdown."""
+    for frame, _ in reversed(frames):
+        if frame.f_code.co_filename != threading.__file__:
+            break
+        if frame.f_code.co_name == "join":
+            return getattr(frame.f_locals.get("self"), "ident", None)
+        if frame.f_code.co_name == "_shutdown":
+            others = (thread for thread in threading.enumerate() if thread is not threading.main_thread())
+            return next((thread.ident for thread in others if not thread.daemon), None)
+    return None
+
+
+def _is_native_wait(frame: FrameType, line: int) -> bool:
+    """Whether the innermost frame is blocked in a ``Work``, ``Future`` or ``Store``.
+
+    Their methods have no Python frame, unlike ``wait()`` on the standard library's events and processes.
+    """
+    for receiver, method in _NATIVE_CALL.findall(linecache.getline(frame.f_code.co_filename, line or 0)):
+        if method == "wait":
+            if frame.f_globals.get(receiver) is not os:
+                return True
+            continue
+        import inspect  # not at the top, because it takes as long as the rest of the hook
+
+        first, *attributes = receiver.split(".")
+        value = frame.f_locals.get(first, frame.f_globals.get(first))
+        for attribute in attributes:
+            value = inspect.getattr_static(value, attribute, None)
+        if any(base.__name__ == "Store" and "torch" in base.__module__ for base in type(value).__mro__):
+            return True
+    return False
