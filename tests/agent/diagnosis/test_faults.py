@@ -1,0 +1,35 @@
+"""Seeded faults in plain PyTorch scripts, as the attempts of one real job."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+
+import pytest
+
+from benchmarks.diagnosis import LAYOUTS, plan, run_job
+from benchmarks.faults import FAULTS
+
+pytest.importorskip("torch")
+
+TIMEOUT_S = 2.0
+KINDS = (
+    *("logged-slow-exit", "finally-barrier", "new-group-skipped", "irecv-wait", "store-wait"),
+    *("loader-hang", "exit-0"),
+)
+"""The kinds that need PyTorch. ``test_hook`` has the others."""
+
+
+def check(trials, directory):
+    results = run_job(trials, directory, TIMEOUT_S)
+    assert [str(result) for result in results if not result.is_right] == []
+
+
+def test_each_kind_names_the_rank_and_line(tmp_path):
+    check(plan(KINDS, 0, [(3,)]), tmp_path)
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("layout", LAYOUTS, ids=str)
+def test_all_faults_name_the_rank_and_line(tmp_path, layout):
+    names = [name for name in FAULTS if name != "hydra" or find_spec("hydra")]
+    check([trial for trial in plan(names, 1) if trial.layout == layout], tmp_path)
