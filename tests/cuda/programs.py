@@ -212,6 +212,39 @@ def stops_while_waiting():
     return manager.current_step()
 
 
+def peak_memory(mode, is_native=False):
+    """Return the peak bytes of device memory in each kind of step, with AdamW."""
+    net = torch.nn.Sequential(*(torch.nn.Linear(128, 128, bias=False) for _ in range(16))).cuda()
+    for module in (*net, net) if mode == "fsdp" else ():
+        fully_shard(module)
+    optimizer = adamw = torch.optim.AdamW(net.parameters())
+    kinds = ["first", "second", "steady"]
+    if not is_native:
+        manager, net, optimizer, _ = prepare(net, adamw, None, min_replica_size=2)
+        kinds += ["failed", "retried", "healing", "steady again", "healing after a restart"]
+    peaks = {}
+    for kind in kinds:
+        if kind.startswith("healing") and replica():
+            manager.load_state_dict({"step": 0, "batches_committed": 0})
+            if "restart" in kind:
+                adamw.state.clear()
+        torch.cuda.synchronize()
+        torch.cuda.reset_peak_memory_stats()
+        while True:
+            optimizer.zero_grad()
+            loss = net(torch.ones(2, 128, device="cuda")).square().mean()
+            if kind == "failed" and replica():
+                time.sleep(0.5)  # lets the other replica launch its collectives
+                manager.report_error(RuntimeError("injected"))
+            loss.backward()
+            if optimizer.step() is not False or kind == "failed":
+                break
+        peaks[kind] = torch.cuda.max_memory_allocated()
+    if not is_native:
+        manager.shutdown()
+    return {"peaks": peaks, "weights": sum(weights(net))}
+
+
 def run(programs, args):
     """Run one rank. Each replica sees its own GPUs, as under ``procguard-run --replicas``."""
     name, arguments, log = args[0], json.loads(args[1]), Path(args[2])

@@ -70,6 +70,16 @@ def test_a_killed_job_resumes_from_its_checkpoint(job, mode):
     assert "could not pin" not in job.logs()
 
 
+@pytest.mark.parametrize("mode", ["fsdp"])
+def test_healing_and_failed_steps_fit_where_training_fits(job, mode):
+    native = job.run("peak_memory", 1, 2, mode=mode, is_native=True)[0]["peaks"]["steady"]
+    results = job.run("peak_memory", 2, 2, mode=mode)
+    ratios = {kind: max(each["peaks"][kind] for each in results) / native for kind in results[0]["peaks"]}
+    print(f"Peak device memory over native PyTorch's {native:,} bytes: {ratios}")
+    assert ratios["steady"] <= 1.1 and ratios["steady again"] <= 1.1 and max(ratios.values()) <= 1.2, ratios
+    assert len({each["weights"] for each in results}) == 1
+
+
 def test_a_replica_that_waits_for_a_healing_peer_is_not_evicted(job):
     for result in job.run("slow_peer", 2, 2, fault="heals"):
         assert result == {"attempts": [[True, 2]] * 4, "failed": []}

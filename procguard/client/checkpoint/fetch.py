@@ -25,7 +25,7 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from typing import Any
 
-from procguard.client.checkpoint.server import PATH_PREFIX, STEP_HEADER, WAIT_HEADER
+from procguard.client.checkpoint.server import NOT_YET, PATH_PREFIX, STEP_HEADER, WAIT_HEADER, omitted_in
 from procguard.client.checkpoint.stream import decode
 from procguard.errors import CheckpointError
 
@@ -34,6 +34,10 @@ TIMEOUT_MAX_S = 86_400.0  # the system counts milliseconds in 31 bits
 PROGRESS_INTERVAL_S = 0.1
 REASON_BYTES_MAX = 1024  # of a refusal's text
 _MADV_POPULATE_WRITE = 23  # linux/mman.h
+
+
+class _NotYet(Exception):
+    """The source is alive, and is still fetching the state itself."""
 
 
 class CheckpointFetch:
@@ -55,7 +59,10 @@ class CheckpointFetch:
         self._step = step
         self._timeout_s = min(timeout_s, TIMEOUT_MAX_S)
         self._tried: list[str] = []
-        self._received_bytes = 0
+        self.received_bytes = 0
+        self.local_address = ""
+        self.seconds = 0.0
+        """From the start of the response to its end."""
         self._report_at = time.monotonic() + PROGRESS_INTERVAL_S
         self._lock = threading.Lock()  # between abort and the close of the socket
         self._socket: socket.socket | None = None
@@ -63,11 +70,14 @@ class CheckpointFetch:
 
     def run(self) -> Any:
         try:
-            sock = self._connect()
-            try:
-                return self._get(sock)
-            finally:
-                self._let_go(sock)
+            while True:
+                sock = self._connect()
+                try:
+                    return self._get(sock)
+                except _NotYet:
+                    self._on_progress()
+                finally:
+                    self._let_go(sock)
         except (OSError, http.client.HTTPException, UnicodeError, CheckpointError) as error:
             raise self._failure(error) from error
 
@@ -119,12 +129,15 @@ class CheckpointFetch:
 
     def _get(self, sock: socket.socket) -> Any:
         sock.settimeout(self._timeout_s)
+        self.local_address = sock.getsockname()[0]
         connection = http.client.HTTPConnection(self._host, self._port)
         connection.sock = sock
         wait_s = self._timeout_s * WAIT_SHARE
         headers = {STEP_HEADER: str(self._step), WAIT_HEADER: f"{wait_s:.3f}", "Connection": "close"}
         connection.request("GET", self._path, headers=headers)
         with connection.getresponse() as response:
+            if response.status == NOT_YET:
+                raise _NotYet
             if response.status != 200:
                 reason = response.read(REASON_BYTES_MAX).decode(errors="replace")
                 raise CheckpointError(f"{response.status}: {reason}")
@@ -133,18 +146,21 @@ class CheckpointFetch:
 
             def read_into(view: memoryview) -> None:
                 received = response.readinto(view)
-                self._received_bytes += received
+                self.received_bytes += received
                 if received < len(view):
                     raise CheckpointError("the connection ended in the middle of the state")
                 if (now := time.monotonic()) >= self._report_at:
                     self._report_at = now + PROGRESS_INTERVAL_S
                     self._on_progress()
 
+            began, omitted = time.monotonic(), omitted_in(self._path.partition("?")[2])
             with closing(PagePrefault()) as prepare:
-                return decode(read_into, response.length, _memory_bytes(), prepare)
+                state = decode(read_into, response.length, _memory_bytes(), prepare, omitted)
+            self.seconds = time.monotonic() - began
+            return state
 
     def _failure(self, error: Exception) -> CheckpointError:
-        progress = f"tried {', '.join(self._tried) or 'no address'}; received {self._received_bytes} bytes"
+        progress = f"tried {', '.join(self._tried) or 'no address'}; received {self.received_bytes} bytes"
         if self._aborted:
             return CheckpointError(f"aborted: fetching {self._what} ({progress})")
         if isinstance(error, TimeoutError):
@@ -166,7 +182,7 @@ def _parse(metadata: str) -> tuple[str, int, str]:
             f"the source's checkpoint metadata is not http://host:port{PATH_PREFIX}<token>; "
             "do all replicas use the same checkpoint transport?"
         )
-    return host, port, url.path
+    return host, port, f"{url.path}?{url.query}" if url.query else url.path
 
 
 def _finish_connecting(sock: socket.socket, timeout_s: float) -> None:

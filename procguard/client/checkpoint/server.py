@@ -3,7 +3,9 @@
 ``GET /checkpoint/<token>`` with the headers ``ProcGuard-Step`` and ``ProcGuard-Wait`` (seconds) is all it
 understands. While nothing is published the request is held, so that a healing replica may ask before its
 source is ready. Answers: 200 with a state stream; 400 not such a request; 403 unknown token; 409 another
-step; 503 nothing published in time, or the source aborted.
+step; 425 the state is announced but has not arrived, so ask again; 503 nothing published in time, or the
+source aborted. With the query ``?manifest`` the stream holds the state's manifest (see ``sharing``), and
+``?omit=<hexadecimal bit mask>`` leaves out buffers.
 
 A transfer reads the trainer's live arrays. ``withdraw`` therefore ends with none running: those that
 stop making progress are cut, and a cut stream is one that no receiver accepts.
@@ -17,6 +19,7 @@ from __future__ import annotations
 import hmac
 import logging
 import os
+import re
 import secrets
 import socket
 import struct
@@ -24,18 +27,21 @@ import sys
 import threading
 import time
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from socketserver import ThreadingTCPServer
 from typing import Any
 
-from procguard.client.checkpoint.stream import Encoded
+from procguard.client.checkpoint.stream import Encoded, encode
 from procguard.system.peer_ports import listen
 from procguard.system.servers import PromptRequests
 
 PATH_PREFIX = "/checkpoint/"
 STEP_HEADER = "ProcGuard-Step"
 WAIT_HEADER = "ProcGuard-Wait"
+MANIFEST_QUERY, OMIT_QUERY = "manifest", "omit="
+NOT_YET = 425
 
 CONNECTION_COUNT_MAX = 64  # one thread each; the next is answered 503
 TRANSFER_COUNT_MAX = 4  # at a time; they share one network card, the others wait their turn
@@ -52,14 +58,31 @@ _log = logging.getLogger(__name__)
 @dataclass(frozen=True)
 class Publication:
     step: int
-    encoded: Encoded
+    encoded: Encoded | None
+    """None while this rank is still fetching the state that it has announced."""
     stall_timeout_s: float
+    manifest: Callable[[], Any]
 
 
 @dataclass(frozen=True)
 class Refusal:
     status: int
     reason: str
+
+
+def omitting(buffers: set[int]) -> str:
+    """Return the query that leaves out these buffers."""
+    return f"{OMIT_QUERY}{sum(1 << each for each in buffers):x}"
+
+
+def omitted_in(query: str) -> set[int]:
+    """Invert ``omitting``. Raises ``ValueError`` for an unknown query."""
+    if query in ("", MANIFEST_QUERY):
+        return set()
+    if not re.fullmatch(f"{OMIT_QUERY}[0-9a-f]+", query):
+        raise ValueError(query)
+    bits = f"{int(query.removeprefix(OMIT_QUERY), 16):b}"
+    return {index for index, bit in enumerate(reversed(bits)) if bit == "1"}
 
 
 class CheckpointSource:
@@ -149,23 +172,27 @@ class CheckpointSource:
             with suppress(OSError):
                 os.close(sock.detach())
 
-    def admit(self, token: str, step: int, wait_s: float, connection: socket.socket) -> Publication | Refusal:
-        """Wait until the request can be decided. On a publication the transfer counts as running until
-        ``release``."""
+    def admit(
+        self, token: str, step: int, wait_s: float, connection: socket.socket, *, is_transfer: bool = True
+    ) -> Publication | Refusal:
+        """Wait until the request can be decided. On a publication the connection counts as running until
+        ``release``. A request for the manifest is not a transfer, and does not wait for its turn."""
         with self._changed:
-            self._changed.wait_for(lambda: self._verdict(token, step), wait_s)
-            verdict = self._verdict(token, step)
+            self._changed.wait_for(lambda: self._verdict(token, step, is_transfer), wait_s)
+            verdict = self._verdict(token, step, is_transfer)
             if isinstance(verdict, Publication):
                 self._sending.add(connection)
+            if verdict is None and self._published is not None and self._published.encoded is None:
+                return Refusal(NOT_YET, "the source is still fetching its part")
             return verdict or Refusal(503, f"the source had no state to serve within {wait_s:g} s")
 
-    def release(self, connection: socket.socket) -> None:
+    def release(self, connection: socket.socket, *, is_transfer: bool = True) -> None:
         with self._changed:
             self._sending.discard(connection)
-            self._ended += 1
+            self._ended += is_transfer
             self._changed.notify_all()
 
-    def _verdict(self, token: str, step: int) -> Publication | Refusal | None:
+    def _verdict(self, token: str, step: int, is_transfer: bool) -> Publication | Refusal | None:
         published = self._published
         if not any(hmac.compare_digest(token.encode(), known.encode()) for known in self._tokens):
             return Refusal(403, "the token is invalid or has expired")
@@ -173,7 +200,9 @@ class CheckpointSource:
             return Refusal(503, "the source aborted")
         if published is not None and published.step != step:
             return Refusal(409, f"the source serves step {published.step}, not step {step}")
-        return published if len(self._sending) < TRANSFER_COUNT_MAX else None
+        if published is None or not is_transfer:
+            return published
+        return published if published.encoded and len(self._sending) < TRANSFER_COUNT_MAX else None
 
     def _cut(self) -> None:
         for sock in self._sending:
@@ -230,28 +259,35 @@ class _Exchange(PromptRequests):
             step, wait_s = int(self.headers[STEP_HEADER]), float(self.headers[WAIT_HEADER])
         except (TypeError, ValueError):
             return self._answer(400, f"{STEP_HEADER} and {WAIT_HEADER} must be numbers")
-        token = self.path[len(PATH_PREFIX) :]
-        verdict = self.server.source.admit(token, step, max(0.0, min(WAIT_S_MAX, wait_s)), self.connection)
+        token, _, query = self.path[len(PATH_PREFIX) :].partition("?")
+        is_transfer, wait_s = query != MANIFEST_QUERY, max(0.0, min(WAIT_S_MAX, wait_s))
+        try:
+            omitted = omitted_in(query)
+        except ValueError:
+            return self._answer(400, f"the query must be {MANIFEST_QUERY} or {OMIT_QUERY}<hexadecimal mask>")
+        verdict = self.server.source.admit(token, step, wait_s, self.connection, is_transfer=is_transfer)
         if isinstance(verdict, Refusal):
             return self._answer(verdict.status, verdict.reason)
         try:
-            self._stream(verdict)
+            encoded = verdict.encoded if is_transfer else encode(verdict.manifest())
+            assert encoded is not None
+            self._stream(encoded.without(omitted) if omitted else encoded, verdict.stall_timeout_s)
         finally:
-            self.server.source.release(self.connection)
+            self.server.source.release(self.connection, is_transfer=is_transfer)
 
-    def _stream(self, publication: Publication) -> None:
+    def _stream(self, encoded: Encoded, stall_timeout_s: float) -> None:
         # A blocking socket with the kernel's timeout, not settimeout: a chunk is then one system call. Each
         # call is a turn at the GIL, and beside a trainer that holds it a turn costs 5 ms (measured beside
         # a thread that spins: 0.5 GB/s, not 0.2).
         self.connection.settimeout(None)
         # Half the time: a call that has sent a part ends without an error, and the next one waits anew.
-        stall_us = int(publication.stall_timeout_s / 2 * 1e6)
+        stall_us = int(stall_timeout_s / 2 * 1e6)
         self.connection.setsockopt(
             socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL.pack(*divmod(stall_us, 10**6))
         )
-        self._begin(200, "application/octet-stream", publication.encoded.length_bytes)
+        self._begin(200, "application/octet-stream", encoded.length_bytes)
         try:
-            for part in publication.encoded.parts():
+            for part in encoded.parts():
                 self._send(memoryview(part).cast("B"))
             self.wfile.flush()
         except OSError:

@@ -70,11 +70,25 @@ def is_packed(value: Any) -> bool:
     return type(value) is dict and _MARKER in value
 
 
+def needs_unpacking(value: Any) -> bool:
+    """Return whether a state that contains this value must pass through ``Unpacker``."""
+    return is_packed(value) or (_is_optimizer_state(value) and _uses_cuda())
+
+
+def _uses_cuda() -> bool:
+    return "torch" in sys.modules and bool(sys.modules["torch"].cuda.is_initialized())
+
+
+def _is_optimizer_state(value: Any) -> bool:
+    """``Optimizer.load_state_dict`` copies host tensors to the device before it frees the old ones."""
+    return type(value) is dict and value.keys() == {"state", "param_groups"}
+
+
 class Unpacker:
     """Rebuilds a peer's DTensors, given the values of this rank's own state by path.
 
-    A device has no room for a second copy of the state. A shard that already exists there is therefore
-    reused, and receives the peer's values in ``write``.
+    A device has no room for a second copy of the state. A shard or an optimizer's tensor that already exists
+    there is therefore reused, and receives the peer's values in ``write``.
     """
 
     def __init__(self, own: dict[str, Any]) -> None:
@@ -83,6 +97,7 @@ class Unpacker:
         self._examples = {_mesh_key(tensor.device_mesh): tensor for tensor in tensors}
         self._placements = {repr(each): each for tensor in tensors for each in tensor.placements}
         self._uses = Counter(_memory(value) for value in own.values() if hasattr(value, "untyped_storage"))
+        self._optimizers = tuple(f"{path}state." for path, each in own.items() if _is_optimizer_state(each))
         self._moved: dict[int, Any] = {}
         self._writes: list[tuple[Any, Any]] = []
 
@@ -93,7 +108,12 @@ class Unpacker:
         if own is not None and value is not None and _layout(own) != theirs:
             raise _mismatch(path, theirs, _layout(own))
         if not is_packed(value):
-            return value
+            is_tensor = type(own) is type(value) and hasattr(own, "untyped_storage")
+            return (
+                self._placed(value, own, value.device)
+                if is_tensor and path.startswith(self._optimizers)
+                else value
+            )
         # Optimizer state does not exist before the first step, so there may be no tensor to compare with.
         api, example = _module(), self._examples.get(value["mesh"])
         if example is None:
@@ -120,7 +140,9 @@ class Unpacker:
             own.copy_(fetched)
 
     def _placed(self, fetched: Any, own: Any, device: Any) -> Any:
-        is_reusable = own is not None and own.device != fetched.device and own.dtype == fetched.dtype
+        is_reusable = (
+            own is not None and not own.is_cpu and (own.dtype, own.shape) == (fetched.dtype, fetched.shape)
+        )
         # Memory that this state names twice may hold two different tensors on the peer.
         if is_reusable and self._uses[_memory(own)] == 1:
             self._writes.append((own.detach(), fetched))

@@ -20,6 +20,8 @@ contiguous or not in host memory.
 An array that stands in the state twice, as tied weights do, is sent once and arrives as one: ``["same", 3]``
 is the array of buffer 3.
 
+A receiver may ask the source to omit arrays. Their buffers are then empty, and decode as ``Omitted``.
+
 The checksum of ``bytes`` is their CRC-32. Of an array it is the CRC-32 of the sums of its pages and of what
 follows the last whole page; a page is 512 little-endian uint64, summed modulo 2**64. This guards against
 broken hardware and torn states, not against an attacker (the token in the transport's URL does that): it
@@ -42,7 +44,8 @@ import struct
 import sys
 import zlib
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 from types import ModuleType
@@ -95,10 +98,21 @@ def _nothing(view: memoryview) -> None:
 
 
 @dataclass(frozen=True)
+class Omitted:
+    """Stands in a decoded state for an array that was not requested."""
+
+    buffer: int
+
+
+@dataclass(frozen=True)
 class _Buffer:
     length: int
     raw: Callable[[], memoryview]
     checksum: Checksum
+    value: Any
+
+
+_EMPTY = _Buffer(0, lambda: memoryview(b""), zlib.crc32, None)
 
 
 @dataclass(frozen=True)
@@ -106,16 +120,30 @@ class Encoded:
     """A state ready to be sent, any number of times; it refers to the live arrays and copies none."""
 
     length_bytes: int
+    _structure: Any
     _head: bytes
     _buffers: tuple[_Buffer, ...]
     _cuda_stream: Any
     """In which tensors are copied to host memory: that of the thread which encoded them."""
 
+    def buffers(self) -> list[tuple[Any, int]]:
+        """Return the array or ``bytes`` object in each buffer, and its length."""
+        return [(buffer.value, buffer.length) for buffer in self._buffers]
+
+    def reading(self) -> AbstractContextManager[Any]:
+        """Select the CUDA stream in which the arrays may be read."""
+        return in_stream(self._cuda_stream)
+
+    def without(self, omitted: Collection[int]) -> Encoded:
+        """Return the stream in which these buffers are empty."""
+        buffers = [_EMPTY if index in omitted else each for index, each in enumerate(self._buffers)]
+        return _framed(self._structure, buffers, self._cuda_stream)
+
     def parts(self) -> Iterator[memoryview]:
         """The stream, piece by piece, computed from what the arrays hold at that moment."""
         yield memoryview(self._head)
         for buffer in self._buffers:
-            with in_stream(self._cuda_stream):
+            with self.reading():
                 raw = buffer.raw()
             checksum = 0
             for chunk in _chunks(raw, SENT_BYTES):
@@ -129,7 +157,11 @@ def encode(state: Any) -> Encoded:
     sent. Numbers and strings are taken now, array contents only as ``parts`` is iterated."""
     encoder = _Encoder()
     structure = encoder.node(state)
-    lengths = [buffer.length for buffer in encoder.buffers]
+    return _framed(structure, encoder.buffers, current_stream())
+
+
+def _framed(structure: Any, buffers: list[_Buffer], cuda_stream: Any) -> Encoded:
+    lengths = [buffer.length for buffer in buffers]
     header = msgpack.encode([structure, lengths])
     if len(header) > HEADER_BYTES_MAX:
         raise CheckpointError(
@@ -139,13 +171,20 @@ def encode(state: Any) -> Encoded:
     head = _PREAMBLE.pack(MAGIC, len(header)) + header
     head += _CHECKSUM.pack(zlib.crc32(head))
     length_bytes = len(head) + sum(lengths) + _CHECKSUM.size * len(lengths)
-    return Encoded(length_bytes, head, tuple(encoder.buffers), current_stream())
+    return Encoded(length_bytes, structure, head, tuple(buffers), cuda_stream)
 
 
-def decode(read_into: ReadInto, length_bytes: int, total_bytes_max: int, prepare: Prepare = _nothing) -> Any:
+def decode(
+    read_into: ReadInto,
+    length_bytes: int,
+    total_bytes_max: int,
+    prepare: Prepare = _nothing,
+    omitted: Collection[int] = (),
+) -> Any:
     """Read a stream of ``length_bytes`` and return the state it holds.
 
-    ``prepare`` is told of memory that will be filled soon, ``AHEAD_BYTES`` before it is.
+    ``prepare`` is told of memory that will be filled soon, ``AHEAD_BYTES`` before it is. ``omitted``
+    names the buffers that the source was asked to leave out.
 
     Raises ``CheckpointError`` when the stream is larger than ``total_bytes_max``, malformed or corrupted;
     what ``read_into`` raises passes through. Tensors arrive in host memory.
@@ -155,7 +194,7 @@ def decode(read_into: ReadInto, length_bytes: int, total_bytes_max: int, prepare
             f"the state takes {length_bytes} bytes, more than the {total_bytes_max} allowed"
         )
     structure, lengths = _read_header(read_into, length_bytes)
-    decoder = _Decoder(read_into, prepare, lengths)
+    decoder = _Decoder(read_into, prepare, lengths, omitted)
     state = decoder.node(structure, 0)
     decoder.finish()
     return state
@@ -187,7 +226,7 @@ class _Encoder:
         if kind is int:
             return value if -(1 << 63) <= value < 1 << 64 else ["int", _digits(value)]
         if kind is bytes:
-            self.buffers.append(_Buffer(len(value), lambda: memoryview(value), zlib.crc32))
+            self.buffers.append(_Buffer(len(value), lambda: memoryview(value), zlib.crc32, value))
             return ["bytes"]
         if kind in (list, tuple):
             return [kind.__name__, *(self._child(i, item) for i, item in enumerate(value))]
@@ -199,6 +238,10 @@ class _Encoder:
             return ["numpy_scalar", self._ndarray(sys.modules["numpy"].asarray(value))]
         if kind is _loaded("torch", "Tensor") or kind is _loaded("torch.nn", "Parameter"):
             return self._tensor(value)
+        if kind is Omitted:  # keeps the numbers of the buffers that follow
+            if not self._same(value):
+                self.buffers.append(_EMPTY)
+            return None
         raise self._unsupported(f"object of type {kind.__module__}.{kind.__qualname__}")
 
     def _child(self, key: Any, value: Any) -> Any:
@@ -225,7 +268,7 @@ class _Encoder:
         if array.nbytes and (same := self._same(array.ctypes.data, *form)):
             return same
         fortran = bool(array.flags.f_contiguous and not array.flags.c_contiguous)
-        self.buffers.append(_Buffer(array.nbytes, partial(_ndarray_bytes, array), _sums_of_pages))
+        self.buffers.append(_Buffer(array.nbytes, partial(_ndarray_bytes, array), _sums_of_pages, array))
         return ["ndarray", array.dtype.str, list(array.shape), fortran]
 
     def _tensor(self, tensor: Any) -> list[Any]:
@@ -235,7 +278,7 @@ class _Encoder:
         form = tensor.dtype, tensor.shape, tensor.stride(), tensor.is_conj(), tensor.is_neg()
         if length and (same := self._same(tensor.device, tensor.data_ptr(), *form)):
             return same
-        self.buffers.append(_Buffer(length, partial(_tensor_bytes, tensor), _sums_of_pages))
+        self.buffers.append(_Buffer(length, partial(_tensor_bytes, tensor), _sums_of_pages, tensor))
         return ["tensor", str(tensor.dtype).removeprefix("torch."), list(tensor.shape)]
 
     def _same(self, *place: Hashable) -> list[Any] | None:
@@ -253,7 +296,10 @@ class _Encoder:
 class _Decoder:
     """Builds a state from its structure, reading each buffer where the structure names it."""
 
-    def __init__(self, read_into: ReadInto, prepare: Prepare, lengths: list[int]) -> None:
+    def __init__(
+        self, read_into: ReadInto, prepare: Prepare, lengths: list[int], omitted: Collection[int]
+    ) -> None:
+        self._omitted = omitted
         self._read_into = read_into
         self._prepare = prepare
         self._lengths = lengths
@@ -305,6 +351,13 @@ class _Decoder:
             seen.add(key)
             yield key, self.node(value_node, depth)
 
+    def _omit(self) -> Omitted:
+        if self._next_length():
+            raise _malformed("it holds a buffer that was to be omitted")
+        self._fill(memoryview(b""), zlib.crc32, _nothing)
+        placeholder = self._arrays[self._used - 1] = Omitted(self._used - 1)
+        return placeholder
+
     def _bytes(self) -> bytes:
         length = self._next_length()
         try:
@@ -316,6 +369,8 @@ class _Decoder:
         return target.getvalue()
 
     def _ndarray(self, dtype_name: str, shape: list[Any], fortran: bool) -> Any:
+        if self._used in self._omitted:
+            return self._omit()
         numpy = _imported("numpy")
         length = self._next_length()
         try:
@@ -330,6 +385,8 @@ class _Decoder:
         return array
 
     def _tensor(self, dtype_name: str, shape: list[Any]) -> Any:
+        if self._used in self._omitted:
+            return self._omit()
         torch = _imported("torch")
         length = self._next_length()
         try:

@@ -19,22 +19,36 @@ and no answer.
 
 from __future__ import annotations
 
+import logging
 import os
 import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import cache, partial
 from typing import Any, Protocol
 
 from procguard.client.checkpoint.fetch import CheckpointFetch
-from procguard.client.checkpoint.server import PATH_PREFIX, CheckpointSource, Publication
-from procguard.client.checkpoint.stream import encode
-from procguard.errors import CheckpointError, UsageError
+from procguard.client.checkpoint.server import (
+    MANIFEST_QUERY,
+    PATH_PREFIX,
+    CheckpointSource,
+    Publication,
+    omitting,
+)
+from procguard.client.checkpoint.sharing import Manifest, checked_manifest, fetchers, manifest_of
+from procguard.client.checkpoint.state_tree import transform
+from procguard.client.checkpoint.stream import Omitted, encode
+from procguard.env import HEAL_IFNAME
+from procguard.errors import CheckpointError, ConfigError, UsageError
+from procguard.system.interfaces import interface_of, local_interfaces, select_address
 from procguard.system.peer_ports import bind_address
 
 POLL_S = 0.25
+
+_log = logging.getLogger(__name__)
 
 
 class CheckpointTransport(Protocol):
@@ -75,7 +89,8 @@ class HTTPTransport:
 
     Args:
         timeout: how long ``disallow_checkpoint`` and ``shutdown`` wait for transfers that make no progress.
-        host: the address at which peers reach this rank. Default: set by the Manager.
+        host: the address at which peers reach this rank. Default: that of the interface in
+            ``PROCGUARD_HEAL_IFNAME``, ``NCCL_SOCKET_IFNAME`` or ``GLOO_SOCKET_IFNAME``, or the Manager's.
         port: the port to listen on. 0 selects a free one, within ``PROCGUARD_PORT_RANGE`` if that is set.
     """
 
@@ -102,7 +117,7 @@ class HTTPTransport:
 
     def advertise(self, host: str) -> None:
         if not self._host_is_given:
-            self._host = host
+            host = self._host = healing_address(host)
             if bind_address(host) != self._source.address and not self._closed:
                 self._source.close()
                 self._source = CheckpointSource(self._port, bind_address(host))
@@ -113,11 +128,14 @@ class HTTPTransport:
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta) -> None:
         """Publish a state for peers that hold the token. Transfers fail after stalling for ``timeout``."""
-        publication = Publication(step, encode(state_dict), _seconds(timeout))
+        encoded = encode(state_dict)
+        self._publish(Publication(step, encoded, _seconds(timeout), cache(partial(manifest_of, encoded))))
+
+    def _publish(self, publication: Publication) -> None:
         with self._lock:
             self._check_open()
             if self._aborted:
-                raise CheckpointError(f"aborted: sending step {step}")
+                raise CheckpointError(f"aborted: sending step {publication.step}")
             self._source.publish(publication)
 
     def await_transfers(self, count: int, timeout: timedelta) -> None:
@@ -136,6 +154,59 @@ class HTTPTransport:
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
         """Fetch a state into contiguous host memory. Fails if the source stalls for ``timeout``."""
         fetch = CheckpointFetch(src_rank, metadata, step, _seconds(timeout), self.on_progress)
+        state = self._run(fetch)
+        if _log.isEnabledFor(logging.INFO):
+            megabytes = fetch.received_bytes / 1e6
+            _log.info(
+                "Received %.1f MB of state in %.2f s (%.1f MB/s) on interface %s (%s)",
+                megabytes,
+                fetch.seconds,
+                megabytes / max(fetch.seconds, 1e-9),
+                interface_of(fetch.local_address, local_interfaces()) or "unknown",
+                fetch.local_address,
+            )
+        return state
+
+    def recv_shared(
+        self, src_rank: int, metadata: str, step: int, timeout: timedelta, neighbors: Sequence[str], own: int
+    ) -> Any:
+        """Like ``recv_checkpoint``, but fetch only a part of the arrays that other ranks need too.
+
+        All of these ranks must call it. They pass their parts to one another, and fail together.
+
+        Args:
+            neighbors: the ``metadata`` of these ranks, of which this one has the index ``own``.
+        """
+
+        def get(url: str) -> Any:
+            return self._run(CheckpointFetch(src_rank, url, step, _seconds(timeout), self.on_progress))
+
+        def offer(part: dict[str, Any] | None, manifest: Manifest) -> None:
+            encoded = None if part is None else encode(part)
+            self._publish(Publication(step, encoded, _seconds(timeout), lambda: manifest))
+
+        try:
+            manifest = checked_manifest(get(f"{metadata}?{MANIFEST_QUERY}"))
+            offer(None, manifest)
+            manifests = [checked_manifest(get(f"{each}?{MANIFEST_QUERY}")) for each in neighbors]
+            fetcher, names = fetchers(manifests), [name for name, _ in manifest]
+            omitted = {index for index, name in enumerate(names) if fetcher.get(name, own) != own}
+            state = self.recv_checkpoint(src_rank, f"{metadata}?{omitting(omitted)}", step, timeout)
+            arrays = zip(names, encode(state).buffers(), strict=False)
+            offer({name: array for name, (array, _) in arrays if fetcher.get(name) == own}, manifest)
+            shared: dict[str, Any] = {}
+            for each in (*neighbors[own + 1 :], *neighbors[:own]):
+                shared |= get(each)
+            self.await_transfers(len(neighbors) - 1, timeout)
+            if not all(names[index] in shared for index in omitted):
+                raise CheckpointError("another rank of this replica did not pass on its part of the state")
+        except BaseException:
+            self._source.abort()  # the other ranks need not wait for this part
+            raise
+        self.disallow_checkpoint()
+        return transform(state, lambda _, each: shared[names[each.buffer]] if type(each) is Omitted else each)
+
+    def _run(self, fetch: CheckpointFetch) -> Any:
         with self._lock:
             self._check_open()
             if self._aborted:
@@ -177,6 +248,27 @@ class HTTPTransport:
         for fetch in self._fetches:
             fetch.close_inherited()
         self._fetches = set()
+
+
+def healing_address(default: str) -> str:
+    """Return the address to serve states on. Raises ``ConfigError`` for an unknown interface.
+
+    The interface that reaches the lighthouse is often a slow one, so the one for gradients is preferred.
+    Only ``PROCGUARD_HEAL_IFNAME`` overrides loopback, a host name or an address behind NAT.
+    """
+    if isinstance(names := HEAL_IFNAME.read(os.environ), str):
+        if (address := select_address(names, interfaces := local_interfaces(), default)) is None:
+            raise ConfigError(
+                f"{HEAL_IFNAME.name}={names!r} matches no interface that is up and has an address; use one "
+                f"of {', '.join(interfaces)}"
+            )
+        return address
+    for variable, syntax in (("NCCL_SOCKET_IFNAME", ""), ("GLOO_SOCKET_IFNAME", "=")):
+        if (names := os.environ.get(variable, "").strip()) and not bind_address(default):
+            address = select_address(syntax + names, interfaces := local_interfaces(), default)
+            if address is not None and not bind_address(address) and interface_of(default, interfaces):
+                return address
+    return default
 
 
 def _seconds(timeout: timedelta) -> float:

@@ -1,13 +1,19 @@
-"""Fetches the state that ``heal_plan`` assigns to one rank."""
+"""Fetches the state that ``heal_plan`` assigns to one rank, together with the other ranks on its node."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 from typing import Any
+from urllib.parse import urlsplit
 
-from procguard.client.checkpoint.transport import CheckpointTransport
+from procguard.client.checkpoint.transport import CheckpointTransport, HTTPTransport
 from procguard.client.step.heal_plan import RecoveryPlan
-from procguard.wire.messages import Quorum
+from procguard.wire.messages import BROKEN_QUORUM, Participant, Quorum
+
+SHARING_RANKS_MAX = 16
+"""Each of them connects to all the others."""
+SEPARATE_EVERY = 3
+"""In every third consecutive attempt the ranks fetch separately, in case they cannot reach one another."""
 
 
 def fetch_state(
@@ -15,5 +21,19 @@ def fetch_state(
 ) -> Any:
     """Return the state of this rank's counterpart in an up-to-date replica. Raises ``CheckpointError``."""
     assert plan.source is not None
-    metadata = quorum.participants[plan.source].ranks[rank].checkpoint_metadata
-    return transport.recv_checkpoint(plan.source, metadata, plan.step, timeout)
+    source = quorum.participants[plan.source].ranks[rank].checkpoint_metadata
+    ours = quorum.participants[plan.replica_rank]
+    if isinstance(transport, HTTPTransport) and len(ranks := sharing_ranks(ours, rank)) > 1:
+        neighbors = [ours.ranks[each].checkpoint_metadata for each in ranks]
+        return transport.recv_shared(plan.source, source, plan.step, timeout, neighbors, ranks.index(rank))
+    return transport.recv_checkpoint(plan.source, source, plan.step, timeout)
+
+
+def sharing_ranks(replica: Participant, rank: int) -> list[int]:
+    """Return the ranks that fetch together with this one. All of them get the same result."""
+    if (replica.commit_failures % BROKEN_QUORUM + 1) % SEPARATE_EVERY == 0:
+        return [rank]
+    hosts = [urlsplit(each.checkpoint_metadata).hostname for each in replica.ranks]
+    ranks = [each for each, host in enumerate(hosts) if host == hosts[rank]]
+    first = ranks.index(rank) // SHARING_RANKS_MAX * SHARING_RANKS_MAX
+    return ranks[first : first + SHARING_RANKS_MAX]

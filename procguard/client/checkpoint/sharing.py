@@ -1,0 +1,65 @@
+"""Divides a state transfer among the ranks of one node, so that each distinct array crosses the network once.
+
+Ranks compare digests instead of assuming that they hold the same state, because optimizers and buffers may
+differ by rank even in a model that is not sharded.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any
+
+from procguard.client.checkpoint.state_checksum import state_sum
+from procguard.client.checkpoint.stream import Encoded
+from procguard.errors import CheckpointError
+
+SHARED_BYTES_MIN = 4 << 10
+
+Manifest = list[tuple[str, int]]
+"""The name and size of each buffer of a stream. Equal names mean equal contents; small buffers have none."""
+
+
+def manifest_of(encoded: Encoded) -> Manifest:
+    """Name each array by its digest. Equal arrays within one state are numbered, and so stay distinct."""
+    manifest: Manifest = []
+    seen: Counter[int] = Counter()
+    with encoded.reading():
+        for value, length in encoded.buffers():
+            name = ""
+            if length >= SHARED_BYTES_MIN and type(value) is not bytes:
+                digest = state_sum(value, (), _device_sums)
+                seen[digest] += 1
+                name = f"{digest:016x}-{seen[digest]}"
+            manifest.append((name, length))
+    return manifest
+
+
+def checked_manifest(received: Any) -> Manifest:
+    """Raise ``CheckpointError`` unless a peer's answer is a manifest."""
+    if type(received) is not list or not all(
+        type(each) is tuple and [*map(type, each)] == [str, int] for each in received
+    ):
+        raise CheckpointError("the peer sent a malformed manifest; do all replicas run the same version?")
+    return received
+
+
+def fetchers(manifests: Sequence[Manifest]) -> dict[str, int]:
+    """Return which rank fetches each array that several ranks need. The ranks get similar amounts."""
+    needed_by: dict[tuple[str, int], list[int]] = {}
+    for rank, manifest in enumerate(manifests):
+        for name, length in manifest:
+            if name:
+                needed_by.setdefault((name, length), []).append(rank)
+    loads, chosen = [0] * len(manifests), {}
+    for (name, length), ranks in sorted(needed_by.items(), key=lambda item: (-item[0][1], item[0][0])):
+        if len(ranks) > 1:
+            rank = chosen[name] = min(ranks, key=loads.__getitem__)
+            loads[rank] += length
+    return chosen
+
+
+def _device_sums(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
+    from procguard.client.checkpoint.tensor_sums import device_sums  # imports torch
+
+    return device_sums(tensors, row_bytes)

@@ -1,0 +1,77 @@
+"""The network interface over which a state is served."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import ExitStack
+from datetime import timedelta
+from urllib.parse import urlsplit
+
+import pytest
+
+from procguard.client.checkpoint import transport
+from procguard.errors import ConfigError
+
+LONG = timedelta(seconds=60)
+INTERFACES = {
+    "lo": ["127.0.0.1"],
+    "docker0": ["172.17.0.1"],
+    "eth0": ["10.0.0.5"],
+    "eth01": ["10.0.1.5"],
+    "ib0": ["10.1.0.5", "fd00::5"],
+    "ib1": ["fd01::5"],
+}
+
+
+@pytest.fixture
+def advertised(monkeypatch):
+    monkeypatch.setattr(transport, "local_interfaces", lambda: INTERFACES)
+
+    def advertised(default="10.0.1.5", given=None, **values):
+        for key, name in {"heal": "PROCGUARD_HEAL", "nccl": "NCCL_SOCKET", "gloo": "GLOO_SOCKET"}.items():
+            monkeypatch.setenv(f"{name}_IFNAME", values.get(key, ""))
+        made = transport.HTTPTransport(LONG, given)
+        with ExitStack() as stack:
+            stack.callback(made.shutdown)
+            made.advertise(default)
+            return urlsplit(made.metadata()).hostname
+
+    return advertised
+
+
+@pytest.mark.parametrize(
+    ("settings", "expected"),
+    [
+        ({}, "10.0.1.5"),
+        ({"heal": "ib1", "nccl": "ib0"}, "fd01::5"),
+        ({"nccl": "ib", "gloo": "eth0"}, "10.1.0.5"),
+        ({"nccl": "bond,ib,eth"}, "10.1.0.5"),
+        ({"nccl": "eth"}, "10.0.1.5"),
+        ({"nccl": "=eth0"}, "10.0.0.5"),
+        ({"nccl": "^docker"}, "10.0.1.5"),
+        ({"nccl": "^docker,eth"}, "10.1.0.5"),
+        ({"nccl": "^=docker0,eth01"}, "10.0.0.5"),
+        ({"nccl": "bond", "gloo": "eth0,ib0"}, "10.0.0.5"),
+        ({"nccl": "lo"}, "10.0.1.5"),
+        ({"nccl": "ib", "default": "127.0.0.1"}, "127.0.0.1"),
+        ({"nccl": "ib", "default": "node-3"}, "node-3"),
+        ({"heal": "ib", "default": "127.0.0.1"}, "10.1.0.5"),
+        ({"heal": "ib", "given": "node-3"}, "node-3"),
+    ],
+)
+def test_the_advertised_address(advertised, settings, expected):
+    assert advertised(**settings) == expected
+
+
+def test_an_unknown_interface_is_rejected_with_the_choices(advertised):
+    with pytest.raises(ConfigError, match=r"PROCGUARD_HEAL_IFNAME='bond0'.*eth0"):
+        advertised(heal="bond0")
+
+
+def test_a_transfer_logs_its_interface_and_rate(caplog):
+    both = transport.HTTPTransport(LONG, "127.0.0.1")
+    with ExitStack() as stack, caplog.at_level(logging.INFO):
+        stack.callback(both.shutdown)
+        both.send_checkpoint([1], 1, bytes(2_000_000), LONG)
+        both.recv_checkpoint(0, both.metadata(), 1, LONG)
+    assert all(part in caplog.text for part in ("2.0 MB", "MB/s", "interface lo"))

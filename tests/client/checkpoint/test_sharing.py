@@ -1,0 +1,120 @@
+"""The ranks of a node fetch each distinct array once, and each gets exactly its counterpart's state."""
+
+from __future__ import annotations
+
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import numpy as np
+import pytest
+
+from procguard.client.checkpoint.stream import encode
+from procguard.client.checkpoint.transport import HTTPTransport
+from procguard.client.step.heal_transfer import sharing_ranks
+from procguard.errors import CheckpointError
+from procguard.wire.messages import Rank
+from tests.client.fakes import participant
+
+LONG = timedelta(seconds=60)
+SIZE = 1 << 15
+
+
+class Counting(HTTPTransport):
+    fetched = 0
+    before_fetch = staticmethod(lambda: None)
+
+    def recv_checkpoint(self, *arguments):
+        self.before_fetch()
+        state = super().recv_checkpoint(*arguments)
+        self.fetched += encode(state).length_bytes
+        return state
+
+
+@pytest.fixture
+def nodes():
+    """Three ranks of a source, and three of a healing replica."""
+    nodes = [[Counting(LONG, "127.0.0.1") for _ in range(3)] for _ in range(2)]
+    yield nodes
+    for transport in (*nodes[0], *nodes[1]):
+        transport.shutdown(wait=False)
+
+
+def heal(nodes, states, timeout=LONG):
+    sources, healers = nodes
+    urls, neighbors = ([each.metadata() for each in node] for node in nodes)
+    for source, state in zip(sources, states, strict=True):
+        source.send_checkpoint([1], 5, state, LONG)
+    with ThreadPoolExecutor(3) as threads:
+        futures = [
+            threads.submit(healer.recv_shared, 0, urls[rank], 5, timeout, neighbors, rank)
+            for rank, healer in enumerate(healers)
+        ]
+    return [future.exception() or future.result() for future in futures]
+
+
+def random(seed):
+    return np.random.default_rng(seed).integers(0, 256, SIZE, np.uint8)
+
+
+def state_of(rank):
+    tied = random(0)
+    return {
+        "rank": (rank, np.float32(rank), bytes([rank]) * SIZE),
+        "only here": [random(20)] * (rank == 1),  # shifts the later buffers
+        "tied": [tied, np.zeros(0), tied],
+        "zeros": [np.zeros(SIZE, np.uint8) for _ in range(2)],
+        "weights": [random(seed) for seed in range(1, 7)],
+        "shard": random(10 + rank),
+        "permuted": np.roll(np.arange(SIZE // 8).reshape(-1, 512), rank, 1),
+    }
+
+
+def test_each_distinct_array_is_fetched_once_in_equal_parts(nodes):
+    states = [state_of(rank) for rank in range(3)]
+    healed = heal(nodes, states)
+    np.testing.assert_equal(healed, states)
+    assert [each.fetched // SIZE for each in nodes[1]] == [3 + 3, 3 + 4, 3 + 3]
+    for state in healed:
+        assert state["tied"][0] is state["tied"][2]
+        assert not np.shares_memory(*state["zeros"])
+
+
+def test_ranks_with_nothing_in_common_fetch_their_own_states(nodes):
+    states = [{"shard": random(rank)} for rank in range(3)]
+    np.testing.assert_equal(heal(nodes, states), states)
+
+
+def test_a_rank_waits_for_a_neighbor_whose_transfer_outlasts_the_timeout(nodes):
+    nodes[1][1].before_fetch = lambda: time.sleep(2.5)
+    states = [state_of(0)] * 3
+    np.testing.assert_equal(heal(nodes, states, timedelta(seconds=2)), states)
+
+
+@pytest.mark.parametrize("node", [0, 1])
+def test_all_ranks_fail_promptly_if_one_is_aborted(nodes, node):
+    nodes[1][2].before_fetch = nodes[node][2].abort
+    began = time.monotonic()
+    assert all(isinstance(each, CheckpointError) for each in heal(nodes, [state_of(0)] * 3))
+    assert time.monotonic() - began < LONG.total_seconds() / 2
+
+
+def test_a_manifest_request_does_not_count_as_a_transfer(nodes):
+    release = threading.Event()
+    nodes[1][0].before_fetch = release.wait
+    with ThreadPoolExecutor(1) as thread:
+        healing = thread.submit(heal, nodes, [state_of(0)] * 3)
+        while not nodes[1][1].fetched and not healing.done():
+            time.sleep(0.01)
+        has_ended = nodes[0][0]._source.await_ended(1, 0)
+        release.set()
+    assert not has_ended and nodes[0][0]._source.await_ended(1, 30)
+
+
+def test_only_ranks_on_one_host_share_and_every_third_attempt_is_separate():
+    ranks = tuple(Rank("", f"http://{host}:1/checkpoint/x") for host in ["a"] * 18 + ["b", "a"])
+    replica = participant("r", ranks=ranks)
+    assert [sharing_ranks(replica, rank) for rank in (3, 17, 18)] == [list(range(16)), [16, 17, 19], [18]]
+    sizes = [len(sharing_ranks(replica._replace(commit_failures=count), 0)) for count in range(4)]
+    assert sizes == [16, 16, 1, 16]
