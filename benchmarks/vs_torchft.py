@@ -3,6 +3,8 @@
 Each trial starts a new job (``struck_trainer.py``) and kills, stops, or hangs one replica. It yields one
 sample of each metric, which is defined identically for all libraries. A survivor that exits with an error
 is restarted, as a launcher would do, and counted.
+
+The ``readme`` setting instead hangs the README's script under ``procguard-run``, without timeout settings.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 import multiprocessing
 import os
 import signal
+import sys
 import tempfile
 import time
 from collections.abc import Sequence
@@ -21,10 +24,11 @@ from typing import Any, NamedTuple
 
 import click
 
+from benchmarks import readme_job
 from benchmarks.loops.descendants import ended_at_last
 from benchmarks.loops.journal import Event, Reader, path_of
 from benchmarks.managers import OURS, TORCHFT, TORCHFT_ON_OURS, lighthouse_for
-from benchmarks.report import MEDIAN_SAMPLES, Case, Report, new_report
+from benchmarks.report import MEDIAN_SAMPLES, Case, Report, Target, new_report
 from benchmarks.timeouts import DEFAULT, SETTINGS, SHORT_JOIN, TUNED
 from benchmarks.torchft_coordination import IS_INSTALLED
 from benchmarks.trials import Trial, run_trials
@@ -38,6 +42,7 @@ LOOK_EVERY_S = 0.02
 LOG_TAIL = 2000
 SIGNALS = {"hang": signal.SIGUSR1, "stop": signal.SIGSTOP, "kill": signal.SIGKILL}
 METRICS = ("first error", "new quorum", "recovered")
+README, README_RECOVERY_S = "readme", 20.0
 
 
 class Scenario(NamedTuple):
@@ -183,11 +188,25 @@ def add(report: Report, scenario: Scenario, outcomes: Sequence[Outcome], limit_s
         )
 
 
+def add_readme_hangs(report: Report, trials: int) -> None:
+    """Hang the README's script, with one and two ranks per replica."""
+    for ranks in (1, 2):
+        seconds, errors = zip(*[readme_job.hang_trial(ranks, seed) for seed in range(trials)], strict=True)
+        name = f"hang, README script, {ranks} per replica"
+        report.cases.append(Case.of(f"{name}: recovered", readme_job.REPLICAS, [1000 * s for s in seconds]))
+        report.targets.append(
+            Target.at_most(f"{name}: slowest recovery (s)", README_RECOVERY_S, max(seconds))
+        )
+        report.targets.append(Target.at_most(f"{name}: error of the weights (1e-6)", 1, 1e6 * max(errors)))
+
+
 @click.command(context_settings={"show_default": True})
 @click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of tables.")
 @click.option("--trials", type=click.IntRange(1), default=MEDIAN_SAMPLES, help="Jobs per scenario.")
 @click.option("--fault", "faults", type=click.Choice(list(SIGNALS)), multiple=True, default=list(SIGNALS))
-@click.option("--settings", type=click.Choice(SETTINGS), multiple=True, default=SETTINGS)
+@click.option(
+    "--settings", type=click.Choice([*SETTINGS, README]), multiple=True, default=[*SETTINGS, README]
+)
 @click.option("--limit", "limit_s", default=200.0, help="Seconds to observe a job after the fault.")
 def main(
     *, as_json: bool, trials: int, faults: Sequence[str], settings: Sequence[str], limit_s: float
@@ -196,7 +215,7 @@ def main(
     if not IS_INSTALLED:
         raise click.ClickException("torchft is not installed: pip install 'procguard[torchft]'")
     report = new_report("vs_torchft")
-    scenarios = [Scenario(*key) for key in product(faults, (OURS, TORCHFT), settings)]
+    scenarios = [Scenario(*key) for key in product(faults, (OURS, TORCHFT), settings) if README not in key]
     if DEFAULT in settings:
         scenarios += [Scenario(fault, TORCHFT_ON_OURS, DEFAULT) for fault in faults if fault != "hang"]
         scenarios += [Scenario("hang", TORCHFT, SHORT_JOIN)] if "hang" in faults else []
@@ -206,9 +225,12 @@ def main(
     with ended_at_last():
         for plan, overlap in ((quick, False), (slow, True)):
             run_trials((trial(one, seed, limit_s, results[one]) for one, seed in plan), overlap=overlap)
+        if README in settings and "hang" in faults:
+            add_readme_hangs(report, trials)
     for scenario, outcomes in results.items():
         add(report, scenario, outcomes, limit_s)
     report.show(as_json)
+    sys.exit(not all(target.met for target in report.targets))
 
 
 if __name__ == "__main__":

@@ -11,6 +11,8 @@ from nemesis.layout import Layout
 class Feature(Enum):
     """A part of the training script that is enabled only for the faults that need it."""
 
+    AUTO_TIMEOUT = "progress_timeout"
+    """Sets it to "auto", as ``checkpoint_dir`` does."""
     BALLAST = "ballast"
     """Additional state, so that healing takes long enough to be interrupted."""
     BUILT_IN = "checkpoint_dir"

@@ -142,9 +142,9 @@ def parse_seconds(text: str) -> timedelta:
     return timedelta(seconds=seconds)
 
 
-def parse_seconds_or_auto(text: str) -> timedelta | Literal["auto"]:
-    """A time span in seconds, or ``auto`` for one that is learned."""
-    return "auto" if text == "auto" else parse_seconds(text)
+def parse_seconds_or_auto(text: str) -> timedelta | Literal["auto", "off"]:
+    """A time span in seconds, ``auto`` for one that is learned, or ``off``."""
+    return cast(Literal["auto", "off"], text) if text in ("auto", "off") else parse_seconds(text)
 
 
 OnNonfinite = Literal["ignore", "warn", "exclude"]
@@ -256,7 +256,7 @@ class TrainerSettings:
     timeout: timedelta | None = _variable("PROCGUARD_TIMEOUT_SEC", parse_seconds)
     quorum_timeout: timedelta | None = _variable("PROCGUARD_QUORUM_TIMEOUT_SEC", parse_seconds)
     connect_timeout: timedelta | None = _variable("PROCGUARD_CONNECT_TIMEOUT_SEC", parse_seconds)
-    progress_timeout: timedelta | Literal["auto"] | None = _variable(
+    progress_timeout: timedelta | Literal["auto", "off"] | None = _variable(
         "PROCGUARD_PROGRESS_TIMEOUT_SEC", parse_seconds_or_auto
     )
     quorum_retries: int | None = _variable("PROCGUARD_QUORUM_RETRIES", integer_parser(0))

@@ -32,8 +32,8 @@ def test_a_stop_does_not_wait_for_a_peer_that_is_saving(monkeypatch, tmp_path, i
     keys = Keys(tmp_path / "keys")
     monkeypatch.setenv("PROCGUARD_KEYS", str(keys.directory))
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "test")
-    monkeypatch.setattr("procguard.client.step.machine.STOP_WAIT_S", 0.25)
-    monkeypatch.setattr("procguard.client.membership.lighthouse_client.STOP_PATIENCE_S", 0.25)
+    monkeypatch.setattr("procguard.client.step.machine.STOP_DEADLINE_S", 0.25)
+    monkeypatch.setattr("procguard.wire.messages.STOP_DEADLINE_S", 0.25)
     with Lighthouse("--port=0", f"--keys={keys.directory}") as lighthouse, ThreadPoolExecutor(4) as pool:
         lighthouse.listening()
         options = {"lighthouse_addr": lighthouse.address, "timeout": timedelta(seconds=2 * DEADLINE_S)}

@@ -1,8 +1,9 @@
-"""Ranks that hang but keep sending heartbeats. By default, ProcGuard only shows the stall."""
+"""Ranks that hang but keep sending heartbeats. The other replicas must continue without them."""
 
 from __future__ import annotations
 
 import fcntl
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -12,60 +13,77 @@ from nemesis.faults.registry import fault
 from nemesis.job import STATUS_POLL_S, Job
 from nemesis.plan import Feature
 
-STALL_S = 10.0
-"""The lowest stall threshold. It applies once a lighthouse has seen five steps."""
+LEFT_BEHIND_S = 15.0
+"""The lowest threshold of ``progress_timeout="auto"``. It applies after a replica's first steps."""
+AUTO = Feature.AUTO_TIMEOUT
 
 
 @contextmanager
 def _hanging(job: Job) -> Iterator[None]:
     """Ranks that obey a hang order block until this context exits."""
     job.recover(steps=5)
-    with job.unable_to_commit(), job.directory.hang_lock.open("w") as lock:
+    with job.directory.hang_lock.open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 
 
 def _expect_stall(job: Job) -> None:
-    job.sleep(STALL_S)
-    job.wait(lambda: status.stalled_jobs(job.status()), "status to show the stall", STATUS_POLL_S)
-    job.episode.undetected = "hang detection is off by default; status showed the stall"
+    """No replica is waiting, so none may be left behind."""
+    with job.unable_to_commit():
+        job.sleep(LEFT_BEHIND_S + 2)
+        job.wait(lambda: status.stalled_jobs(job.status()), "status to show the stall", STATUS_POLL_S)
+        job.check(not _is_left_behind(job, r"\S+"), "a replica was left behind although all were late")
+
+
+def _is_left_behind(job: Job, replica: object) -> bool:
+    console = job.directory.console.read_bytes()[job.episode.console_offset :].decode(errors="replace")
+    return bool(re.search(rf"replica {replica}, no progress \(.*left behind", console))
 
 
 def _hang_one(job: Job, point: Point, order: Order, *, is_permanent: bool = False) -> None:
     with _hanging(job):
         replica = job.inject(point, order)
-        _expect_stall(job)
+        if len(job.replicas) == 1:
+            _expect_stall(job)
+        else:
+            with job.unable_to_commit():
+                job.sleep(LEFT_BEHIND_S)
+            job.wait_for_commit_without(replica)
+            job.check(
+                _is_left_behind(job, replica), f"the log does not name replica {replica} as left behind"
+            )
+            job.check(not job.events("start"), "a process was restarted")
         job.expect_blame(replica)
         if is_permanent:
             job.kill(replica)
             job.wait_for_restart(replica)
 
 
-@fault(is_slow=True)
+@fault(is_slow=True, needs=[AUTO])
 def hang(job: Job) -> None:
-    """One rank hangs until status shows the stall."""
+    """One rank hangs until its replica is left behind."""
     _hang_one(job, "compute", Order("hang"))
 
 
-@fault(is_slow=True)
+@fault(is_slow=True, needs=[AUTO])
 def hang_gil(job: Job) -> None:
-    """One rank holds the GIL until status shows the stall."""
+    """One rank holds the GIL until its replica is left behind."""
     _hang_one(job, "compute", Order("hang_gil"))
 
 
-@fault(is_slow=True, needs=[Feature.LOADER_WORKER])
+@fault(is_slow=True, needs=[AUTO, Feature.LOADER_WORKER])
 def hang_loader(job: Job) -> None:
-    """A DataLoader worker hangs until status shows the stall."""
+    """A DataLoader worker hangs until its replica is left behind."""
     _hang_one(job, "data", Order("hang"))
 
 
-@fault(restarts=1, is_slow=True)
+@fault(restarts=1, is_slow=True, needs=[AUTO])
 def hang_forever(job: Job) -> None:
     """One rank never releases the GIL. An operator kills the replica that status names."""
     _hang_one(job, "compute", Order("hang_gil"), is_permanent=True)
 
 
-@fault(is_slow=True)
+@fault(is_slow=True, needs=[AUTO])
 def hang_all(job: Job) -> None:
     """All replicas hang in the same step, as when a shared file system stalls."""
     with _hanging(job):

@@ -57,11 +57,13 @@ class Trainer:
     def options(self) -> dict[str, Any]:
         """Return additional arguments for ``prepare()``."""
         signals = {"stop_signals": ["SIGTERM"]} if Feature.STOP_SIGNALS in self.features else {}
+        hangs = {"progress_timeout": "auto"} if Feature.AUTO_TIMEOUT in self.features else {}
         return {
             "seed_micro_batches": True,
             "state_dict": self._serve,
             "load_state_dict": self._load,
             **signals,
+            **hangs,
         }
 
     def resume(self) -> None:

@@ -42,6 +42,7 @@ from procguard.agent.torch_compat.rendezvous import TorchRendezvous
 from procguard.agent.warm.packages import package_patterns
 from procguard.agent.warm.standby import Standby
 from procguard.agent.watch.liveness import Hang, Liveness, session_of
+from procguard.agent.watch.other_nodes import OtherNodes
 from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.worker_hook import WorkerHook
 from procguard.agent.workers import OnAgentDeath, Workers, WorkerStart, local_rank_of
@@ -58,8 +59,6 @@ _log = logging.getLogger(__name__)
 
 STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 WAITING_S, WAITING_AGAIN_S = 3.0, 60.0
-REPORT_INTERVAL_S = 1.0
-"""The longest interval at which workers report collectives, and an agent reports to ``--replicas``."""
 _STATES = {ExitKind.CLEAN: "SUCCEEDED", ExitKind.OPERATOR: "TERMINATED"}
 """Of a worker that has ended, in the events' words; any other is FAILED."""
 
@@ -211,7 +210,7 @@ class LocalElasticAgent:
                     self._look()
                     self._say_waiting()
                     say_in_s = max(0.0, self._say_at - time.monotonic())
-                    timeout_s = min(self._live.interval_s, say_in_s, REPORT_INTERVAL_S)
+                    timeout_s = min(self._live.interval_s, say_in_s)
                     with contextlib.suppress(Empty):
                         self._take(self._inbox.get(timeout=timeout_s))
                 self._finish(self._outcome)
@@ -231,19 +230,22 @@ class LocalElasticAgent:
         common = {"run_id": self._run_id, "role": spec.role, "entry_point": spec.get_entrypoint_name()}
         self._events = EventLines(folder, spec.event_log_handler, common)
         stack.callback(self._events.close)
-        interval_s = min(REPORT_INTERVAL_S, self._steps.interval_s)
         self._hook = WorkerHook(
             stack,
             diagnose=self._diagnoses,
             log_imports=self._is_warm,
             hosts_store=self._on_agent_death == "kill",
-            interval_s=interval_s,
+            interval_s=self._steps.interval_s,
         )
+        self._steps.is_hooked = self._hook.is_running_in
         share = getattr(self._rendezvous, "share", None)
         self._investigator = Investigator(
             self._hook, self._steps, share, self._hostname, self._inbox.put, self._record
         )
         stack.callback(self._investigator.close)
+        self._nodes = (
+            stack.enter_context(contextlib.closing(OtherNodes(self._steps, share))) if share else None
+        )
         self._snapshots = SnapshotKeeper()
         stack.callback(self._snapshots.close)  # after the workers have exited
         self._workers = Workers(folder, self._inbox.put, self._on_agent_death)
@@ -312,8 +314,11 @@ class LocalElasticAgent:
 
     def _look(self) -> None:
         self._live.look(self._pids())
+        self._hook.repair()
         if self._core.phase in (Phase.RUNNING, Phase.FINISHED):
             self._investigator.look(self._pids())
+            if self._nodes and len(self._ends.round.nodes) > 1:
+                self._nodes.look(self._ends.round.number)
         self._supervisor.report(self._ends.round.number, self._steps.last_step)
 
     def _finish(self, outcome: Outcome) -> None:

@@ -15,11 +15,11 @@ from procguard.agent.files.logs import DefaultLogsSpecs, WorkerFiles, reified_fi
 from procguard.agent.function_call import FunctionCall
 from procguard.agent.spec import Worker, WorkerSpec
 from procguard.agent.torch_compat.plugins import bind_numa
-from procguard.agent.watch.liveness import STEPS_VARIABLE
 from procguard.agent.worker_hook import WorkerHook
 from procguard.agent.workers import WorkerStart
 from procguard.client.rendezvous.rounds import Round
 from procguard.process.manager import Output
+from procguard.wire import progress_messages
 
 
 class Preparation:
@@ -94,7 +94,7 @@ class Preparation:
             ERROR_FILE: str(files.error_file or ""),
         }
         environment |= self._hook.environment(
-            worker.local_rank, {**os.environ, **environment}, variables.get(STEPS_VARIABLE, "")
+            worker.local_rank, {**os.environ, **environment}, variables.get(progress_messages.VARIABLE, "")
         )
         output = Output(files.stdout or STDOUT_FD, files.stderr or STDERR_FD, foreground=True)
         command = self._command(worker.local_rank)

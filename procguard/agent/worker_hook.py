@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import logging
 import os
@@ -53,20 +54,38 @@ class WorkerHook:
         for path in self._directory.glob("[0-9]*") if self._directory else ():
             path.unlink(missing_ok=True)
 
+    def repair(self) -> None:
+        """Create the directory again if it was deleted. The workers then restore their files."""
+        if self._directory:
+            with suppress(OSError):
+                self._directory.mkdir(0o700, parents=True)
+
+    def is_running_in(self, pid: int) -> bool:
+        """Return False if a process has lost the hook, for example by closing its descriptors."""
+        for path in self._directory.glob(f"*-{pid}.sock") if self._directory else ():
+            with (
+                suppress(OSError),
+                socket.socket(socket.AF_UNIX) as probe,
+                channel.short_path(str(path)) as address,
+            ):
+                probe.setblocking(False)
+                return probe.connect_ex(address) != errno.ECONNREFUSED
+        return True
+
     def end_round(self) -> None:
         """Close the store of the previous workers."""
         if self._store:
             self._store.end_round()
 
-    def environment(self, local_rank: int, inherited: Mapping[str, str], pipe: str) -> dict[str, str]:
-        """Return the variables that load the hook. ``pipe`` receives its progress reports."""
+    def environment(self, local_rank: int, inherited: Mapping[str, str], progress: str) -> dict[str, str]:
+        """Return the variables that load the hook. ``progress`` is the socket for its reports."""
         if self._directory is None:
             return {}
         settings = {
             **self._settings,
             "path": STARTUP,
             "prefix": f"{self._directory}/{local_rank}",
-            "pipe": pipe,
+            "progress": progress,
             "store": f"{self._directory}/{STORE}" if self._store else "",
         }
         paths = [STARTUP, *([inherited["PYTHONPATH"]] if inherited.get("PYTHONPATH") else [])]

@@ -80,7 +80,7 @@ class Manager(Replica):
             survivors wait for the collective's own error or timeout. Default:
             ``PROCGUARD_PROACTIVE_RECOVERY``, or True.
         progress_timeout: mark this replica as failed if it computes for this long without progress. "auto"
-            uses ten times the usual duration, and at least 30 seconds.
+            does so once its peers have waited for ten usual steps, and at least 15 seconds.
         check_state_every: compare checksums of the replicas' states every N committed steps; 0 disables the
             check. Use the same value on all replicas.
         on_divergence: "report" shows diverged replicas in ``divergences()``, the log and ``procguard
@@ -240,17 +240,17 @@ def join(options: ManagerOptions, advertised: str, observer: FailureObserver) ->
     Raises:
         LighthouseUnreachable, LighthouseRejected: it could not join within ``connect_timeout``.
     """
-    progress_timeout = options.progress_timeout
     identity = Identity(
         options.job_id,
         options.replica_id,
         options.min_replica_size,
-        progress_timeout.total_seconds() if isinstance(progress_timeout, timedelta) else 0.0,
+        options.progress_timeout_s,
         options.group_rank,
         options.group_world_size,
         options.group_run,
         options.provenance,
         options.departure_file,
+        options.progress_timeout == "auto",
     )
     endpoint = Endpoint(options.lighthouse, options.where, options.keys)
     timeout_s = options.connect_timeout.total_seconds()

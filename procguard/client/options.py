@@ -65,6 +65,12 @@ class ManagerOptions:
     provenance: Provenance | None = None
     departure_file: Path | None = None
 
+    @property
+    def progress_timeout_s(self) -> float:
+        """For ``Hello``. With "auto", ``timeout`` is the upper limit."""
+        limit = self.timeout if self.progress_timeout == "auto" else self.progress_timeout
+        return 0.0 if limit is None else limit.total_seconds()
+
     @classmethod
     def resolve(
         cls,
@@ -95,7 +101,9 @@ class ManagerOptions:
         if proactive not in (True, False, None):
             raise UsageError(f"proactive_recovery is {proactive!r}; use True, False or None")
         progress = found.progress_timeout if found.progress_timeout is not None else progress_timeout
-        if progress is not None and progress != "auto":
+        if progress is None or progress == "off":
+            progress = None
+        elif progress != "auto":
             progress = positive("progress_timeout", progress)
         name = _name("replica_id", replica_id) or _replica_id(found, world_size)
         retries = found.quorum_retries if found.quorum_retries is not None else quorum_retries

@@ -1,31 +1,41 @@
-"""Reports this process's progress to its supervisors: the lighthouse, the guard and ``procguard-run``.
+"""Reports this process's progress to the lighthouse and to its local supervisor.
 
-Every public progress call goes through ``Supervisors`` and resets every timer that is running. A timer only
+Every public progress call goes through ``Reporter`` and resets every timer that is running. A timer only
 starts with a call that was made for its supervisor, because the program may call the others less often.
 """
 
 from __future__ import annotations
 
+import _thread
+import faulthandler
 import logging
 import os
+import sys
 import threading
 import time
 import weakref
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from functools import lru_cache
+from math import inf
 from typing import TYPE_CHECKING, Any
 
-from procguard.client.step_reports import StepReports
 from procguard.env import WorkerSettings
 from procguard.errors import ConfigError
-from procguard.wire.messages import Phase
+from procguard.system.progress import Signal
+from procguard.system.stacks import STACK_SIGNAL
+from procguard.transport.progress_channel import ProgressChannel
+from procguard.wire.messages import PHASE_SIGNALS, Phase
+from procguard.wire.progress_messages import Report
 
 if TYPE_CHECKING:
     from procguard.client.step.train_state import Phases
 
-KEEP_ALIVE_INTERVAL_S = 0.1
-_PAUSES = frozenset({Phase.QUORUM, Phase.HEAL, Phase.PAUSED})
+INTERVAL_S = 0.1
+"""Waits are sampled at this interval, and more frequent reports are not all sent."""
+REPEAT_S = 1.0
+"""A pause or a wait is repeated at this interval, for a supervisor that has missed it."""
+COMPILATION_S_MAX = 600.0
 
 _log = logging.getLogger(__name__)
 
@@ -42,19 +52,19 @@ def report_progress(step: int | None = None) -> None:
     Raises:
         ConfigError: ``PROCGUARD_GUARD`` or ``PROCGUARD_WORKER_ID`` is invalid.
     """
-    supervisors = _supervisors(os.getpid())
+    reporter = _reporter(os.getpid())
     # A guard that started procguard-run must not expect heartbeats while that restarts its workers.
-    supervisors.report(step, starts_agent=True, starts_guard=not supervisors.agent.is_present)
+    reporter.report(step, starts_agent=True, starts_guard=not reporter.channel.has_agent)
 
 
 def pause_progress(why: str = "") -> AbstractContextManager[None]:
     """Suspend hang detection in a ``with`` block, such as a checkpoint or an evaluation."""
-    return _supervisors(os.getpid()).pause(why)
+    return _reporter(os.getpid()).pause(why)
 
 
 def report_step(step: int) -> None:
     """Like ``report_progress(step)``, but does not start the guard's ``heartbeat_timeout``."""
-    _supervisors(os.getpid()).report(step, starts_agent=True)
+    _reporter(os.getpid()).report(step, starts_agent=True)
 
 
 def pause_steps() -> AbstractContextManager[None]:
@@ -68,32 +78,36 @@ def beat() -> bool:
     Returns whether a guard is configured.
     """
     has_guard: bool = _heartbeat().keep_alive(may_begin=True)
-    _supervisors(os.getpid()).report(None)
+    _reporter(os.getpid()).report(None)
     return has_guard
 
 
-class Supervisors:
-    """The supervisors of one process.
+class Reporter:
+    """The progress of one process. It takes no lock, because signal handlers call it.
 
-    The guard expects heartbeats only after the first, so only an explicit report sends that one. From then on
-    a thread also sends them for a Manager's steps and during pauses, for which the guard has no message.
-    It takes no lock, because signal handlers call it.
+    A guard's ``zmq`` adapter knows only heartbeats. Once the program has sent the first, a thread also sends
+    them for a Manager's steps and waits, and during pauses.
     """
 
     def __init__(self) -> None:
-        self.agent = StepReports()
+        self.channel = ProgressChannel()
         self.managers: set[weakref.ref[ManagerProgress]] = set()
         self.has_progressed = False
         """Set by Managers, and cleared by the thread."""
+        self.is_done = False
+        """The last Manager has shut down, and nothing has been reported since."""
+        self.sent: Signal | None = Signal.RESUME
+        """The state that the supervisor knows. None after a report was lost."""
         try:
             self._has_guard = WorkerSettings.read().guard is not None
         except ConfigError:  # raised again by the first heartbeat, if the program sends any
             self._has_guard = True
         self._pauses: set[object] = set()
-        """Their holders. This object holds one from the last Manager's shutdown to the next step."""
-        self.is_idle = False
-        """No Manager is left, and nothing has been reported since."""
-        self._thread: threading.Thread | None = None
+        self._sent_at: dict[tuple[str, ...], float] = {}
+        self._has_thread = False
+        if self.channel.has_agent:
+            with suppress(OSError, ValueError):  # stderr is closed
+                faulthandler.register(STACK_SIGNAL, file=sys.__stderr__ or 2, all_threads=True, chain=False)
 
     def report(
         self,
@@ -105,13 +119,10 @@ class Supervisors:
     ) -> None:
         for manager in self._managers(only):
             manager.phases.progressed()
-        self.is_idle = False
-        if starts_agent:
-            self.set_paused(self, False)
-        if step is None:
-            self.agent.progress(may_begin=starts_agent)
-        else:
-            self.agent.step(step)
+        if self.is_done:
+            self.is_done, self._sent_at = False, {}
+        fields = {"step": int(step)} if step is not None else {"progress": 1} if starts_agent else {}
+        self.send(INTERVAL_S, **fields)
         if self._has_guard:
             _heartbeat().keep_alive(may_begin=starts_guard)
 
@@ -119,90 +130,128 @@ class Supervisors:
     def pause(self, why: str, only: ManagerProgress | None = None) -> Iterator[None]:
         _log.debug("Progress paused: %s", why)
         with ExitStack() as stack:
+            stack.callback(self.update)
+            stack.callback(self._pauses.discard, stack)
+            self._pauses.add(stack)
+            self.update()
+            self.start_thread()
             for manager in self._managers(only):
                 stack.enter_context(manager.phases.during(Phase.PAUSED))
-            self.set_paused(stack, True)
-            stack.callback(self.set_paused, stack, False)
             yield
 
-    def set_paused(self, holder: object, is_paused: bool) -> None:
-        """Begin or end one holder's pause. Detection resumes when the last pause ends."""
-        if is_paused is (holder in self._pauses):
-            return
-        (self._pauses.add if is_paused else self._pauses.discard)(holder)
-        while self.agent.is_paused is not (is_any := bool(self._pauses)):  # another thread may change both
-            self.agent.pause(is_any)
-        self.start_thread()
+    def update(self) -> None:
+        """Send the state if the supervisor does not know it."""
+        if self.channel.is_present and self._state() is not self.sent:
+            self.send(is_state=True)
 
-    def remove(self, manager: weakref.ref[ManagerProgress]) -> None:
-        self.managers.discard(manager)
-        self.set_paused(manager, False)
+    def send(self, interval_s: float = 0.0, **fields: Any) -> None:
+        """Send a report with the current state, unless one of its kind was sent within ``interval_s``."""
+        now, kind, state = time.monotonic(), tuple(fields), None
+        if now - self._sent_at.get(kind, -inf) < interval_s:
+            return
+        self._sent_at[kind] = now
+        self.watch_compiler()
+        while self.channel.is_present and state is not self._state():  # another thread may have overtaken
+            state = self.sent = self._state()
+            manager = max((each.restart_after_s for each in self._managers()), default=None)
+            paused, waiting = int(state is Signal.PAUSE), int(state is Signal.WAIT)
+            report = Report(os.getpid(), paused=paused, waiting=waiting, manager=manager, **fields)
+            if not self.channel.send(report):
+                self.sent, self._sent_at[kind] = None, -inf
 
     def start_thread(self) -> None:
-        is_needed = self._has_guard or (self.agent.is_present and self.managers)
-        if is_needed and self._thread is None:
-            thread = self._thread = threading.Thread(target=self._run, name="procguard-progress", daemon=True)
-            thread.start()
+        if (self._has_guard or self.channel.is_present) and not self._has_thread:
+            self._has_thread = True
+            _thread.start_new_thread(self._run, ())  # invisible to scripts that join all threads
+
+    def tick(self) -> None:
+        """Report waits, which are too frequent to send each of them."""
+        has_progressed, self.has_progressed = self.has_progressed, False
+        self.update()
+        if is_held := self._state() is not Signal.RESUME:
+            self.send(REPEAT_S, is_state=True)
+        if self._has_guard and (has_progressed or is_held):
+            _heartbeat().keep_alive(may_begin=False)
+
+    def watch_compiler(self) -> None:
+        """Pause whenever ``torch.compile`` compiles. ``torch.compiler.reset()`` removes the callbacks."""
+        handler = getattr(sys.modules.get("torch._dynamo.callback"), "callback_handler", None)
+        if handler is not None and _compilation_begins not in handler.start_callbacks:
+            handler.register_start_callback(_compilation_begins)
+            handler.register_end_callback(_compilation_ends)
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(INTERVAL_S)
+            self.tick()
+
+    def _state(self) -> Signal:
+        states = {PHASE_SIGNALS[each.phase] for each in self._managers()}
+        if self._pauses or self.is_done or Signal.PAUSE in states:
+            return Signal.PAUSE
+        return Signal.WAIT if Signal.WAIT in states else Signal.RESUME
 
     def _managers(self, only: ManagerProgress | None = None) -> list[ManagerProgress]:
         alive = (reference() for reference in tuple(self.managers))
         return [each for each in alive if each is not None and only in (None, each)]
 
-    def _run(self) -> None:
-        while True:
-            time.sleep(KEEP_ALIVE_INTERVAL_S)
-            self.tick()
-
-    def tick(self) -> None:
-        """Report a wait for peers. The guard also gets a heartbeat after progress, and during a pause."""
-        has_progressed, self.has_progressed = self.has_progressed, False
-        is_paused = bool(self._pauses if self.is_idle else self._pauses - {self})
-        is_waiting = any(each.phase is Phase.COLLECTIVE for each in self._managers())
-        if is_waiting and not has_progressed:
-            self.agent.waiting()
-        if self._has_guard and (has_progressed or is_paused or is_waiting):
-            _heartbeat().keep_alive(may_begin=False)
-
 
 class ManagerProgress:
-    """Connects a Manager to the supervisors. In a forked child, the lighthouse is left out."""
+    """Connects a Manager to the reporter. In a forked child, the lighthouse is left out."""
 
     def __init__(self, phases: Phases) -> None:
         self.phases, self.phase = phases, Phase.COMPUTE
-        supervisors = self._supervisors = _supervisors(os.getpid())
-        self._key = weakref.ref(self, supervisors.remove)
-        supervisors.managers.add(self._key)
-        supervisors.set_paused(supervisors, False)
-        supervisors.start_thread()
+        self.restart_after_s = 0.0
+        """If not 0, ``procguard-run`` restarts a replica that was left behind and is idle for this long."""
+        reporter = self._reporter = _reporter(os.getpid())
+        self._key = weakref.ref(self, reporter.managers.discard)
+        reporter.managers.add(self._key)
+        reporter.is_done = False
+        reporter.send(is_state=True)
+        reporter.start_thread()
 
     def report(self) -> None:
-        _supervisors(os.getpid()).report(None, self)
+        _reporter(os.getpid()).report(None, self)
 
     def pause(self, why: str) -> AbstractContextManager[None]:
-        return _supervisors(os.getpid()).pause(why, self)
+        return _reporter(os.getpid()).pause(why, self)
 
     def step(self, number: int) -> None:
-        self._supervisors.agent.step(number)
+        self._reporter.send(INTERVAL_S, step=number)
 
     def enter(self, phase: Phase) -> None:
-        """Record a sign of progress. Waits in collectives are too frequent to report each as a pause."""
-        self._supervisors.has_progressed = True
-        last, self.phase = self.phase, phase
-        if phase in _PAUSES or last in _PAUSES:
-            self._supervisors.set_paused(
-                self._key, phase in _PAUSES and self._key in self._supervisors.managers
-            )
+        """Record a phase. The end of a wait is sent immediately, because a hang may then hold the GIL."""
+        self.phase, self._reporter.has_progressed = phase, True
+        if phase is Phase.PAUSED or self._reporter.sent is not Signal.RESUME:
+            self._reporter.update()
 
     def close(self) -> None:
         """After the last Manager, expect no progress until the next report."""
-        self._supervisors.is_idle = self._supervisors.managers == {self._key}
-        self._supervisors.set_paused(self._supervisors, self._supervisors.is_idle)
-        self._supervisors.remove(self._key)
+        self._reporter.managers.discard(self._key)
+        self._reporter.is_done = not self._reporter.managers
+        self._reporter.send(is_state=True, is_done=self._reporter.is_done)
+
+
+_compilations: list[ExitStack] = []
+
+
+def _compilation_begins(*arguments: object) -> None:
+    _compilations.append(stack := ExitStack())
+    stack.enter_context(pause_progress("compilation"))
+    timer = threading.Timer(COMPILATION_S_MAX, _compilation_ends)  # the compiler can hang, too
+    timer.daemon = True
+    stack.callback(timer.cancel)
+    timer.start()
+
+
+def _compilation_ends(*arguments: object) -> None:
+    with suppress(IndexError):
+        _compilations.pop().close()
 
 
 @lru_cache(maxsize=1)
-def _supervisors(pid: int) -> Supervisors:
-    return Supervisors()
+def _reporter(pid: int) -> Reporter:
+    return Reporter()
 
 
 @lru_cache

@@ -215,6 +215,9 @@ class Core:
 
     def _loop_stalled(self, gap_s: float, now: float) -> None:
         self.timers.prolong_all(now, gap_s)
+        for job in self.members.jobs.values():
+            for member in job.members.values():
+                member.watchdog.skip(gap_s, now)
         self.counters["stalls of the lighthouse's own loop"] += 1
         text = f"The lighthouse stalled for {gap_s:.3f} s; this time does not count toward heartbeat timeouts"
         self._outbox.log(text, level=logging.WARNING)

@@ -125,6 +125,8 @@ class JoinRequests:
             if job.standing is not None and earlier is not None:
                 job.standing.rejoins(earlier.member.replica_id, earlier.member.incarnation)
             member = self._new_member(hello, now)
+            if earlier is not None:
+                member.health.first_steps_s = earlier.member.health.first_steps_s
             if not job.job_id.startswith(JOB_PREFIX):
                 self._members.launches.joined(job, member, hello, earlier.member if earlier else None)
         slot = member.slots.get(hello.group_rank) or self._new_slot(member, hello, now)
@@ -145,6 +147,7 @@ class JoinRequests:
         member = Member(hello.job_id, hello.replica_id, incarnation, state, now)
         member.group_run, member.group_world_size = hello.group_run, hello.group_world_size
         member.provenance, member.rounds = hello.provenance, hello.rounds
+        member.has_auto_timeout = hello.has_auto_timeout
         self._members.add(member)
         return member
 

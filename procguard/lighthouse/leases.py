@@ -14,8 +14,9 @@ from procguard.lighthouse.events import Outbox
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Slot, Trigger
 from procguard.lighthouse.timers import Timer, Timers
+from procguard.system.progress import Signal
 from procguard.system.text import listed
-from procguard.wire.messages import Cause, CauseKind, Heartbeat, Phase, Settings
+from procguard.wire.messages import PHASE_SIGNALS, Cause, CauseKind, Heartbeat, Phase, Settings
 from procguard.wire.snapshot_messages import MemberState
 
 _SUSPECT = MemberState.SUSPECT
@@ -95,6 +96,11 @@ class Leases:
     def expire(self, timer: Timer, slot: Slot, now: float) -> None:
         """End the member of a rank that was silent, unconnected, stopped or stalled for too long."""
         text = ""
+        if timer is Timer.STALLED:  # another rank may have paused or progressed, or its heartbeats were lost
+            due = None if slot.suspect else slot.member.watchdog.deadline(slot.progress_timeout_s)
+            if due is None or due > now:
+                self._timers.start(timer, slot, now, slot.progress_timeout_s if due is None else due - now)
+                return
         if self.postpones(slot, now):
             self._postpone(timer, slot, now)
             return
@@ -204,12 +210,16 @@ class Leases:
         member.transition(trigger, now)
 
     def _progress(self, slot: Slot, beat: Heartbeat, now: float) -> None:
-        """Let the progress timeout run anew while the trainer computes, and not at all otherwise."""
-        if beat.phase is Phase.HEAL and slot.phase is Phase.HEAL:
+        """Update the member's watchdog. A fixed progress timeout has a timer for each rank that computes."""
+        if beat.phase is not slot.phase:
+            slot.member.watchdog.step(PHASE_SIGNALS[beat.phase], now, slot.group_rank)
+        elif beat.phase is Phase.HEAL:
             slot.healed_at = now
-        slot.progress = beat.progress
-        slot.phase = beat.phase
-        if beat.phase is Phase.COMPUTE and slot.progress_timeout_s > 0:
+        slot.member.watchdog.step(Signal.ARM, now)
+        slot.progress, slot.phase = beat.progress, beat.phase
+        if not slot.progress_timeout_s or slot.member.has_auto_timeout:
+            return
+        if beat.phase is Phase.COMPUTE:
             self._timers.start(Timer.STALLED, slot, now, slot.progress_timeout_s)
         else:
             self._timers.stop(Timer.STALLED, slot)

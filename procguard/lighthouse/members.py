@@ -21,6 +21,7 @@ from procguard.lighthouse.incidents.log import IncidentLog
 from procguard.lighthouse.notices import NoticeLog
 from procguard.lighthouse.quorum.rules import Waiting
 from procguard.lighthouse.quorum.standing import StandingQuorum
+from procguard.system.progress import Watchdog
 from procguard.wire.diagnosis_messages import SavedState
 from procguard.wire.messages import (
     Cause,
@@ -184,6 +185,7 @@ class Member:
         "group_run",
         "group_world_size",
         "has_asked",
+        "has_auto_timeout",
         "has_exited",
         "health",
         "idle_since",
@@ -206,6 +208,7 @@ class Member:
         "stop_reason",
         "stop_told_at",
         "stops",
+        "watchdog",
     )
 
     def __init__(
@@ -255,6 +258,8 @@ class Member:
         self.stop_told_at: int | None = None
         """The step at which all its ranks read so in a quorum, or it did not wait for one."""
         self.health = MemberHealth()
+        self.watchdog = Watchdog(now)
+        self.has_auto_timeout = False
         self.request_expires_at = inf
         self.rounds = 0
         """From its first rank's ``Hello``."""

@@ -114,13 +114,11 @@ class Timeouts(Deadlines[K]):
 class Suspensions:
     """Finds the time in which a polling loop did not run, so that it can extend its deadline by that much."""
 
-    TURN_S_MAX = 5.0
-    """The loop takes a turn much more often than this while its process runs."""
-
-    def __init__(self, now: float) -> None:
-        self._turned_at = now
+    def __init__(self, now: float, turn_s_max: float = 5.0) -> None:
+        self._turned_at, self.turn_s_max = now, turn_s_max
+        """The loop takes a turn much more often than this while its process runs."""
 
     def since_last(self, now: float) -> float:
         """Record a turn. Returns the length of the suspension before it, or 0."""
         gap_s, self._turned_at = now - self._turned_at, now
-        return gap_s if gap_s > self.TURN_S_MAX else 0.0
+        return gap_s if gap_s > self.turn_s_max else 0.0

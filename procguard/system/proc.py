@@ -117,6 +117,12 @@ def find_stat(pid: int) -> ProcStat | None:
     return parse_stat(content) if content else None
 
 
+def state_of(pid: int) -> str:
+    """Return the scheduler's letter for a process, or X if it has exited."""
+    stat = find_stat(pid)
+    return "X" if stat is None or stat.ended else stat.letter
+
+
 class ProcEntry:
     """The /proc entry of a pidfd's process, held open: to read it again is cheap (measured: 6 us for
     ``stat``, 8 us for ``status``), and it never shows a later process with the same pid.

@@ -51,12 +51,6 @@ class InQuorum(NamedTuple):
     quorum: QuorumClaim
 
 
-class ProgressBounded(NamedTuple):
-    """Trainer: this is my ``progress_timeout`` from now on."""
-
-    timeout_s: Seconds
-
-
 class UncaughtError(NamedTuple):
     """Trainer: an uncaught exception is about to end me."""
 
@@ -120,7 +114,7 @@ class LogLine(NamedTuple):
     text: Text
 
 
-FromTrainer = Joining | Joined | InQuorum | ProgressBounded | UncaughtError | Stop | Diagnosis
+FromTrainer = Joining | Joined | InQuorum | UncaughtError | Stop | Diagnosis
 FromListener = (
     Ready
     | PeerNotices
@@ -143,7 +137,6 @@ LINK: Codec[LinkMessage] = Codec(
         3: UncaughtError,
         4: Stop,
         5: Joining,
-        6: ProgressBounded,
         7: Diagnosis,
         32: Ready,
         33: PeerNotices,

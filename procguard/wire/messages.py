@@ -19,6 +19,7 @@ from typing import Annotated, Any, NamedTuple, TypeVar
 
 from msgspec import Meta
 
+from procguard.system.progress import Signal
 from procguard.system.signals import signal_name
 
 CAPABILITY_LEVEL = 0
@@ -33,6 +34,8 @@ NAMED_MAX = 6
 BROKEN_QUORUM = (1 << 32) + 1
 """What ``commit_failures`` grows by for a quorum that was over before its step had begun. As after a step
 that did not commit, another quorum id and another source to heal from are wanted; but no step was lost."""
+STOP_DEADLINE_S = 5.0
+"""How long a stopping replica waits for its peers in total. Schedulers often allow it only 30 seconds."""
 QUORUM_NUMBER_BITS = 21
 EPOCH_MAX = (1 << (63 - QUORUM_NUMBER_BITS)) - 1
 
@@ -186,6 +189,13 @@ class Phase(IntEnum):
     PAUSED = 5
 
 
+PHASE_SIGNALS = dict.fromkeys(Phase, Signal.PAUSE) | {
+    Phase.COMPUTE: Signal.RESUME,
+    Phase.QUORUM: Signal.WAIT,
+    Phase.COLLECTIVE: Signal.WAIT,
+}
+
+
 @optional_fields("formation", "lease_s")
 class QuorumClaim(NamedTuple):
     """The last quorum a member was in, told to a lighthouse that may have forgotten it."""
@@ -219,7 +229,7 @@ class Provenance(NamedTuple):
     """The last attempt whose script exited by its own choice, rather than by a signal or an exception."""
 
 
-@optional_fields("capability_level", "provenance", "rounds")
+@optional_fields("capability_level", "provenance", "rounds", "has_auto_timeout")
 class Hello(NamedTuple):
     """A process presents itself. Without a claim it joins; with one it goes on where it was.
 
@@ -247,6 +257,8 @@ class Hello(NamedTuple):
     provenance: Provenance | None = None
     rounds: UInt63 = 0
     """The quorum requests that this rank of a group has begun. If not 0, it rejoins in place."""
+    has_auto_timeout: bool = False
+    """``progress_timeout`` is "auto". Only an earlier lighthouse then enforces ``progress_timeout_s``."""
 
 
 class StopScope(IntEnum):
@@ -295,7 +307,7 @@ class Failure(IntEnum):
     """The training loop reported an error."""
 
 
-@optional_fields("serves_observers", "observes")
+@optional_fields("serves_observers", "observes", "waited_s")
 class StepReport(NamedTuple):
     """A replica's account of its last step, sent with its next quorum request."""
 
@@ -320,6 +332,8 @@ class StepReport(NamedTuple):
     """It can take part in a transfer quorum."""
     observes: bool = False
     """It requests only the job's state, and no place in a quorum."""
+    waited_s: Seconds = 0.0
+    """How long the step waited in collectives, if it failed."""
 
 
 @optional_fields("can_stand", "stops", "stop_reason", "report")
@@ -351,6 +365,10 @@ class Participant(NamedTuple):
     def gave_up_step(self) -> bool:
         """Its last quorum's step was begun and did not commit."""
         return 0 < self.commit_failures < BROKEN_QUORUM
+
+    def stop_deadline(self, now: float) -> float:
+        """Return when a replica that is stopping withdraws this request."""
+        return now + max(0.0, STOP_DEADLINE_S - (self.report.waited_s if self.report else 0.0))
 
 
 class QuorumRequest(NamedTuple):

@@ -21,7 +21,6 @@ from procguard.agent.replicas.link import SupervisorLink
 from procguard.agent.round_calls import RoundCalls
 from procguard.agent.standalone import StandaloneRendezvous
 from procguard.agent.watch.step_watch import StepWatch
-from procguard.agent.watch.steps import StepReport
 from procguard.client.membership.lighthouse_client import LighthouseClient
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import LEAVE_TIMEOUT_S
@@ -32,6 +31,7 @@ from procguard.exit_codes import DONE, FAILED, SIGNAL_BASE, code_for
 from procguard.process.exits import Exit, ExitKind
 from procguard.wire.listener_messages import IncarnationOver, Joined, Joining
 from procguard.wire.messages import Cause, CauseKind, Claim, Hello, Incarnation, Process, Provenance, Welcome
+from procguard.wire.progress_messages import Report
 from procguard.wire.rendezvous_messages import HostedReplica, RunLimits
 from sim.clock import Alarm
 from sim.jobs.rank import Rank
@@ -163,7 +163,7 @@ class Agent:
         self.launcher.inbox.put((self.group, code))
 
     def stepped(self, worker: Rank, step: int) -> None:
-        self._steps.hear(StepReport(worker.number, step, False))
+        self._steps.hear(Report(worker.number, step))
         self.computer.do(self._report)
 
     def worker_ended(self, worker: TrainerProcess) -> None:

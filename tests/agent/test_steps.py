@@ -3,29 +3,29 @@
 from __future__ import annotations
 
 import json
-import os
 from pathlib import Path
 
 import pytest
 
 from procguard.agent.watch.step_watch import StepWatch
-from procguard.agent.watch.steps import CollectivesReport, StepReport, Steps, parse
-from procguard.client.step_reports import INTERVAL_S, VARIABLE, StepReports
+from procguard.agent.watch.steps import Steps
+from procguard.wire.progress_messages import Report, parse
 from tests.agent.conftest import Run
+from tests.compatibility.release import PREVIOUS, unpack
 
 RANKS = {100: 0, 101: 1}
 
 
-def said(*steps: int, pid: int = 100) -> list[StepReport]:
-    return [StepReport(pid, step, False) for step in steps]
+def said(*steps: int, pid: int = 100) -> list[Report]:
+    return [Report(pid, step) for step in steps]
 
 
-def rounds(*reports: list[StepReport | int], has_failed: bool = True) -> list[int]:
+def rounds(*reports: list[Report | int], has_failed: bool = True) -> list[int]:
     """How many restarts in a row were in vain, after each round."""
     steps, found = Steps(), []
     for number, one in enumerate(reports):
         for report in one:
-            steps.timer_set(report) if isinstance(report, int) else steps.report(report)
+            steps.timer_set(report) if isinstance(report, int) else steps.report(report.pid, report.step)
         found.append(steps.end_round(RANKS, was_restart=number > 0, has_failed=has_failed))
     return found
 
@@ -61,7 +61,7 @@ class Watched:
     def steps(self, count: int, each_s: float) -> None:
         for _ in range(count):
             self.now += each_s
-            self.watch.hear(StepReport(100, round(self.now / each_s), False))
+            self.watch.hear(Report(100, round(self.now / each_s)))
 
 
 def test_where_workers_are_is_looked_at_before_any_is_ended() -> None:
@@ -85,13 +85,16 @@ def test_a_learned_timeout_is_sure_only_when_it_has_seen_enough() -> None:
 
 
 @pytest.mark.parametrize(
-    ("timeout", "has_steps", "restarts"), [(60.0, False, True), (None, False, False), (60.0, True, False)]
+    ("timeout", "has_manager", "restarts"), [(60.0, False, True), (None, False, False), (60.0, True, False)]
 )
-def test_collectives_are_progress_unless_the_script_reports_steps(timeout, has_steps, restarts):
+def test_collectives_start_the_timer_unless_a_manager_will_report_steps(timeout, has_manager, restarts):
     worker = Watched(timeout)
-    for _ in range(3):
-        assert worker.after(40.0) is None
-        worker.watch.hear(CollectivesReport(100, has_steps))
+    worker.watch.hear(Report(100, collectives=True))
+    if has_manager:
+        worker.watch.hear(Report(100, is_state=True, manager=0.0))
+    for _ in range(15):
+        assert worker.after(5.0) is None
+        worker.watch.hear(Report(100, collectives=True))
     assert worker.after(50.0).is_early
     assert bool(worker.after(10.0).not_restarting) is not restarts
 
@@ -100,7 +103,7 @@ def test_collectives_do_not_hide_missing_steps():
     worker = Watched(10.0)
     worker.steps(1, 1.0)
     assert worker.after(8.0).is_early
-    worker.watch.hear(CollectivesReport(100, True))
+    worker.watch.hear(Report(100, collectives=True))
     assert not worker.after(2.0).not_restarting
 
 
@@ -110,7 +113,7 @@ def test_progress_within_a_step_starts_the_timer_but_is_not_a_new_step():
     worker.watch.hear(report)
     assert worker.after(8.0).is_early
     assert not worker.after(2.0).not_restarting
-    assert rounds([report], [report], [report]) == [0, 0, 0]
+    assert worker.watch.last_step is None
 
 
 def test_first_startup_only_warns():
@@ -134,47 +137,77 @@ def test_restart_gets_twice_the_earlier_startup_time_for_its_first_step(next_ran
 
 def test_a_long_step_is_on_time_where_others_were_as_long() -> None:
     worker = Watched(None)
-    assert not worker.watch.is_on_time, "nobody tells"
     worker.steps(20, 90.0)
     worker.now += 800.0
-    assert worker.watch.is_on_time
+    assert not worker.watch.overdue_s
     worker.now += 200.0
-    assert not worker.watch.is_on_time
-    worker.watch.hear(StepReport(100, None, True))
-    assert worker.watch.is_on_time
-    assert worker.watch.look() is None, "which nobody has asked for"
+    assert worker.watch.overdue_s == 1000.0
+    worker.watch.hear(Report(100, paused=1))
+    assert not worker.watch.overdue_s
+    assert worker.watch.look() is None
 
 
-@pytest.mark.parametrize("wrong", [b"", b"[]", b'{"pid": 1}', b'{"pid": 1, "step": 1e999}', b'{"step": 1}'])
+def test_a_learned_timeout_doubles_only_until_the_restart_has_passed_the_step_that_hung():
+    worker = Watched("auto")
+    worker.steps(1000, 1.0)
+    for step, timeout_s in (990, 60.0), (1100, 120.0), (1200, 60.0), (1300, 60.0):
+        assert worker.after(timeout_s - 1).is_early
+        assert not worker.after(1.0).not_restarting
+        worker.watch.begin_round(1, RANKS, [0])
+        worker.watch.hear(Report(100, step=step))
+
+
+@pytest.mark.parametrize(("letter", "is_hung"), [("S", False), ("T", True), ("X", True)])
+def test_a_pause_ends_with_its_process(letter, is_hung):
+    worker = Watched(10.0)
+    worker.steps(1, 0.1)
+    worker.watch.hear(Report(200, paused=1))
+    lates = []
+    for _ in range(30):
+        worker.watch.poll({100: "S", 200: letter}.get)
+        lates.append(worker.after(0.5))
+    assert any(late and not late.is_early for late in lates) is is_hung
+
+
+@pytest.mark.parametrize(
+    ("timeout", "manager", "is_left_behind", "restarts_after"),
+    [
+        (None, 600.0, True, 600),
+        (900.0, 600.0, True, 900),
+        (None, 600.0, False, None),
+        (None, 0.0, True, None),
+    ],
+)
+def test_a_replica_that_was_left_behind_restarts_if_it_stays_stuck(
+    timeout, manager, is_left_behind, restarts_after
+):
+    worker = Watched(timeout)
+    worker.watch.hear(Report(100, step=5, manager=manager))
+    if is_left_behind:
+        worker.watch.hear(Report(7, is_left_behind=True))
+        assert "left behind" in worker.after(15.0).why
+    lates = [(worker.after(5.0), worker.now) for _ in range(200)]
+    restarts = [at for late, at in lates if late and not (late.is_early or late.not_restarting)]
+    assert restarts == ([restarts_after] if restarts_after else [])
+
+
+@pytest.mark.parametrize("wrong", [b"", b"[]", b'{"pid": 1, "step": 1e999}', b'{"step": 1}'])
 def test_what_says_nothing_of_steps_is_left_to_others(wrong: bytes) -> None:
     assert parse(wrong) is None
 
 
-def test_a_worker_tells_its_steps_now_and_then_and_its_pauses_always(tmp_path: Path) -> None:
-    path, now = tmp_path / "pipe", [0.0]
-    reports = StepReports({VARIABLE: str(path)}, lambda: now[0])
-    os.mkfifo(path)
-    pipe = os.open(path, os.O_RDWR | os.O_NONBLOCK)
-    now[0] = INTERVAL_S
-    for step in (1, 2, 3):
-        reports.step(step)
-    for is_paused in (True, True, False):
-        reports.pause(is_paused)
-    lines = os.read(pipe, 10_000).splitlines()
-    os.close(pipe)
-    reports.pause(True)  # nobody is there any more ...
-    pipe = os.open(path, os.O_RDWR | os.O_NONBLOCK)
-    now[0] += INTERVAL_S
-    reports.step(4)  # ... and now there is the next agent
-    lines += os.read(pipe, 10_000).splitlines()
-    os.close(pipe)
-    pid = os.getpid()
-    assert [parse(line) for line in lines] == [
-        StepReport(pid, 1, False),
-        StepReport(pid, None, True),
-        StepReport(pid, None, False),
-        StepReport(pid, 4, False),
-    ]
+@pytest.mark.parametrize("is_worker_older", [True, False])
+def test_a_worker_and_an_agent_of_different_releases_use_the_pipe(run, tmp_path, is_worker_older):
+    program = "from procguard.client import *; import time\nreport_step(7)\n"
+    program += "with pause_progress(): time.sleep(1.5)\nprint('survived', flush=True); time.sleep(1000)"
+    if is_worker_older:
+        (tmp_path / "old").mkdir()
+        first = f"import sys; sys.path.insert(0, {str(unpack(PREVIOUS, tmp_path / 'old'))!r})\n"
+    else:
+        first = "import os; del os.environ['PROCGUARD_PROGRESS']\n"
+    output, errors = run(first + program, "--progress-timeout=1").communicate()
+    assert "survived" in output
+    assert "after step 7" in errors
 
 
 def test_a_hang_without_a_restart_is_no_preemption(run: Run) -> None:
@@ -236,7 +269,7 @@ time.sleep(1000)
 def test_a_group_that_went_back_makes_progress_by_passing_its_previous_attempt(last_steps, stalled):
     steps = Steps(follows_rollbacks=True)
     for attempt, step in enumerate(last_steps):
-        steps.report(StepReport(1, step, False))
+        steps.report(1, step)
         count = steps.end_round({1: 0}, was_restart=attempt > 0, has_failed=True)
     assert count == stalled
 
@@ -246,7 +279,7 @@ def test_a_replica_whose_ranks_all_wait_for_a_peer_is_not_hung(waiting, is_hung)
     now, lates = 100.0, []
     watch = StepWatch(8.0, 3, lambda: now)
     for pid in (1, 2):
-        watch.hear(StepReport(pid, 15, False))
+        watch.hear(Report(pid, 15, manager=0.0))
     for _ in range(30):
         now += 1.0
         for pid in waiting:

@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
 import threading
+from contextlib import closing
 
 import pytest
 
 from procguard.adapters import ZMQCommunicationAdapter
 from procguard.agent.watch.step_watch import StepWatch
-from procguard.agent.watch.steps import StepReport, parse
 from procguard.client import Heart, beat, pause_progress, pause_steps, progress, report_progress, report_step
 from procguard.client.worker import heartbeat
+from procguard.process.health.notify_socket import NotifySocket, socket_path
+from procguard.system.progress import Signal
 from procguard.wire.messages import Phase
+from procguard.wire.progress_messages import Report
 from tests.adapters.communication.test_contract import eventually
 from tests.client.step.test_replica import Stage, no_thread_is_left, of  # noqa: F401 - a fixture
 from tests.lighthouse.running import REPOSITORY
@@ -39,30 +41,29 @@ def forget_supervisors():
     for heart in tuple(heartbeat._hearts):
         heart.close()
     heartbeat._process_heart.cache_clear()
-    progress._supervisors.cache_clear()
+    progress._reporter.cache_clear()
 
 
 @pytest.fixture(autouse=True)
 def new_process(monkeypatch):
     """Start without supervisors. Tests call ``tick`` in place of the background thread."""
-    monkeypatch.setattr(progress.Supervisors, "start_thread", lambda self: None)
+    monkeypatch.setattr(progress.Reporter, "start_thread", lambda self: None)
     forget_supervisors()
     yield
     forget_supervisors()
 
 
 def tick():
-    progress._supervisors(os.getpid()).tick()
+    progress._reporter(os.getpid()).tick()
 
 
 @pytest.fixture
 def agent(tmp_path, monkeypatch):
     """Return a function that reads what procguard-run has received."""
-    os.mkfifo(tmp_path / "pipe")
-    monkeypatch.setenv("PROCGUARD_STEPS", str(tmp_path / "pipe"))
-    with open(os.open(tmp_path / "pipe", os.O_RDWR | os.O_NONBLOCK), "rb", buffering=0) as pipe:
-        yield lambda: [json.loads(line) for line in (pipe.read(10_000) or b"").splitlines()]
-        progress._supervisors(os.getpid()).agent._close()
+    with closing(NotifySocket(socket_path(tmp_path))) as socket:
+        monkeypatch.setenv("PROCGUARD_PROGRESS", str(socket.path))
+        monkeypatch.setenv("PROCGUARD_STEPS", "unused")
+        yield lambda: [datagram.events[0].report for datagram in socket.receive()]
 
 
 @pytest.fixture
@@ -89,9 +90,9 @@ def test_a_report_reaches_the_lighthouse_and_the_agent(agent, report):
     stage = Stage()
     report(stage.replica)
     assert stage.membership.status["progress"] == 1
-    (line,) = agent()
-    assert line["pid"] == os.getpid()
-    assert line.get("step") == (7 if report is REPORTS["report_step"] else None)
+    _, line = agent()
+    assert (line.pid, line.is_state) == (os.getpid(), False)
+    assert line.step == (7 if report is REPORTS["report_step"] else None)
 
 
 @pytest.mark.parametrize("name", REPORTS)
@@ -104,12 +105,12 @@ def test_every_report_resets_the_agents_timer_and_only_some_start_it(agent, name
         return watch.look() and watch.look()
 
     REPORTS[name](Stage().replica)
-    (report,) = [parse(json.dumps(line).encode()) for line in agent()]
-    watch.hear(report)
+    for report in agent():
+        watch.hear(report)
     assert bool(after(61.0).not_restarting) is (name in ("beat", "Manager"))
-    watch.hear(StepReport(report.pid, 1 if report.step is None else report.step - 1, False))
+    watch.hear(Report(report.pid, 1))
     now[0] += 40.0
-    watch.hear(report._replace(step=report.step and report.step + 1))
+    watch.hear(report)
     assert after(40.0) is None
     assert not after(21.0).not_restarting
 
@@ -129,14 +130,15 @@ def test_every_report_resets_the_guards_timer_and_only_some_start_it(guard, beat
 @each_pause
 def test_a_pause_reaches_the_lighthouse_and_the_agent_until_the_outermost_ends(agent, pause):
     stage = Stage()
+    agent()
     with pytest.raises(KeyError), pause(stage.replica):
         with pause_progress():
             pass
         assert stage.membership.status["phase"] is Phase.PAUSED
-        assert [line["paused"] for line in agent()] == [1]
+        assert [line.paused for line in agent()] == [1]
         raise KeyError
     assert stage.membership.status["phase"] is Phase.COMPUTE
-    assert [line["paused"] for line in agent()] == [0]
+    assert [line.paused for line in agent()] == [0]
 
 
 @each_pause
@@ -211,13 +213,50 @@ def test_a_managers_own_calls_leave_other_managers_alone():
         assert "progress" not in other.membership.status
 
 
-def test_after_shutdown_detection_is_paused_until_the_next_report(agent):
-    Stage().replica.shutdown()
-    assert [line["paused"] for line in agent()] == [1]
-    beat()
-    assert [line["paused"] for line in agent()] == [1]
-    report_progress(3)
-    assert [(line.get("paused"), line.get("step")) for line in agent()] == [(0, None), (None, 3)]
+def test_after_shutdown_the_agent_expects_nothing_until_the_next_report_for_it(agent):
+    now = 0.0
+    watch = StepWatch(60.0, 0, lambda: now)
+
+    def restarts_after(call):
+        nonlocal now
+        call()
+        for report in agent():
+            watch.hear(report)
+        now += 61.0
+        late = watch.look() and watch.look()
+        return bool(late and not late.not_restarting)
+
+    assert restarts_after(lambda: report_progress(2))
+    assert not restarts_after(Stage().replica.shutdown)
+    assert not restarts_after(beat)
+    assert restarts_after(lambda: report_progress(3))
+
+
+def test_the_end_of_a_reported_wait_is_sent_without_the_thread(agent):
+    manager = Stage().replica
+    with manager._phases.during(Phase.QUORUM):
+        tick()
+        assert agent()[-1].state is Signal.WAIT
+    assert [report.state for report in agent()] == [Signal.RESUME]
+
+
+def test_a_lost_report_is_sent_again(agent, tmp_path):
+    path = socket_path(tmp_path)
+    with pause_progress():
+        path.rename(path.with_suffix(".away"))
+    path.with_suffix(".away").rename(path)
+    tick()
+    assert [report.paused for report in agent()] == [1, 0]
+
+
+def test_compilation_is_a_pause(agent):
+    torch = pytest.importorskip("torch")
+    seen = []
+    compiled = torch.compile(lambda x: x + 1, backend=lambda graph, inputs: seen.extend(agent()) or graph)
+    report_progress()
+    compiled(torch.ones(1))
+    torch.compiler.reset()
+    assert (seen[-1].paused, agent()[-1].paused) == (1, 0)
 
 
 def test_after_shutdown_a_beat_resumes_the_guards_hang_detection(beats):

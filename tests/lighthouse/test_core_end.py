@@ -293,6 +293,18 @@ class TestStalled:
         scenario.advance(0.5)
         scenario.expect_notice("a", CauseKind.STOPPED)
 
+    def test_a_pause_on_one_rank_holds_for_the_others(self) -> None:
+        scenario = Scenario()
+        group = {"group_world_size": 2, "group_run": "run", "progress_timeout_s": 3.0, "phase": Phase.COMPUTE}
+        first, _ = scenario.join("a/0", **group), scenario.join("a/1", **group)
+        first.phase = Phase.PAUSED
+        scenario.advance(60.0)
+        first.phase = Phase.COLLECTIVE
+        scenario.advance(2.9)
+        scenario.expect_no_notice()
+        scenario.advance(0.4)
+        assert scenario.expect_notice("a", CauseKind.STALLED).cause.text.startswith("rank 1")
+
     def test_off_by_default(self) -> None:
         scenario = Scenario()
         scenario.join("a").phase = Phase.COMPUTE

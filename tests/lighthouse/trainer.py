@@ -44,6 +44,7 @@ class Trainer:
         self.topic = listener_topic(f"{number}".encode())
         self.min_replicas = 0
         self.progress_timeout_s = 0.0
+        self.has_auto_timeout = False
         self.epoch = 0
         self.incarnation: Incarnation | None = None
         self.claimed: QuorumClaim | None = None
@@ -76,6 +77,7 @@ class Trainer:
             self.progress_timeout_s,
             provenance=self.provenance,
             rounds=self.round if self.group_world_size > 1 else 0,
+            has_auto_timeout=self.has_auto_timeout,
         )
 
     def heartbeat(self) -> Heartbeat:

@@ -464,11 +464,11 @@ def test_every_field_has_its_bounds():
     assert not seen & {int, float, str, bytes}
     assert {kind: kind._field_defaults for kind in seen if getattr(kind, "_field_defaults", None)} == {
         NodeOffer: {"keep_alive_s": 0.0, "replica": None},
-        Hello: {"capability_level": 0, "provenance": None, "rounds": 0},
+        Hello: {"capability_level": 0, "provenance": None, "rounds": 0, "has_auto_timeout": False},
         wire.Leave: {"reason": wire.LeaveReason.UNSTATED},
         wire.Obituary: {"step": 0},
         wire.Directive: {"loss": "", "observers": ()},
-        wire.StepReport: {"serves_observers": False, "observes": False},
+        wire.StepReport: {"serves_observers": False, "observes": False, "waited_s": 0.0},
         wire.LookedUp: {"peer_step": None},
         UncaughtError: {"exit_code": None},
         **{kind: {"capability_level": 0} for kind in (Welcome, SnapshotRequest)},

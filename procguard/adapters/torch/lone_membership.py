@@ -68,4 +68,4 @@ class LoneMembership:
     def _ignore(self, *arguments: object, **keywords: object) -> None:
         """There is no lighthouse to notify."""
 
-    announce = check_group = update_vitals = bound_progress = leave = _ignore
+    announce = check_group = update_vitals = leave = _ignore

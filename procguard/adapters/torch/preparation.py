@@ -89,7 +89,8 @@ def prepare(
         shuffle_buffer, open_shards, skip_bad_batches: see ``ElasticLoader``.
         checkpoint_dir: a directory that all ranks share. The job resumes from the newest snapshot or
             checkpoint, and saves in the background and in ``manager.shutdown()``. SIGTERM and SIGUSR1 then
-            make it save and exit with code 143, unless you pass other ``stop_signals``.
+            make it save and exit with code 143, unless you pass other ``stop_signals``, and
+            ``progress_timeout`` defaults to "auto".
         checkpoint_every: steps or time between checkpoints on disk. Default: 10 minutes.
         keep_checkpoints: number of checkpoints to keep. Default: 3.
         snapshot_every: steps between snapshots in the memory of ``procguard-run``. Default: as often as is

@@ -62,7 +62,11 @@ class TrainingManager(Manager):
             arguments["lighthouse_addr"] = "127.0.0.1"  # selects the loopback interface; never contacted
             arguments["replica_id"] = arguments.get("replica_id") or settings.replica_id or "0"
             arguments.setdefault("max_retries", LONE_RETRIES)
+        elif self._checkpoint_options is not None:
+            arguments.setdefault("progress_timeout", "auto")
         super().__init__(**arguments)
+        if self._checkpoint_options is not None:
+            self._progress.restart_after_s = self._options.timeout.total_seconds()
 
     def _join(self, options: ManagerOptions, host: str, observer: FailureObserver) -> Membership:
         self._joined_with = options

@@ -151,8 +151,8 @@ OPTIONS = (
     Option(
         "progress-timeout",
         FAILURES,
-        "Restart all workers after S seconds without a collective or, if the script reports steps, without "
-        "a step. Use auto to derive the timeout from observed step times.  [default: 0, only warn]",
+        "Restart all workers after S seconds without a collective or, once the script has reported progress, "
+        "without a report. Use auto to derive the timeout from observed step times.  [default: 0, only warn]",
         values.seconds_or_auto,
         "0",
         "S|auto",

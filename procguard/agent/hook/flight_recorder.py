@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+from contextlib import suppress
 from typing import Any
 
 RECORDERS = ("_dump_fr_trace", "_dump_nccl_trace")
@@ -23,7 +24,17 @@ class FlightRecorder:
         self._is_active = self._has_failed = False
 
     def counters(self) -> list[str]:
-        """Return values that change whenever a collective is enqueued or completes. Takes microseconds."""
+        """Return values that change with each collective, send or receive. Empty without a process group."""
+        statuses, numbers = self._statuses(), []
+        if self._has_failed or not self.is_initialized():
+            return []
+        groups = list(sys.modules["torch.distributed.distributed_c10d"]._world.pg_names)
+        for group in groups:  # Gloo counts sends and receives, but does not record them
+            with suppress(AttributeError, RuntimeError):
+                numbers.append(group._get_sequence_number_for_group())
+        return statuses + [str(number) for number in numbers if number]
+
+    def _statuses(self) -> list[str]:
         try:
             self._find_groups()
             statuses = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dumps("_json")]
@@ -41,7 +52,7 @@ class FlightRecorder:
         """Return values that change only when a collective is enqueued, or None if they are unknown."""
         c10d = sys.modules.get("torch.distributed.distributed_c10d")
         self._is_active |= hasattr(c10d, "destroy_process_group")
-        self.counters()
+        self._statuses()
         if self._has_failed:
             return None
         try:

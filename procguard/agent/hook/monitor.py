@@ -11,16 +11,14 @@ import os
 import select
 import signal
 import socket
-import sys
 from contextlib import suppress
 from typing import Any
 
-from . import channel
+from . import VARIABLE, channel
 from .import_log import ImportLog
 from .inspector import Inspector
 
 REQUEST_TIMEOUT_S = 5.0
-STEP_REPORTS = "procguard.client.step_reports"
 
 
 class Monitor:
@@ -31,36 +29,65 @@ class Monitor:
         self._path = f"{settings['prefix']}-{self._pid}"
         self._inspector = Inspector(self._path)
         self._imports = ImportLog() if settings["log_imports"] else None
-        self._counters: list[str] = []
+        self._counters: list[str] | None = None if settings.get("is_exec") else []
 
     def start(self) -> None:
         """Install the handlers and start the thread."""
-        listener = socket.socket(socket.AF_UNIX)
-        with channel.short_path(f"{self._path}.sock") as address:
-            listener.bind(address)
-        listener.listen()
+        fd = self._listen()
+        self._survive_exec()
         if self._settings["diagnose"]:
             self._inspector.install()
         # The thread is invisible to the threading module, which scripts use to join all threads. It
         # inherits a mask that leaves every signal to the script's threads.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         try:
-            _thread.start_new_thread(self._serve, (listener.detach(),))
+            _thread.start_new_thread(self._serve, (fd,))
         finally:
             signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
+    def _listen(self) -> int:
+        with socket.socket(socket.AF_UNIX) as listener, channel.short_path(f"{self._path}.sock") as address:
+            if os.stat(os.path.dirname(address)).st_uid != os.geteuid():
+                raise PermissionError(f"{os.path.dirname(self._path)} belongs to another user")
+            with suppress(FileNotFoundError):
+                os.unlink(address)  # left by this process before an exec
+            listener.bind(address)
+            listener.listen()
+            return listener.detach()
+
+    def _survive_exec(self) -> None:
+        """Load the hook again if the script replaces itself. All ``os.exec*`` functions call these two."""
+        execv, execve = os.execv, os.execve
+
+        def execve_with_hook(path: Any, argv: Any, env: Any) -> Any:
+            if os.getpid() == self._pid:
+                env = {os.fsdecode(name): os.fsdecode(value) for name, value in env.items()}
+                paths = os.pathsep.join(filter(None, [self._settings["path"], env.get("PYTHONPATH")]))
+                env.update({VARIABLE: json.dumps({**self._settings, "is_exec": True}), "PYTHONPATH": paths})
+            return execve(path, argv, env)
+
+        def execv_with_hook(path: Any, argv: Any) -> Any:
+            return execve_with_hook(path, argv, os.environ) if os.getpid() == self._pid else execv(path, argv)
+
+        os.execv, os.execve = execv_with_hook, execve_with_hook
+
     def _serve(self, fd: int) -> None:
         self._inspector.attach()
-        poll = select.poll()
-        poll.register(fd, select.POLLIN)
         with suppress(OSError):  # the script closed our descriptor
             while True:
+                poll = select.poll()
+                poll.register(fd, select.POLLIN)
                 if poll.poll(self._settings["interval_s"] * 1000):
                     listener = socket.socket(fileno=fd)
                     try:
                         self._answer(listener.accept()[0])
                     finally:
                         listener.detach()
+                if not os.path.exists(f"{self._path}.sock"):
+                    with suppress(OSError):  # until the agent has restored the directory
+                        fd, old = self._listen(), fd
+                        os.close(old)
+                        self._inspector.reopen()
                 self._report_progress()
 
     def _answer(self, connection: socket.socket) -> None:
@@ -74,17 +101,13 @@ class Monitor:
                 channel.send(connection, imports.count if request == "import count" else imports.report())
 
     def _report_progress(self) -> None:
-        if not (self._settings["diagnose"] and self._settings["pipe"]):
+        """Send a ``procguard.wire.progress_messages.Report``. One that is lost is sent again."""
+        if not (self._settings["diagnose"] and self._settings["progress"]):
             return
         counters = self._inspector.counters()
-        if counters == self._counters:
-            return
-        self._counters = counters
-        line = json.dumps({"pid": self._pid, "collectives": True, "has_steps": STEP_REPORTS in sys.modules})
-        with suppress(OSError):
-            # Opening it for reading as well rules out SIGPIPE if the agent is gone.
-            pipe = os.open(self._settings["pipe"], os.O_RDWR | os.O_NONBLOCK)
-            try:
-                os.write(pipe, f"{line}\n".encode())
-            finally:
-                os.close(pipe)
+        if counters != self._counters:
+            report = json.dumps({"pid": self._pid, "collectives": bool(counters)})
+            with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+                sender.setblocking(False)
+                sender.sendto(f"X_PROCGUARD_PROGRESS={report}".encode(), self._settings["progress"])
+                self._counters = counters

@@ -7,28 +7,24 @@ import logging
 import os
 import time
 from collections.abc import Callable, Collection, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from procguard.agent.watch import stuck_workers, timer_pipe
+from procguard.agent.watch import stuck_workers
 from procguard.agent.watch.health_port import VARIABLE, HealthPort
+from procguard.agent.watch.receiver import ENABLED_VARIABLE, FILE_VARIABLE, Receiver
 from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.watch.stuck_workers import StuckWorkers
-from procguard.agent.watch.timer_pipe import TimerPipe
 from procguard.agent.watch.timers import Timer
-from procguard.errors import UsageError
+from procguard.errors import StateError, UsageError
 from procguard.process.health.stacks import take_stacks, threads
 from procguard.system import proc
 from procguard.system.stacks import STACK_SIGNAL
+from procguard.wire import progress_messages
 
 _log = logging.getLogger(__name__)
-
-LOOK_INTERVAL_S = 5.0
-PIPE = "timers"
-STEPS_VARIABLE = "PROCGUARD_STEPS"
-"""As ``procguard.client.step_reports`` reads it."""
 
 
 class Hang(NamedTuple):
@@ -71,28 +67,33 @@ class Liveness:
         self._steps, self._hangs = steps, hangs
         self._beat_at = time.monotonic()
         self._stuck = StuckWorkers(_timeout(environment) if stuck_timeout_s is None else stuck_timeout_s)
-        self._are_timers_wanted = environment.get(timer_pipe.ENABLED_VARIABLE) == "1"
-        self._timers = self._opened(environment.get(timer_pipe.FILE_VARIABLE), folder, stack)
+        self._are_timers_wanted = environment.get(ENABLED_VARIABLE) == "1"
+        named = environment.get(FILE_VARIABLE) if self._are_timers_wanted else None
+        self._receiver = self._opened(Path(named) if named else None, folder, stack)
         if port := environment.get(VARIABLE):
             stack.callback(HealthPort(port, self.silent_s).close)
 
     @property
     def worker_environment(self) -> dict[str, str]:
         """Variables for workers."""
-        if self._timers is None:
+        if self._receiver is None:
             return {}
-        path = str(self._timers.path)
-        return {STEPS_VARIABLE: path, **({timer_pipe.FILE_VARIABLE: path} if self._are_timers_wanted else {})}
+        pipe = str(self._receiver.pipe)
+        variables = {
+            progress_messages.VARIABLE: str(self._receiver.socket.path),
+            progress_messages.PIPE_VARIABLE: pipe,
+        }
+        return variables | ({FILE_VARIABLE: pipe} if self._are_timers_wanted else {})
 
     @property
     def interval_s(self) -> float:
         """How often to call ``look``."""
-        return min(LOOK_INTERVAL_S, self._stuck.timeout_s / 4 or LOOK_INTERVAL_S, self._steps.interval_s)
+        return min(self._stuck.timeout_s / 4 or self._steps.interval_s, self._steps.interval_s)
 
     def begin_round(self, restart_count: int, ranks: Mapping[int, int], next_ranks: Collection[int]) -> str:
         """New workers are about to start; see ``StepWatch.begin_round``."""
-        if self._timers:
-            self._timers.begin_round()
+        if self._receiver:
+            self._receiver.begin_round()
         return self._steps.begin_round(restart_count, ranks, next_ranks)
 
     def look(self, pids: Mapping[int, int]) -> None:
@@ -107,32 +108,27 @@ class Liveness:
                 self._hangs(Hang(pids[rank], why, is_stuck=True))
 
     def silent_s(self) -> float:
-        """How long ago there was a sign of progress: of a worker that gives any, else of the agent."""
-        is_late = self._timers and not (self._timers.is_waiting or self._steps.is_on_time)
-        if is_late and self._timers and self._timers.heard_at is not None:
-            return time.time() - self._timers.heard_at
-        return time.monotonic() - self._beat_at
+        """Return the time since the last sign of progress: of a worker that gives any, else of the agent."""
+        overdue_s = 0.0 if self._receiver and self._receiver.has_timer else self._steps.overdue_s
+        return overdue_s or time.monotonic() - self._beat_at
 
-    def _opened(self, named: str | None, folder: Path | None, stack: ExitStack) -> TimerPipe | None:
-        """The pipe by which workers are heard; only for timers it has to be there."""
-        if self._are_timers_wanted and named:
-            return self._opened_at(Path(named), stack)
+    def _opened(self, pipe: Path | None, folder: Path | None, stack: ExitStack) -> Receiver | None:
         if folder is not None:
-            with suppress(UsageError):  # not every file system has pipes
-                return self._opened_at(folder / PIPE, stack)
+            with suppress(UsageError, StateError):  # not every file system has pipes and sockets
+                return stack.enter_context(closing(Receiver(folder, pipe, self._steps, self._expired)))
         try:
-            folder = Path(stack.enter_context(TemporaryDirectory(prefix="procguard_timers_")))
-            return self._opened_at(folder / PIPE, stack)
-        except (OSError, UsageError) as error:
+            temporary = TemporaryDirectory(prefix="procguard_progress_", ignore_cleanup_errors=True)
+            folder = Path(stack.enter_context(temporary))
+            return stack.enter_context(closing(Receiver(folder, pipe, self._steps, self._expired)))
+        except (OSError, UsageError, StateError) as error:
             if self._are_timers_wanted:
                 raise
-            _log.info("Step reporting is unavailable: %s", error)
+            _log.log(
+                logging.WARNING if self._steps.is_enforced else logging.INFO,
+                "Hang detection is unavailable: %s",
+                error,
+            )
             return None
-
-    def _opened_at(self, path: Path, stack: ExitStack) -> TimerPipe:
-        pipe = TimerPipe(path, self._expired, self._steps.hear)
-        stack.callback(pipe.close)
-        return pipe
 
     def _expired(self, timer: Timer) -> None:
         stacks, late_s = stacks_of(timer.pid), time.time() - timer.expires_at

@@ -1,6 +1,6 @@
-"""Notices when the workers stop making progress, and when restarts lead nowhere.
+"""Applies the progress model to the workers of one node. Thread-safe.
 
-Progress is a reported step. For a script that reports none, it is any collective. Thread-safe.
+Progress is a report. For a script that has made none, it is any collective, send or receive.
 """
 
 from __future__ import annotations
@@ -8,19 +8,19 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
+from math import inf
 from typing import NamedTuple
 
-from procguard.agent.watch.steps import CollectivesReport, Report, Steps, WaitReport
-from procguard.system.learned_timeout import LearnedTimeout
+from procguard.agent.watch.steps import Steps
+from procguard.system.deadlines import Suspensions
+from procguard.system.progress import FIRST_STEPS, GAP_TIMES, Pace, Signal, Watchdog
+from procguard.wire.progress_messages import Report
 
 FLOOR_S = 60.0
-STARTUP_TIMES = 2.0
-"""After a restart, the first step may take this many times the longest earlier startup, plus the timeout."""
-WAITING_S = 2.0
-"""A worker counts as waiting for this long after it has said so."""
+SURE_STEPS, SURE_TIMEOUTS = 100, 10.0
+"""A learned timeout restarts workers only after this many steps, which have lasted this many timeouts."""
 EARLY = 0.75
-"""At this part of the timeout the stacks are taken: the agents of all nodes do so before the first of them
-ends anything."""
+"""The agents of all nodes take stacks at this share of the timeout, before any of them stops its workers."""
 
 
 class Lateness(NamedTuple):
@@ -36,53 +36,59 @@ class Lateness(NamedTuple):
 
 
 class StepWatch:
-    """Of one node's workers.
+    """Decides when the workers are hung, and when restarts lead nowhere.
 
     Args:
-        timeout: for a step. ``auto`` learns it, with a minimum of ``FLOOR_S``. None does too, but only warns.
-        vain_restarts_max: so many restarts in a row may bring no new step; 0: any number.
+        timeout: in seconds. ``auto`` learns it. None does too, but only warns.
+        stalled_restarts: this many consecutive restarts may bring no new step; 0: any number.
         follows_rollbacks: see ``Steps``.
+
+    Attributes:
+        interval_s: how often to call ``poll`` and ``look``.
+        is_hooked: returns whether a process still runs the worker hook.
     """
 
     def __init__(
         self,
         timeout: float | str | None,
-        vain_restarts_max: int,
+        stalled_restarts: int,
         clock: Callable[[], float] = time.monotonic,
         *,
         follows_rollbacks: bool = False,
     ) -> None:
-        self._clock = clock
-        is_learned = timeout == "auto"
-        self._is_wanted = bool(timeout)
-        self._timeout = LearnedTimeout(FLOOR_S, None if is_learned or not timeout else float(timeout))
-        self._vain_restarts_max = vain_restarts_max
-        self._steps = Steps(follows_rollbacks=follows_rollbacks)
-        self._restart_count = 0
-        self._waiting_at: dict[int, float] = {}
-        self._lock = threading.Lock()
-        self._told: Lateness | None = None
-        self._began_at = self._progress_at = clock()
-        self._has_started = False
-        """This round has made progress of the kind that the timeout applies to."""
-        self._has_collectives = self._is_timed_by_collectives = self._should_start = False
+        self.is_enforced = bool(timeout)
+        self._fixed_s = float(timeout) if timeout and timeout != "auto" else 0.0
+        self.interval_s = min(1.0, (self._fixed_s or FLOOR_S) / 20)
+        self.is_hooked: Callable[[int], bool] = lambda pid: True
+        self._stalled_restarts, self._restart_count = stalled_restarts, 0
+        self._clock, self._lock = clock, threading.Lock()
+        self._suspensions = Suspensions(clock(), inf)
+        self._steps, self._pace = Steps(follows_rollbacks=follows_rollbacks), Pace()
+        self._reporting_ranks: set[int] = set()
+        self._was_timed = False
+        """An earlier round was timed by its collectives."""
         self._startup_s = 0.0
         """The longest time from the start of a round to its first progress."""
+        self._hung_at, self._retry_s = -inf, 0.0
+        """A restart gets more time until it has passed the step that hung, in case that was only slow."""
+        self._begin(clock(), expects_reports=False)
 
-    @property
-    def is_enforced(self) -> bool:
-        """Whether a timeout was requested."""
-        return self._is_wanted
+    def _begin(self, now: float, *, expects_reports: bool) -> None:
+        self._watchdog, self._other_nodes, self._began_at = Watchdog(now), Watchdog(now), now
+        self._expects_reports, self._is_starting, self._count = expects_reports, True, 0
+        self._states: dict[int, Signal] = {}
+        self._reporters: set[int] = set()
+        self._in_groups: set[int] = set()
+        self._restart_after_s, self._is_left_behind, self._has_warned = 0.0, False, False
+        self._told: Lateness | None = None
+        self._unarmed = "the timeout starts at the first step or collective"
+        if expects_reports or self._was_timed:
+            self._watchdog.step(Signal.ARM, now)
 
     @property
     def is_late(self) -> bool:
         """Whether ``look`` has reported a stall that has not ended."""
         return self._told is not None
-
-    @property
-    def interval_s(self) -> float:
-        """How often to call ``look``, at least."""
-        return (self._timeout.timeout_s or FLOOR_S) / 20
 
     @property
     def last_step(self) -> int | None:
@@ -91,107 +97,192 @@ class StepWatch:
             return max(self._steps.last.values(), default=None)
 
     @property
-    def is_on_time(self) -> bool:
-        """Workers tell their steps, and none is missing for longer than others were."""
+    def overdue_s(self) -> float:
+        """The time without progress if there has been any and the timeout has expired, or else 0."""
         with self._lock:
-            timeout_s, silent_s = self._timeout.timeout_s, self._timeout.silent_s(self._clock())
-            return bool(self._steps.active or self._steps.paused) and silent_s <= (timeout_s or FLOOR_S)
+            idle_s = self._idle_s(self._now())
+            return idle_s if self._count and idle_s > self._timeout_s() else 0.0
 
-    def hear(self, report: Report | int) -> None:
-        """Process a worker's report, or the PID of a worker that has set a timer."""
-        now = self._clock()
+    def hear(self, report: Report) -> None:
+        """Process a report."""
         with self._lock:
-            if isinstance(report, WaitReport):
-                self._waiting_at[report.pid] = now
-                # If all workers wait, another replica is late, and this one may hold the only good state.
-                is_timed, is_progress = (
-                    False,
-                    all(
-                        now - self._waiting_at.get(pid, -WAITING_S) < WAITING_S for pid in self._steps.active
-                    ),
-                )
-            elif isinstance(report, int):
-                is_progress, is_timed = self._steps.timer_set(report), False
-                if is_progress:
-                    self._timeout.happened(now)
-            elif isinstance(report, CollectivesReport):
-                is_progress = not self._steps.active
-                is_timed = is_progress and not report.has_steps
-                self._has_collectives = True
-                self._is_timed_by_collectives |= is_timed
+            now, pid = self._now(), report.pid
+            if report.is_left_behind:
+                self._is_left_behind = True
+            elif report.collectives is False:
+                self._leave_groups(pid, "the process group has been destroyed")
+            elif report.state is None:
+                self._in_groups.add(pid)
+                if not self._reporters:
+                    self._was_timed = not self._expects_reports
+                    self._progress(now, is_step=True, arms=self._was_timed)
             else:
-                is_timed = self._steps.report(report)
-                is_progress = is_timed or report.step is None
-                self._timeout.pause(bool(self._steps.paused), now)
-            if is_timed:
-                self._timeout.happened(now)
-                if not self._has_started:
-                    self._has_started, self._startup_s = True, max(self._startup_s, now - self._began_at)
-            if is_progress:
-                self._progress_at, self._told = now, None
+                self._hear_trainer(report, report.state, now)
+
+    def _hear_trainer(self, report: Report, state: Signal, now: float) -> None:
+        if report.manager is not None:
+            self._restart_after_s = report.manager
+            if not self._expects_reports:  # the collectives so far belonged to the startup
+                self._expects_reports, self._is_starting, self._was_timed = True, True, False
+                self._disarm("the timeout starts at the first step")
+        if report.step is not None or report.progress:
+            self._reporters.add(report.pid)
+            self._expects_reports = True
+            if report.step is not None:
+                self._is_left_behind = self._has_warned = False
+            is_step = report.step is None or self._steps.report(report.pid, report.step)
+            self._progress(now, is_step=is_step, arms=True)
+        elif report.is_done:
+            self._disarm("training has ended")
+        elif not (report.is_state or report.waiting):
+            self._progress(now, is_step=False, arms=False)
+        self._states[report.pid] = state
+        self._watchdog.step(state, now, report.pid)
+
+    def timer_set(self, pid: int) -> None:
+        """Process a timer that a worker has set."""
+        with self._lock:
+            self._progress(self._now(), is_step=self._steps.timer_set(pid), arms=False)
+
+    def poll(self, letter_of: Callable[[int], str]) -> None:
+        """End the pauses and waits of processes that are stopped (state T) or gone (X)."""
+        with self._lock:
+            now = self._now()
+            self._suspensions.turn_s_max = max(
+                0.25, 4 * self.interval_s
+            )  # from now on it is called regularly
+            for pid in {*self._states, *self._in_groups}:
+                if (letter := letter_of(pid)) == "X":
+                    self._states.pop(pid, None)
+                    self._watchdog.step(Signal.LEAVE, now, pid)
+                    self._leave_groups(pid, "the processes that ran collectives have exited")
+                elif letter == "T" and self._states.get(pid) in (Signal.PAUSE, Signal.WAIT):
+                    self._watchdog.step(Signal.RESUME, now, pid)
+
+    def channel_lost(self) -> None:
+        """Reports may have been lost, so the time so far does not count."""
+        with self._lock:
+            self._watchdog.skip(inf, self._now())
+
+    def own_idle_s(self) -> tuple[float, bool]:
+        """For other nodes: the time since this node's progress or pause, and whether it needs theirs."""
+        with self._lock:
+            idle_s = self._watchdog.idle_s(self._now())
+            return inf if self._watchdog.is_waiting else idle_s, idle_s > self._timeout_s() / 4
+
+    def hear_other_nodes(self, idle_s: float) -> None:
+        """Progress or a pause on any node counts for the whole world."""
+        with self._lock:
+            self._other_nodes.step(Signal.PROGRESS, self._now() - idle_s)
 
     def look(self) -> Lateness | None:
         """Report each stall twice: shortly before the timeout, and when it expires."""
-        now = self._clock()
         with self._lock:
-            timeout_s, silent_s = self._timeout.timeout_s or FLOOR_S, now - self._progress_at
-            if self._steps.paused or silent_s < EARLY * timeout_s:
+            now, told = self._now(), self._told
+            idle_s, timeout_s, not_restarting = self._idle_s(now), self._timeout_s(), self._not_restarting()
+            if self._is_left_behind and not_restarting and self._restart_after_s:
+                timeout_s, not_restarting = self._restart_after_s, ""
+            is_expected = self._watchdog.is_armed or self._count > 0
+            if self._is_left_behind and not self._has_warned and self.interval_s < idle_s < timeout_s:
+                self._has_warned, self._told = True, None
+                why = f"this replica was left behind; {self._described(idle_s)}"
+                return Lateness(
+                    why, False, not_restarting or f"it has {timeout_s - idle_s:.0f} s left to return"
+                )
+            if idle_s < EARLY * timeout_s:
+                self._told = None
                 return None
-            is_expected = self._has_started or self._should_start or self._has_collectives
-            if self._told is None:
+            if told is None:
                 self._told = Lateness("", is_early=True, is_expected=is_expected)
                 return self._told
-            if self._should_start and not self._has_started:
-                timeout_s += STARTUP_TIMES * self._startup_s
-            if not self._told.is_early or silent_s < timeout_s:
+            is_restarting = self._is_starting and self._watchdog.is_armed
+            if not told.is_early or idle_s < timeout_s + is_restarting * GAP_TIMES * self._startup_s:
                 return None
-            self._told = Lateness(self._described(silent_s), False, self._not_restarting(), is_expected)
-            if not (self._told.not_restarting and self._is_wanted):
-                self._timeout.ran_out(now)
-            if self._should_start and not self._has_started:  # allow more next time, in case it was only slow
+            why = self._described(idle_s)
+            for pid in [pid for pid in self._in_groups if not self.is_hooked(pid)]:
+                self._leave_groups(pid, "the workers no longer run the hook that reports their collectives")
+                not_restarting = not_restarting if self._expects_reports else self._not_restarting()
+            if is_restarting:  # allow more next time, in case it was only slow
                 self._startup_s = max(self._startup_s, now - self._began_at)
+            elif not not_restarting:
+                self._hung_at, self._retry_s = self._position(), GAP_TIMES * idle_s
+            self._told = Lateness(why, False, not_restarting, is_expected)
             return self._told
 
-    def _not_restarting(self) -> str:
-        if not self._is_wanted:
-            return "--progress-timeout is not set"
-        if not (self._has_started or self._should_start):
-            return f"the timeout starts at the first step{'' if self._has_collectives else ' or collective'}"
-        return "" if self._timeout.is_sure else "too few steps have been observed"
-
-    def _described(self, silent_s: float) -> str:
-        if self._steps.last:
-            usual_s = self._timeout.usual_s
-            usual = "" if usual_s is None else f" (typical step time: {usual_s:.2f} s)"
-            return f"no step for {silent_s:.0f} s after step {max(self._steps.last.values())}{usual}"
-        if self._steps.active:
-            return f"no progress for {silent_s:.0f} s"
-        if self._has_collectives:
-            return f"no collective progress for {silent_s:.0f} s"
-        return f"no step or collective for {silent_s:.0f} s after the workers started"
-
     def begin_round(self, restart_count: int, ranks: Mapping[int, int], next_ranks: Collection[int]) -> str:
-        """A round is about to begin.
+        """Prepare for new workers. Returns why they should not be started, or an empty string.
 
         Args:
             restart_count: the job's.
-            ranks: of the workers of the round before, by pid.
-            next_ranks: the global ranks of the new workers.
-
-        Returns:
-            Why it should not, or nothing.
+            ranks: the global ranks of the previous workers, by PID.
+            next_ranks: those of the new workers.
         """
         with self._lock:
             was_restart, has_failed = self._restart_count > 0, restart_count > self._restart_count
             count = self._steps.end_round(ranks, was_restart=was_restart, has_failed=has_failed)
             self._restart_count = restart_count
-            self._timeout.begin()
-            self._told, self._waiting_at = None, {}
-            self._began_at = self._progress_at = self._clock()
-            self._has_started = self._has_collectives = False
-            self._should_start = self._is_timed_by_collectives or self._steps.are_expected_from(next_ranks)
-            if not 0 < self._vain_restarts_max <= count:
+            self._reporting_ranks |= {ranks[pid] for pid in self._reporters if pid in ranks}
+            self._begin(self._now(), expects_reports=not self._reporting_ranks.isdisjoint(next_ranks))
+            if not 0 < self._stalled_restarts <= count:
                 return ""
-            best = self._steps.best
-            furthest = "" if best is None else f"; the highest completed step is {best}"
+            furthest = "" if self._steps.best < 0 else f"; the highest completed step is {self._steps.best}"
             return f"{count} consecutive restarts made no progress{furthest} (--stalled-restarts)"
+
+    def _now(self) -> float:
+        """Return the time, after leaving out any in which this process did not run."""
+        now = self._clock()
+        if suspended_s := self._suspensions.since_last(now):
+            self._watchdog.skip(suspended_s, now)
+            self._other_nodes.skip(suspended_s, now)
+        return now
+
+    def _progress(self, now: float, *, is_step: bool, arms: bool) -> None:
+        if self._count:
+            is_first = self._count < FIRST_STEPS
+            self._pace.observe(self._watchdog.idle_s(now), is_step, is_first=is_first)
+        if arms and self._is_starting:
+            self._is_starting, self._startup_s = False, max(self._startup_s, now - self._began_at)
+        self._watchdog.step(Signal.ARM if arms else Signal.PROGRESS, now)
+        self._count, self._told = self._count + is_step, None
+        if arms and self._position() > self._hung_at:
+            self._retry_s = 0.0
+
+    def _leave_groups(self, pid: int, why: str) -> None:
+        if self._in_groups == {pid} and not self._expects_reports:
+            self._disarm(why)
+        self._in_groups.discard(pid)
+
+    def _disarm(self, why: str) -> None:
+        self._unarmed = why
+        self._watchdog.step(Signal.DISARM, 0.0)
+
+    def _position(self) -> int:
+        return max(self._steps.last.values(), default=self._count)
+
+    def _idle_s(self, now: float) -> float:
+        return min(self._watchdog.idle_s(now), self._other_nodes.idle_s(now))
+
+    def _timeout_s(self) -> float:
+        floor_s = max(FLOOR_S, GAP_TIMES * self._pace.longest_s, self._retry_s)
+        return self._fixed_s or self._pace.limit_s(floor_s)
+
+    def _not_restarting(self) -> str:
+        if not self.is_enforced:
+            return "--progress-timeout is not set"
+        if not self._watchdog.is_armed:
+            return self._unarmed
+        is_sure = (
+            self._pace.steps >= SURE_STEPS
+            and self._pace.observed_s >= SURE_TIMEOUTS * self._pace.limit_s(FLOOR_S)
+        )
+        return "" if self._fixed_s or is_sure else "too few steps have been observed"
+
+    def _described(self, idle_s: float) -> str:
+        if self._steps.last:
+            usual = "" if self._pace.step_s is None else f" (typical step time: {self._pace.step_s:.2f} s)"
+            return f"no step for {idle_s:.0f} s after step {max(self._steps.last.values())}{usual}"
+        if self._reporters:
+            return f"no progress for {idle_s:.0f} s"
+        if self._count:
+            return f"no collective progress for {idle_s:.0f} s"
+        return f"no step or collective for {idle_s:.0f} s after the workers started"

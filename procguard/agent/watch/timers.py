@@ -7,7 +7,7 @@ the second with a negative time. Pure: lines and the time (Unix seconds, as the 
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import inf, isfinite
 
 from procguard.errors import ProtocolError
@@ -54,6 +54,11 @@ class Timers:
                 expired.setdefault(timer.pid, timer)
         self._timers = {key: timer for key, timer in self._timers.items() if timer.pid not in expired}
         return list(expired.values())
+
+    def postpone(self, seconds: float) -> None:
+        """Leave out time in which the agent did not run."""
+        for key, timer in self._timers.items():
+            self._timers[key] = replace(timer, expires_at=timer.expires_at + seconds)
 
     def next_deadline(self) -> float:
         """When the next one expires."""

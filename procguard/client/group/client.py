@@ -35,7 +35,7 @@ from procguard.wire.group_messages import (
     Verdict,
     Vote,
 )
-from procguard.wire.messages import Cause, Incarnation, Participant
+from procguard.wire.messages import Cause, CauseKind, Incarnation, Participant
 
 _log = logging.getLogger(__name__)
 
@@ -130,6 +130,8 @@ class GroupClient:
         member: Member | None = None,
     ) -> None:
         self._member = member
+        self.left_behind_s = 0.0
+        """Replaces a shorter ``REJOIN_WAIT_S`` for a replica that was left behind, which may only be slow."""
         self._eviction: _Eviction | None = None
         """The last one, until the replica has a quorum again."""
         self._step = 0
@@ -299,10 +301,11 @@ class GroupClient:
         if (eviction := self._eviction) is None:
             return
         wait.evicted_after_s = min(wait.evicted_after_s, wait.elapsed_s())
-        if wait.elapsed_s() > wait.evicted_after_s + REJOIN_WAIT_S and self._is_replaceable():
+        limit_s = max(REJOIN_WAIT_S, self.left_behind_s if eviction.cause.kind is CauseKind.STALLED else 0.0)
+        if wait.elapsed_s() > wait.evicted_after_s + limit_s and self._is_replaceable():
             raise ReplicaGroupLost(
                 f"replica group {self._name} has failed ({eviction.cause}), and some ranks did not return "
-                f"within {REJOIN_WAIT_S:g} s; restart all of its ranks"
+                f"within {limit_s:g} s; restart all of its ranks"
             )
 
     def _talk(

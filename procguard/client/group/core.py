@@ -28,7 +28,7 @@ from __future__ import annotations
 from math import inf
 from typing import NamedTuple
 
-from procguard.client.membership.requests import STOP_PATIENCE_S, WITHDRAWAL_TIMEOUT_S
+from procguard.client.membership.requests import WITHDRAWAL_TIMEOUT_S
 from procguard.wire.divergence import of_group, parted, with_sum
 from procguard.wire.group_messages import (
     FromRank,
@@ -190,7 +190,7 @@ class GroupCore:
             stops, reason = max((whole.stops, whole.stop_reason), self._drain)
             # Ranks at different steps have no consistent state to save, and must heal first.
             if stops and len({(rank.step, rank.committed_in) for rank in ranks}) == 1:
-                self._withdraw_at = min(self._withdraw_at, now + STOP_PATIENCE_S)
+                self._withdraw_at = min(self._withdraw_at, whole.stop_deadline(now))
             if now >= self._withdraw_at + WITHDRAWAL_TIMEOUT_S:
                 self._answer(GroupForgoes(whole.round, stops, reason), asking)
                 return

@@ -17,7 +17,6 @@ from math import inf
 from typing import NoReturn
 
 from procguard.client.membership.requests import (
-    STOP_PATIENCE_S,
     WITHDRAWAL_TIMEOUT_S,
     Effect,
     HeartbeatsLost,
@@ -126,10 +125,6 @@ class LighthouseClient:
                 self._perform(
                     (ToLighthouse(Blocked(self._requests.hello.token, incarnation, clipped(text))),)
                 )
-
-    def bound_progress(self, timeout_s: float) -> None:
-        """Say so in each Hello from now on."""
-        self._requests.hello = self._requests.hello._replace(progress_timeout_s=timeout_s)
 
     def join(self, timeout_s: float, topic: bytes = b"") -> Welcome:
         """Become a member, whose end is noticed by the end of the subscription to ``topic``.
@@ -249,7 +244,7 @@ class LighthouseClient:
                 self._refuse()
             now = self._clock()
             if wanted := stops():
-                stop_at = min(stop_at, now + STOP_PATIENCE_S)
+                stop_at = min(stop_at, requests.stop_deadline(now))
                 if requests.is_in_vain or now >= stop_at:
                     self._forgo(wanted, now)
                     return True

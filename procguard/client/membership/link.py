@@ -2,7 +2,7 @@
 
 Each message is one frame with its length in front: four bytes, big-endian.
 
-An end that does not read is as good as gone, and a message of which only a part went out garbles all that
+A listener that does not read is as good as gone, and a message of which only a part went out garbles all that
 follow. So a ``send`` that fails ends the link, in both directions, and both sides see its end.
 """
 
@@ -11,6 +11,7 @@ from __future__ import annotations
 import socket
 import struct
 import threading
+from collections import deque
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Protocol
@@ -103,6 +104,42 @@ class Link:
         with suppress(OSError):  # closed before
             self._end.shutdown(socket.SHUT_RDWR)  # a child forked meanwhile may hold a copy
         self._end.close()
+
+
+class ListenerLink(Link):
+    """The listener's end, which never blocks: a trainer that holds the GIL does not read."""
+
+    def __init__(self, end: socket.socket) -> None:
+        super().__init__(end)
+        end.settimeout(None)
+        self._backlog: deque[bytes] = deque()
+
+    def send(self, message: LinkMessage) -> bool:
+        frame = LINK.encode(message)
+        data = LENGTH.pack(len(frame)) + frame
+        with self._sending:
+            if self._backlog:
+                if data != self._backlog[-1]:  # the lighthouse repeats its requests
+                    self._backlog.append(data)
+                return True
+            try:
+                data = data[self._end.send(data, socket.MSG_DONTWAIT) :]
+            except OSError as error:
+                if not isinstance(error, BlockingIOError):
+                    return False
+            if data:
+                self._backlog.append(data)
+                threading.Thread(target=self._drain, name="procguard-link", daemon=True).start()
+        return True
+
+    def _drain(self) -> None:
+        while True:
+            with suppress(OSError):  # the link has ended, which ``receive`` reports
+                self._end.sendall(self._backlog[0])
+            with self._sending:
+                self._backlog.popleft()
+                if not self._backlog:
+                    return
 
 
 def link_pair() -> tuple[socket.socket, socket.socket]:

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from procguard.client.group.service import GroupService
-from procguard.client.membership.link import Link
+from procguard.client.membership.link import Link, ListenerLink
 from procguard.client.membership.listener_loop import ListenerLoop
 from procguard.client.membership.process_watch import Death, ProcessWatcher
 from procguard.client.membership.session import Session, TrainerStatus
@@ -103,7 +103,7 @@ def main(host: str, port: int, topic: bytes) -> None:
         signal.signal(number, signal.SIG_IGN)
     run_promptly()
     link_fd, memfd, pidfd, keys_fd = inherited_fds()
-    link = Link(socket.socket(fileno=link_fd))
+    link = ListenerLink(socket.socket(fileno=link_fd))
     logging.getLogger("procguard").addHandler(LinkLog(link))
     watch = None
     if pidfd != NO_FD:

@@ -7,6 +7,7 @@ in a listener process, the trainer's own status in a thread.
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Callable, Sequence
 from math import inf
@@ -26,9 +27,11 @@ from procguard.client.membership.session import (
 )
 from procguard.errors import ProtocolError
 from procguard.transport.base import MemberTransport
+from procguard.transport.progress_channel import ProgressChannel
 from procguard.wire import codec
 from procguard.wire.listener_messages import FromTrainer, Joined
 from procguard.wire.messages import Cause, CauseKind
+from procguard.wire.progress_messages import Report
 from procguard.wire.protocol import Message
 
 _log = logging.getLogger(__name__)
@@ -119,6 +122,8 @@ class ListenerLoop:
                 self._perform(self._session.receive_published(message, now))
         if now >= self._session.next_deadline():
             self._perform(self._session.time_passed(self._look(now), now))
+        if self._session.is_left_behind:  # the trainer may be unable to report that itself
+            ProgressChannel().send(Report(os.getpid(), is_left_behind=True))
 
     def _look(self, now: float) -> TrainerStatus:
         """See how the trainer is; its death goes to the session at once."""

@@ -38,7 +38,6 @@ from procguard.wire.listener_messages import (
     LinkMessage,
     LogLine,
     PeerNotices,
-    ProgressBounded,
     Ready,
     RegroupPublished,
 )
@@ -169,14 +168,6 @@ class ListenerKeeper:
         with self._lock:
             self._introduction, self._in_quorum, self._incarnation_over = joined, None, None
         self.send(joined)
-
-    def progress_bounded(self, timeout_s: float) -> None:
-        """Tell the listeners, now and later, how long this trainer may compute without progress."""
-        with self._lock:
-            if (message := self._introduction) is not None:
-                hello = message.hello._replace(progress_timeout_s=timeout_s)
-                self._introduction = message._replace(hello=hello)
-        self.send(ProgressBounded(timeout_s))
 
     def start(self) -> None:
         """Start the failure thread, once the trainer has joined."""

@@ -77,6 +77,7 @@ class Identity(NamedTuple):
     """Names one run of the group, alike on all its ranks and unlike the run before."""
     provenance: Provenance | None = None
     departure_file: Path | None = None
+    has_auto_timeout: bool = False
 
 
 class Membership:
@@ -134,6 +135,7 @@ class Membership:
             min_replicas=identity.min_replicas,
             progress_timeout_s=identity.progress_timeout_s,
             provenance=self._departure.provenance,
+            has_auto_timeout=identity.has_auto_timeout,
         )
         self._detached = False
         self._notice_port = notice_port
@@ -163,6 +165,7 @@ class Membership:
             self._group = GroupClient(
                 self.replica_id, self.group_rank, self._find_group, connect_rank, member=self._client
             )
+            self._group.left_behind_s = identity.progress_timeout_s if identity.has_auto_timeout else 0.0
         self.training_thread: int | None = None
         """The thread whose stack is reported during a stall."""
         diagnostics = Diagnostics(self._hello.token, self._keeper.send)
@@ -274,12 +277,6 @@ class Membership:
     def update_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
         """Set the ``Vitals`` fields of the same names."""
         self.status.write_vitals(compute_us, nonfinite_steps)
-
-    def bound_progress(self, timeout_s: float) -> None:
-        """Be given up after so many seconds of computing without a sign of progress."""
-        self._hello = self._hello._replace(progress_timeout_s=timeout_s)
-        self._client.bound_progress(timeout_s)
-        self._keeper.progress_bounded(timeout_s)
 
     def report_uncaught(self, error: BaseException, exit_code: int | None = None) -> None:
         """Name the exception that ends this process. With ``exit_code``, report the exit right away."""

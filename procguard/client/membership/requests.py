@@ -48,8 +48,6 @@ SILENCE_FIRST_S = 2.0
 """A request in progress hears something twice a second, if only why it waits. Without a word for so long the
 connection is dead, though nothing has said so: connect afresh."""
 SILENCE_LAST_S = 10.0
-STOP_PATIENCE_S = 5.0
-"""How long a stopping replica waits for live peers. Schedulers often allow it 30 seconds in total."""
 WITHDRAWAL_TIMEOUT_S = 0.5
 
 
@@ -150,6 +148,11 @@ class Requests:
             return True
         waiting = self.waiting
         return waiting is not None and waiting.reason is Reason.TOO_FEW_REPLICAS and not waiting.missing
+
+    def stop_deadline(self, now: float) -> float:
+        """Return when to withdraw the quorum request, for a stop that is requested now."""
+        assert self._asks is not None
+        return self._asks.stop_deadline(now)
 
     def join(self, now: float, topic: bytes = b"") -> tuple[Effect, ...]:
         """Say Hello until there is a Welcome; a member that is one already renews its lease by it.

@@ -34,7 +34,6 @@ from procguard.wire.listener_messages import (
     LinkMessage,
     LogLine,
     PeerNotices,
-    ProgressBounded,
     Ready,
     RegroupPublished,
     Stop,
@@ -149,6 +148,8 @@ class Session:
 
     def __init__(self, *, threaded: bool, topic: bytes, pass_notices: bool = True) -> None:
         self.state = SessionState.NEW
+        self.is_left_behind = False
+        """The incarnation has ended for lack of progress, and the trainer has not rejoined."""
         self._threaded = threaded
         self._topic = topic
         self._pass_notices = pass_notices
@@ -182,7 +183,6 @@ class Session:
             Joining: self._joining,
             Joined: self._joined,
             InQuorum: self._in_quorum,
-            ProgressBounded: self._progress_bounded,
             UncaughtError: self._uncaught_error,
             Stop: self._stop,
             Welcome: self._welcome,
@@ -367,6 +367,7 @@ class Session:
         if self.state is SessionState.REPORTING_DEATH:
             return
         assert joined.hello.claim is not None
+        self.is_left_behind = False
         self._incarnation, self._quorum = joined.hello.claim
         self._hello = joined.hello._replace(topic=self._topic)
         self._interval_s = joined.settings.heartbeat_interval_s
@@ -385,13 +386,6 @@ class Session:
         self._quorum = message.quorum
         self._plan_renewal(now)
         self._raise_epoch(message.epoch)
-
-    def _progress_bounded(self, message: ProgressBounded, now: float) -> None:
-        """The lighthouse learns it by another Hello."""
-        if self._hello is not None:
-            self._hello = self._hello._replace(progress_timeout_s=message.timeout_s)
-        if self.state is SessionState.BEATING:
-            self._greet(now)
 
     def _uncaught_error(self, error: UncaughtError, now: float) -> None:
         self._uncaught = error.text
@@ -465,7 +459,7 @@ class Session:
         """Fall silent. A trainer that has left knows that itself, but not that another rank has."""
         if self.state in (SessionState.SILENT, SessionState.REPORTING_DEATH):
             return
-        self.state = SessionState.SILENT
+        self.state, self.is_left_behind = SessionState.SILENT, cause.kind is CauseKind.STALLED
         self._beat_at = self._retry_at = inf
         is_alone = self._hello is None or self._hello.group_world_size == 1
         if cause.kind is not CauseKind.LEFT or cause.signal is not None or not is_alone:

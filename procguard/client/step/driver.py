@@ -29,7 +29,6 @@ from procguard.client.step.formation import Formation
 from procguard.client.step.heal_plan import RecoveryPlan
 from procguard.client.step.machine import Round, StepMachine, StepOptions, Terms
 from procguard.client.step.process_group import ProcessGroup
-from procguard.client.step.progress_bound import ProgressBound
 from procguard.client.step.recorder import StepRecorder, failure_of
 from procguard.client.step.state_check import StateCheck
 from procguard.client.step.stop import scope_of
@@ -97,7 +96,6 @@ class StepDriver:
         self._abort, self._membership = abort, join(abort)
         member = self._membership
         self._machine = StepMachine(options, replica_id, member.group_rank, member.group_world_size)
-        self._progress_bound = ProgressBound(self._bound_progress) if options.learns_progress else None
         accepts_probes = getattr(pg, "accepts_probes", False)
         self._recorder = StepRecorder(options.timeout.total_seconds(), clock(), accepts_probes=accepts_probes)
         self._phases = Phases(self._update_status)
@@ -491,9 +489,3 @@ class StepDriver:
         self._membership.update_status(phase=phase, progress=progress, step=step)
         self._recorder.enter(phase, self._clock())
         self._progress.enter(phase)
-        if self._progress_bound is not None:
-            self._progress_bound.see(phase, step)
-
-    def _bound_progress(self, timeout_s: float) -> None:
-        """Not at once: the train loop holds a lock."""
-        self._membership.call_later(0.0, partial(self._membership.bound_progress, timeout_s))

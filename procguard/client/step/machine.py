@@ -24,14 +24,12 @@ from procguard.client.step.work import AwaitedFuture
 from procguard.env import OnNonfinite
 from procguard.errors import CollectiveAborted, CollectiveMismatch, ProcGuardError, QuorumForgone, UsageError
 from procguard.wire.divergence import StateSum
-from procguard.wire.messages import Notice, Participant, Quorum, QuorumId, StopScope
+from procguard.wire.messages import STOP_DEADLINE_S, Notice, Participant, Quorum, QuorumId, StopScope
 
 MISMATCHES_MAX = 3
 """Mismatched collectives without a commit in between, after which the training loop is considered wrong."""
 LOADS_MAX = 3
 """Consecutive failures of the user's ``load_state_dict``, after which the error is raised."""
-STOP_WAIT_S = 2.0
-"""How much longer than a whole step a stopping replica waits for a peer that has not reached the step."""
 
 _FORMED: Future[None] = Future()
 _FORMED.set_result(None)
@@ -375,7 +373,7 @@ class StepMachine:
 
     def check_retries(self, this: Round, failures: int) -> None:
         """Raise if training should not continue after this many consecutive failed steps."""
-        if isinstance(this.error, QuorumForgone) or this.is_trial:
+        if isinstance(this.error, QuorumForgone) or this.is_trial or self.stop.wanted[0]:
             return
         if self._mismatches >= MISMATCHES_MAX:
             self._mismatches = 0
@@ -395,7 +393,7 @@ class StepMachine:
         where the others wait for it. Giving up moves that wait to a quorum request, which a stop cuts short.
         """
         awaits_peer = this.reuses and not any(work.done() for work in tuple(this.pending))
-        return awaits_peer and waited_s >= STOP_WAIT_S + min(self._step_times_s)
+        return awaits_peer and waited_s >= STOP_DEADLINE_S + min(self._step_times_s)
 
 
 def is_same_formation(one: Quorum, other: Quorum) -> bool:

@@ -40,8 +40,8 @@ class StepRecorder:
     def __init__(self, timeout_s: float, now: float, *, accepts_probes: bool) -> None:
         self.report = self._blank = StepReport(accepts_probes, timeout_s=timeout_s)
         self.nonfinite_steps = 0
-        self._computing_since: float | None = now
-        self._compute_s = 0.0
+        self._phase, self._since = Phase.COMPUTE, now
+        self._compute_s = self._waited_s = 0.0
         self._recent_s: deque[float] = deque(maxlen=COMPUTE_SAMPLES_MAX)
         self._lock = threading.Lock()
         self.begin()
@@ -55,9 +55,11 @@ class StepRecorder:
 
     def enter(self, phase: Phase, now: float) -> None:
         """Record the current phase. Calls must not overlap."""
-        since, self._computing_since = self._computing_since, now if phase is Phase.COMPUTE else None
-        if since is not None and now > since:
-            self._compute_s += now - since
+        if self._phase is Phase.COMPUTE:
+            self._compute_s += max(0.0, now - self._since)
+        elif self._phase is Phase.COLLECTIVE:
+            self._waited_s += max(0.0, now - self._since)
+        self._phase, self._since = phase, now
 
     def fail(self, failure: Failure, error: Exception, silent_peers: Sequence[str] = ()) -> None:
         """Record an error, from any thread. The first of the most specific kind is kept.
@@ -88,7 +90,7 @@ class StepRecorder:
             batch: its batch number if the step did not commit.
             counts: this rank contributed to a commit, or ran a trial step.
         """
-        compute_s, self._compute_s = self._compute_s, 0.0
+        compute_s, waited_s, self._compute_s, self._waited_s = self._compute_s, self._waited_s, 0.0, 0.0
         if has_healed:
             self.nonfinite_steps = 0
         if counts:
@@ -107,6 +109,7 @@ class StepRecorder:
             has_healed,
             batch if has_batch else None,
             self._listed_samples() if has_batch and self._failure is Failure.LOCAL else "",
+            waited_s=waited_s if self._failure else 0.0,
         )
 
     @property

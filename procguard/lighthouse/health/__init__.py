@@ -3,7 +3,7 @@
 ``progress`` tracks committed steps, and ``assessment`` derives the job's health state from them.
 ``attribution`` explains a failed step, with the help of ``probes`` and ``batches``. ``quarantine`` keeps the
 replicas that it names out of quorums, and ``aborts`` frees those that are blocked in the failed step.
-``monitor`` connects these parts to the core; open it first.
+``hangs`` leaves hung replicas behind. ``monitor`` connects these parts to the core; open it first.
 """
 
 from __future__ import annotations

@@ -9,10 +9,7 @@ from procguard.lighthouse.health.assessment import busy_ranks
 from procguard.lighthouse.health.quarantine import can_continue, cleared_by, explain
 from procguard.lighthouse.members import Job, Member
 from procguard.wire.diagnosis_messages import Abort
-from procguard.wire.messages import Excluded, Failure, QuorumId, clipped
-
-DRAIN_WAIT_S, DRAIN_STEP_TIMES = 3.0, 2.0
-"""Longer than a replica that requested its own stop waits, so that it gives up the step by itself."""
+from procguard.wire.messages import STOP_DEADLINE_S, Excluded, Failure, QuorumId, clipped
 
 
 def abort_if_cut(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
@@ -43,14 +40,11 @@ def abort_if_failed(job: Job, members: Sequence[Member], by: float, outbox: Outb
 def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Outbox) -> None:
     """Abort the step of drained members that wait for a busy peer, such as one that is saving.
 
-    They then wait in a quorum request, which a stop cuts short.
+    A replica applies the same deadline to a stop that it has requested itself.
     """
-    progress = job.health.progress
-    drained = [m for m in members if m.stop_to_tell and not busy_ranks(m)]
-    if not drained or job.standing is None or progress.committed_at is None:
-        return
-    is_overdue = now - progress.committed_at >= DRAIN_WAIT_S + DRAIN_STEP_TIMES * (progress.step_s or 0.0)
-    if is_overdue and any(map(busy_ranks, members)):
+    limit_s = STOP_DEADLINE_S + (job.health.progress.step_s or 0.0)
+    drained = [m for m in members if m.stop_to_tell and m.watchdog.waited_s(now) >= limit_s]
+    if drained and job.standing is not None and any(map(busy_ranks, members)):
         _abort(job, drained, "this replica is drained, and a peer has not reached the step", outbox)
 
 

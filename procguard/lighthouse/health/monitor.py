@@ -22,6 +22,7 @@ from procguard.lighthouse.health.assessment import (
     stall_cost_s,
 )
 from procguard.lighthouse.health.attribution import Blame, Fault, Link
+from procguard.lighthouse.health.hangs import leave_behind
 from procguard.lighthouse.health.probes import Probes, reliable, ring_pairs
 from procguard.lighthouse.health.quarantine import (
     Quarantines,
@@ -181,6 +182,8 @@ class HealthMonitor:
         )
         health.progress.formed(step, len(quorum.participants), now, after_failure=has_failed)
         for member in [job.members[each.replica_id] for each in quorum.participants]:
+            if member.answer is None or member.answer is not last:
+                member.health.first_commit = health.progress.joined_at = health.progress.commits
             if member.health.must_heal or member.health.readmitted_at >= health.formed_at:
                 for slot in member.slots.values():
                     slot.nonfinite_steps = 0  # those were of the state that it now replaces
@@ -213,6 +216,7 @@ class HealthMonitor:
             self._quarantines.check(job, now)
             self._examine(job, members, now)
             self._track(job, assess(job, now), now)
+            leave_behind(job, members, self._members, now)
 
     def refresh(self, job: Job, now: float) -> None:
         """Bring the stragglers up to date for a snapshot."""

@@ -6,22 +6,16 @@ A *gap* is the time between two observed commits, without declared pauses.
 
 from __future__ import annotations
 
-from collections import deque
-from statistics import median
 from typing import NamedTuple
 
+from procguard.system.progress import FIRST_STEPS, Pace
 from procguard.wire.snapshot_messages import ThroughputSample
 
 STALL_FLOOR_S = 10.0
-STALL_STEP_TIMES = 10.0
-STALL_GAP_TIMES = 2.0
-"""Multiple of the second-longest gap. A long gap that recurs is probably a checkpoint or an evaluation."""
 FIRST_STEP_S = 600.0
 """The stall threshold before the first commit, which may include compilation."""
 WARM_UP_FLOOR_S = 60.0
-WARM_UP_STEPS = 5
 SAMPLE_S = 1.0
-SAMPLES_MAX = 31
 HISTORY_MAX = 240
 
 
@@ -75,10 +69,12 @@ class Progress:
         failed_in_a_row: those since the last commit.
         replicas: size of the current quorum.
         full_size: replicas that the job has when none is missing.
+        joined_at: ``commits`` when a replica last joined.
+        shared_delay_s: how long all replicas were late together in the current step.
     """
 
     def __init__(self, stall_timeout_s: float = 0.0) -> None:
-        self.step = self.commits = self.failed_steps = 0
+        self.step = self.commits = self.failed_steps = self.joined_at = 0
         self.committed_at: float | None = None
         self._fixed_s = stall_timeout_s
         self._productive_s = self._available_s = 0.0
@@ -90,10 +86,8 @@ class Progress:
         self.failed_in_a_row = self.replicas = self.full_size = 0
         self._gap_start: float | None = None
         self._is_disturbed = False
-        self._run_steps = 0
-        self._step_times: deque[float] = deque(maxlen=SAMPLES_MAX)
-        self._sample_s, self._sample_steps = 0.0, 0
-        self._longest_gaps = 0.0, 0.0
+        self.pace = Pace()
+        self.shared_delay_s = 0.0
 
     @property
     def has_started(self) -> bool:
@@ -134,26 +128,13 @@ class Progress:
         if self._is_disturbed or (gap_s > self._least_stall_s and gap_s > self.stall_after_s):
             productive_s = min(gap_s, steps * (self.step_s or 0.0))
         if not self._is_disturbed:
-            self._learn(gap_s, steps)
+            self.pace.observe(gap_s, steps, is_first=self.commits < self.joined_at + FIRST_STEPS)
         self._productive_s += productive_s * min(self.replicas, self.full_size)
         self._available_s += gap_s * self.full_size
         self.step, self.commits = step, self.commits + steps
         self._gap_start = self.committed_at = now
+        self.shared_delay_s = 0.0
         self.has_committed, self._is_disturbed, self.failed_in_a_row = True, False, 0
-
-    def _learn(self, gap_s: float, steps: int) -> None:
-        self._run_steps += steps
-        if gap_s > self._longest_gaps[1]:
-            longest_s = self._longest_gaps[0]
-            self._longest_gaps = max(longest_s, gap_s), min(longest_s, gap_s)
-        if self._step_times and gap_s > STALL_STEP_TIMES * self._step_times[-1] * steps + SAMPLE_S:
-            self._step_times.append(gap_s / steps)  # on its own, where the median ignores it
-            return
-        self._sample_s += gap_s
-        self._sample_steps += steps
-        if self._sample_s >= SAMPLE_S:
-            self._step_times.append(self._sample_s / self._sample_steps)
-            self._sample_s, self._sample_steps = 0.0, 0
 
     @property
     def _least_stall_s(self) -> float:
@@ -162,21 +143,16 @@ class Progress:
     @property
     def step_s(self) -> float | None:
         """The usual time per step."""
-        times = [*self._step_times]
-        if self._sample_steps and len(times) < 3:
-            times.append(self._sample_s / self._sample_steps)
-        return median(times) if len(times) > 2 else min(times, default=None)
+        return self.pace.step_s
 
     @property
     def stall_after_s(self) -> float:
         """The gap above which the job is stalled."""
         if self._fixed_s:
             return self._fixed_s
-        step_s = self.step_s
-        if step_s is None:
+        if self.step_s is None:
             return WARM_UP_FLOOR_S if self.failed_steps else FIRST_STEP_S
-        floor_s = STALL_FLOOR_S if self._run_steps >= WARM_UP_STEPS else WARM_UP_FLOOR_S
-        return max(floor_s, STALL_STEP_TIMES * step_s, STALL_GAP_TIMES * self._longest_gaps[1])
+        return self.pace.limit_s(STALL_FLOOR_S if self.pace.steps >= FIRST_STEPS else WARM_UP_FLOOR_S)
 
     def gap_s(self, now: float) -> float:
         """Time since the last commit or the run's first quorum, without declared pauses."""

@@ -20,6 +20,7 @@ from procguard.wire.snapshot_messages import (
 
 INCIDENTS_MAX = 50
 REASON_MAX = 500
+FIRST_STEPS_S = 60.0
 
 
 class HealthOptions(NamedTuple):
@@ -107,6 +108,10 @@ class MemberHealth:
     """The time and the job's commit count."""
     eviction: Blame | None = None
     """Why it is to be quarantined when the next quorum forms."""
+    first_commit: int = 0
+    """The job's commit count at its first quorum."""
+    first_steps_s: float = FIRST_STEPS_S
+    """How long its peers wait for each of its first steps. It keeps this when it rejoins in place."""
 
 
 @dataclass(eq=False)

@@ -6,6 +6,8 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import TypeAlias
 
+from procguard.wire.progress_messages import Report
+
 
 class HealthStatus(str, Enum):
     """The health of a worker, as determined by the monitor."""
@@ -94,6 +96,14 @@ class Heartbeat:
 
 
 @dataclass(frozen=True, slots=True)
+class Reported:
+    """A progress report. It feeds the heartbeat timeout, but only a heartbeat starts that."""
+
+    pid: int
+    report: Report
+
+
+@dataclass(frozen=True, slots=True)
 class Ready:
     """``READY=1``."""
 
@@ -174,6 +184,7 @@ Event: TypeAlias = (
     Started
     | Ended
     | Heartbeat
+    | Reported
     | Ready
     | Notified
     | Stopping

@@ -1,8 +1,8 @@
 """``ProcessMonitor``: watches the workers and tells, in one call, which of them have failed.
 
 One thread. It wakes for a datagram on ``NOTIFY_SOCKET``, for the exit of a process, for an answer of a health
-URL, and when a deadline of the rules (``rules``) has passed; otherwise it sleeps. ``monitored_workers``
-holds the state and applies the rules. Exits come from the process manager's own
+URL, and when a deadline of the rules (``rules``) has passed, and a few times per timeout.
+``monitored_workers`` holds the state and applies the rules. Exits come from the process manager's own
 pidfds at once; of a process registered by its pid alone the monitor holds a pidfd itself.
 
 Its own stall fails nobody. When it wakes much later than it meant to (the guard was stopped, the machine
@@ -23,6 +23,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol, TypeAlias
 
@@ -43,6 +44,7 @@ from procguard.process.health.reports import DIRECTORY_NAME, FailureReports
 from procguard.process.health.url_checks import UrlChecks
 from procguard.process.health.watched_worker import WorkerUsage
 from procguard.system.event_loop import EventLoop
+from procguard.wire import progress_messages
 
 __all__ = ["HealthStatus", "ProcessMonitor"]
 
@@ -148,6 +150,8 @@ class ProcessMonitor:
         self._running: _Running | None = None
         self._next_turn_at = math.inf
         """When the monitor means to wake by itself; later by much, it was stalled."""
+        self._poll_at = -math.inf
+        """It wakes regularly to notice its own stalls, a deleted socket, and paused processes that exit."""
         self._starting = threading.Lock()
         self._subscribed = False
         if isinstance(worker_configs, Mapping):
@@ -216,7 +220,11 @@ class ProcessMonitor:
             return {}
         path = running.notify.path if running is not None else socket_path(self._state_dir or Path())
         timeout_us = int(self._settings.heartbeat_timeout * 1_000_000)
-        return {"NOTIFY_SOCKET": str(path), "WATCHDOG_USEC": str(timeout_us)}
+        return {
+            "NOTIFY_SOCKET": str(path),
+            "WATCHDOG_USEC": str(timeout_us),
+            progress_messages.VARIABLE: str(path),
+        }
 
     # --- start and stop ---
 
@@ -232,7 +240,7 @@ class ProcessMonitor:
             delivery = FailureDelivery(self.reports, self._stderr_tail, self._workers.still_failed)
             delivery.callback, delivery.with_reports = self._callback, self._with_reports
             self._running = _Running(loop, notify, delivery, UrlChecks(self._post), temporary_dir)
-            loop.add_reader(notify.fileno(), lambda: self._workers.receive_datagrams(notify.receive()))
+            loop.add_reader(notify.fileno(), partial(self._receive, notify))
             self._workers.start(loop, self._running.url_checks)
             self._follow_processes()
             self._wake()
@@ -304,6 +312,9 @@ class ProcessMonitor:
 
     # --- the monitor's thread ---
 
+    def _receive(self, notify: NotifySocket) -> None:
+        self._workers.receive_datagrams(notify.receive())
+
     def _end_of_turn(self) -> None:
         if (running := self._running) is None:
             return
@@ -315,7 +326,7 @@ class ProcessMonitor:
             _log.exception("Internal error in the monitor; please report this bug")
             time.sleep(PAUSE_AFTER_BUG_S)
         due = self._workers.due()
-        self._next_turn_at = math.inf if due is None else max(due, now)
+        self._next_turn_at = min(self._poll_at, math.inf if due is None else max(due, now))
         running.loop.call_at("deadline", self._next_turn_at, _nothing)
 
     def _process(self, running: _Running, now: float, stalled_s: float) -> None:
@@ -323,7 +334,10 @@ class ProcessMonitor:
         is_stalled = stalled_s > self._stall_s
         if is_stalled:
             _log.warning("The monitor stalled for %.1f s; resetting all health deadlines", stalled_s)
-        failed, changes = self._workers.advance(now, reset_deadlines=is_stalled)
+        if polls := now >= self._poll_at:
+            self._poll_at = now + self._stall_s
+            is_stalled |= running.notify.repair(running.loop, partial(self._receive, running.notify))
+        failed, changes = self._workers.advance(now, reset_deadlines=is_stalled, polls=polls)
         self._publish_changes(changes)
         failed = [each for each in failed if not (each.reason.hung and self._is_stopping(each.worker_id))]
         if failed:

@@ -17,6 +17,7 @@ from procguard.process.health.events import (
     HealthStatus,
     Heartbeat,
     Recovered,
+    Reported,
     Sample,
     Sampled,
     Started,
@@ -33,6 +34,7 @@ from procguard.process.health.watched_worker import WatchedWorker, WorkerUsage
 from procguard.system import proc
 from procguard.system.event_loop import EventLoop
 from procguard.system.kernel_calls import pidfd_open
+from procguard.wire.progress_messages import Report
 
 _log = logging.getLogger(__name__)
 
@@ -65,6 +67,8 @@ class MonitoredWorkers:
         self._early_messages: dict[str, tuple[float, Message]] = {}
         """The last start or exit of each unregistered worker."""
         self._unclaimed = UnclaimedDatagrams()
+        self._reporters: dict[int, str] = {}
+        """The worker of each process that has sent a progress report."""
         self._failed: list[FailureDetails] = []
         self._changed: dict[str, HealthStatus] = {}
         self.has_deadline: set[str] = set()
@@ -147,10 +151,15 @@ class MonitoredWorkers:
         with self._lock:
             return self._health.due()
 
-    def advance(self, now: float, reset_deadlines: bool) -> tuple[list[FailureDetails], list[StatusChange]]:
+    def advance(
+        self, now: float, reset_deadlines: bool, polls: bool
+    ) -> tuple[list[FailureDetails], list[StatusChange]]:
         """Read the inbox, check the deadlines, and return what happened since the last call."""
         with self._lock:
             self._read_inbox()
+            for pid in [pid for pid in self._reporters if polls and proc.state_of(pid) in "TX"]:
+                if (worker_id := self._reporters.pop(pid)) in self._workers:
+                    self._step(worker_id, Reported(pid, Report(pid, is_state=True)), now)
             if reset_deadlines:
                 self._health.restart_deadlines(now)
             for worker_id, effect in self._health.tick(now):
@@ -184,6 +193,8 @@ class MonitoredWorkers:
                 worker_id = owner_of(datagram.pid, self._worker_of_pid)
                 if worker_id is not None:
                     self._notified(worker_id, datagram, now)
+                elif any(isinstance(event, Reported) for event in datagram.events):
+                    continue  # it is repeated
                 elif all(worker.pid != datagram.pid for worker in self._workers.values()):
                     self._unclaimed.add(datagram, ancestors(datagram.pid), now)
                 # else it is the last datagram of one that has ended
@@ -193,6 +204,8 @@ class MonitoredWorkers:
             names = ", ".join(datagram.unsupported)
             _log.info("%s sent unsupported %s to NOTIFY_SOCKET; ignoring it", worker_id, names)
         for event in datagram.events:
+            if isinstance(event, Reported):
+                self._reporters[event.pid] = worker_id
             self._step(worker_id, event, now)
 
     # --- processes ---

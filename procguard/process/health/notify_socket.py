@@ -1,5 +1,7 @@
 """``NOTIFY_SOCKET``: workers send ``READY=1`` and ``WATCHDOG=1`` to it, as services do to systemd.
 
+It also receives progress reports, both in a guard and in ``procguard-run``.
+
 One datagram socket for all workers. It is a file, not an abstract name: its path stays the same over a
 restart of the guard, so that adopted workers, who have it in their environment, are heard again; it can be
 seen from another network namespace; and its mode lets nobody else write. Who has sent a datagram is said by
@@ -21,7 +23,7 @@ import os
 import socket
 import struct
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -32,12 +34,15 @@ from procguard.process.health.events import (
     HeartbeatTimeoutSet,
     Notified,
     Ready,
+    Reported,
     Stopping,
     TimeoutExtended,
     WatchdogTriggered,
 )
 from procguard.system.after_fork import own
+from procguard.system.event_loop import EventLoop
 from procguard.system.fork_lock import fork_lock
+from procguard.wire import progress_messages
 
 _log = logging.getLogger(__name__)
 
@@ -75,6 +80,9 @@ class Datagram:
 
 def parse(content: bytes, pid: int) -> Datagram:
     """What a datagram says; what cannot be understood is left out."""
+    if content.startswith(prefix := progress_messages.PREFIX.encode()):
+        report = progress_messages.parse(content[len(prefix) :])
+        return Datagram(pid, () if report is None else (Reported(pid, report),))
     events: list[Event] = []
     unsupported: list[str] = []
     status, stack_signal = None, None
@@ -129,6 +137,10 @@ class NotifySocket:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._bind()
+
+    def _bind(self) -> None:
+        path = self.path
         self._socket = own(
             socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC | socket.SOCK_NONBLOCK)
         )
@@ -145,6 +157,22 @@ class NotifySocket:
                 f"{path}: cannot create the notify socket ({error.strerror or error}); state_file must be "
                 "in a writable directory"
             ) from None
+
+    def repair(self, loop: EventLoop, read: Callable[[], None]) -> bool:
+        """Return whether the socket's file was deleted, as by a cleaner, and try to create it again."""
+        if os.path.lexists(self.path):
+            return False
+        old = self._socket
+        try:
+            self._bind()
+        except StateError:
+            self._socket = old
+        else:
+            loop.remove_reader(old.fileno())
+            old.close()
+            loop.add_reader(self.fileno(), read)
+            _log.warning("%s was deleted, and has been created again", self.path)
+        return True
 
     def fileno(self) -> int:
         """For a selector."""

@@ -9,7 +9,7 @@ what is seen                               what it means
 =========================================  ===========================================================
 the process ended, by its own fault        DEAD, or ZOMBIE while nobody has reaped it: at once
 it ended cleanly, or because we stopped it STOPPED, no failure
-no heartbeat, after there was one          UNRESPONSIVE after ``heartbeat_timeout_s``
+no heartbeat, after there was one          UNRESPONSIVE after ``heartbeat_timeout_s``, without pauses
 ``WATCHDOG=trigger``                       UNRESPONSIVE at once: it says so itself
 the URL fails, so many times in a row      UNHEALTHY; failures of the start period do not count until
                                            an answer was good
@@ -44,6 +44,7 @@ from procguard.process.health.events import (
     Notified,
     Ready,
     Recovered,
+    Reported,
     Rules,
     Sample,
     Sampled,
@@ -56,6 +57,7 @@ from procguard.process.health.events import (
     WatchdogTriggered,
 )
 from procguard.system.deadlines import Deadlines
+from procguard.system.progress import Signal, Watchdog
 
 SAMPLES_PER_TIMEOUT = 4
 """An idle time is made of so many samples at most: more would cost CPU and see nothing else."""
@@ -81,7 +83,6 @@ class WorkerHealth:
         self.started_at: float | None = None
         self.failure: Failed | None = None
         self._stopping_since: float | None = None
-        self._heartbeat_at: float | None = None
         self._sample_due: float | None = None
         self._url: UrlCheck | None = None
         self._extended_until = -math.inf
@@ -129,6 +130,11 @@ class WorkerHealth:
                 return self._end(event, now)
             case Heartbeat():
                 return self._heartbeat(now)
+            case Reported(pid, report) if self._alive and report.state is not None:
+                self._watchdog.step(report.state, now, pid)
+                if not report.is_state:
+                    self._watchdog.step(Signal.PROGRESS, now)
+                return self._sign_of_life()
         return self._step_alive(event, now) if self._alive else ()  # else of a process that has ended
 
     def _step_alive(self, event: Event, now: float) -> tuple[Effect, ...]:
@@ -169,7 +175,8 @@ class WorkerHealth:
         self._stopped = False
         self._ready = False
         self._notifies = False
-        self._stopping_since = self._heartbeat_at = None
+        self._stopping_since = None
+        self._watchdog = Watchdog(-math.inf)
         self._heartbeat_timeout_s = rules.heartbeat_timeout_s
         self._start_until = (now or 0.0) + rules.start_period_s
         self._start_over = False
@@ -203,7 +210,7 @@ class WorkerHealth:
             if self.started_at is not None:
                 return ()  # sent before the process ended
             self._begin(now)  # not on this machine
-        self._heartbeat_at = now if self._heartbeat_at is None else max(now, self._heartbeat_at)
+        self._watchdog.step(Signal.ARM, now)
         self._sample_due = None  # from here on its heartbeats say more than its CPU time
         return self._sign_of_life(Cause.NO_HEARTBEAT, Cause.IDLE)
 
@@ -221,8 +228,7 @@ class WorkerHealth:
         return (self.failure,)
 
     def _restart_deadlines(self, now: float) -> None:
-        if self._heartbeat_at is not None:
-            self._heartbeat_at = now
+        self._watchdog.step(Signal.PROGRESS, now)
         if self._stopping_since is not None:
             self._stopping_since = now
         if not self._start_over and not self._ready:
@@ -255,9 +261,10 @@ class WorkerHealth:
         return effects
 
     def _heartbeat_due(self) -> float | None:
-        if self._heartbeat_at is None or self._stopping_since is not None or self.failure is not None:
+        due = self._watchdog.deadline(self._heartbeat_timeout_s)
+        if due is None or self._stopping_since is not None or self.failure is not None:
             return None
-        return max(self._heartbeat_at + self._heartbeat_timeout_s, self._extended_until)
+        return max(due, self._extended_until)
 
     def _ready_due(self) -> float | None:
         if not self.rules.ready_expected or self._ready or self.failure is not None:
@@ -280,7 +287,7 @@ class WorkerHealth:
 
     def _is_starting(self, now: float) -> bool:
         """It tells, or promised to tell, when it is ready, and has not yet."""
-        if now >= self._start_ends_at() or self._ready or self._heartbeat_at is not None:
+        if now >= self._start_ends_at() or self._ready or self._watchdog.is_armed:
             return False
         url_missing = self._url is not None and not self._url.ever_succeeded
         return url_missing or self.rules.ready_expected or self._notifies

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 
 from procguard.client.group.core import Answer, Effect, GroupCore, Request
-from procguard.client.membership.requests import STOP_PATIENCE_S
 from procguard.wire.divergence import StateSum, with_sum
 from procguard.wire.group_messages import (
     GroupForgoes,
@@ -21,6 +20,7 @@ from procguard.wire.group_messages import (
     Vote,
 )
 from procguard.wire.messages import (
+    STOP_DEADLINE_S,
     AnswerWanted,
     Drain,
     Participant,
@@ -31,6 +31,7 @@ from procguard.wire.messages import (
     QuorumWaiting,
     Rank,
     Reason,
+    StepReport,
     StopScope,
 )
 from procguard.wire.protocol import Message
@@ -382,8 +383,17 @@ def waiting_to_stop(ranks, is_drained=False):
     ranks.ask(1, 2, **({} if is_drained else {"stops": StopScope.GROUP, "stop_reason": "new disk"}))
     if is_drained:
         ranks.lighthouse_says(Drain("train", "a", LIFE, StopScope.GROUP, "new disk"))
-    ranks.advance(STOP_PATIENCE_S - 0.01)
+    ranks.advance(STOP_DEADLINE_S - 0.01)
     assert all(request.ttl_s for request in ranks.requests)
+
+
+def test_time_waited_in_the_last_step_counts_toward_the_stop_deadline(trained):
+    for rank in 0, 1:
+        trained.ask(rank, 2, stops=StopScope.GROUP, report=StepReport(waited_s=STOP_DEADLINE_S - 1))
+    trained.advance(0.9)
+    assert trained.requests[-1].ttl_s
+    trained.advance(0.4)
+    assert not trained.requests[-1].ttl_s
 
 
 @pytest.mark.parametrize("is_drained", [False, True])
@@ -413,5 +423,5 @@ def test_a_group_without_a_consistent_state_keeps_waiting(trained, other):
     trained.ask(0, 2, stops=StopScope.GROUP)
     if other:
         trained.ask(1, 2, **other)
-    trained.advance(4 * STOP_PATIENCE_S)
+    trained.advance(4 * STOP_DEADLINE_S)
     assert trained.answers(0, GroupForgoes) == []

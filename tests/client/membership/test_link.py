@@ -11,7 +11,7 @@ import msgpack
 import pytest
 
 from procguard.client.membership import link as link_module
-from procguard.client.membership.link import LENGTH, Link, link_pair
+from procguard.client.membership.link import LENGTH, Link, ListenerLink, link_pair
 from procguard.wire.listener_messages import (
     LINK,
     LINK_VERSION,
@@ -146,3 +146,16 @@ def test_neither_end_is_inherited_by_a_program_that_is_started() -> None:
     for end in ends:
         assert not os.get_inheritable(end.fileno())
         end.close()
+
+
+def test_a_listener_neither_blocks_nor_loses_messages_while_its_trainer_does_not_read():
+    ours, theirs = link_pair()
+    listener, trainer = ListenerLink(ours), Link(theirs)
+    sent = [UncaughtError(f"{number:0999}") for number in range(2000)]
+    assert all(map(listener.send, sent))
+    received = []
+    while len(received) < len(sent):
+        received += trainer.receive()
+    assert received == sent
+    listener.close()
+    trainer.close()

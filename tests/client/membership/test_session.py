@@ -31,7 +31,6 @@ from procguard.wire.listener_messages import (
     LighthouseHeard,
     LogLine,
     PeerNotices,
-    ProgressBounded,
     Ready,
     RegroupPublished,
     Stop,
@@ -185,17 +184,6 @@ def test_hello_is_repeated_with_a_growing_pause_until_it_is_answered() -> None:
     assert len(sent(talk.advance(1.0), Hello)) == 4, "after 0.1, 0.3, 0.55 and 0.8 s"
     talk.got(welcome())
     assert sent(talk.advance(1.0), Hello) == []
-
-
-def test_a_bound_on_progress_is_told_by_another_hello() -> None:
-    talk = Conversation().beating()
-    (introduction,) = talk.told(ProgressBounded(30.0))
-    assert isinstance(introduction, ToLighthouse)
-    assert isinstance(introduction.message, Hello)
-    assert (introduction.message.progress_timeout_s, introduction.message.claim) == (
-        30.0,
-        Claim(life(1), None),
-    )
 
 
 def test_it_beats_at_the_interval_and_catches_up_with_no_burst() -> None:

@@ -8,9 +8,8 @@ import numpy as np
 import pytest
 
 from procguard.client.step.driver import STOP_POLL_S
-from procguard.client.step.machine import STOP_WAIT_S
 from procguard.errors import QuorumForgone, UsageError
-from procguard.wire.messages import Participant, Quorum, StopScope
+from procguard.wire.messages import STOP_DEADLINE_S, Participant, Quorum, StopScope
 from tests.client.fakes import Clock, FakeMembership, life, notice
 from tests.client.step.test_replica import Stage, alike, no_thread_is_left, of, peer  # noqa: F401 - a fixture
 from tests.client.step.test_standing import regroup, standing, take_step
@@ -216,7 +215,7 @@ def let_pass(stage, seconds):
 @pytest.mark.parametrize("step_s", [0.0, 30.0])
 def test_a_stopping_replica_leaves_a_collective_that_takes_longer_than_a_step(step_s):
     stage = waiting_in_collective(step_s)
-    let_pass(stage, step_s + STOP_WAIT_S)
+    let_pass(stage, step_s + STOP_DEADLINE_S)
     assert stage.replica.errored() is None
     let_pass(stage, STOP_POLL_S)
     assert isinstance(stage.replica.errored(), QuorumForgone)
@@ -231,7 +230,7 @@ def test_a_stopping_replica_finishes_a_slow_step_that_all_peers_have_reached():
     stage = waiting_in_collective()
     stage.pg.complete()
     stage.replica.allreduce(np.ones(2))
-    let_pass(stage, 10 * STOP_WAIT_S)
+    let_pass(stage, 10 * STOP_DEADLINE_S)
     stage.pg.complete()
     assert stage.replica.should_commit()
 

@@ -468,6 +468,7 @@ def test_a_child_of_a_worker_beats_for_it_and_a_stranger_does_not(caplog: pytest
 def test_the_environment_is_that_of_a_systemd_service(tmp_path: Path) -> None:
     monitor = ProcessMonitor(heartbeat_timeout=2.5, state_dir=tmp_path)
     wanted = {"NOTIFY_SOCKET": str(tmp_path / "notify.sock"), "WATCHDOG_USEC": "2500000"}
+    wanted["PROCGUARD_PROGRESS"] = wanted["NOTIFY_SOCKET"]
     assert monitor.environment("w") == wanted
     monitor.start()
     assert monitor.environment("w") == wanted

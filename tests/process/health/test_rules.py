@@ -20,6 +20,7 @@ from procguard.process.health.events import (
     Notified,
     Ready,
     Recovered,
+    Reported,
     Rules,
     Sample,
     Sampled,
@@ -34,6 +35,7 @@ from procguard.process.health.events import (
     WatchdogTriggered,
 )
 from procguard.process.health.rules import WorkerHealth
+from procguard.wire.progress_messages import Report
 
 MIB = 1 << 20
 RULES = Rules(memory_threshold_bytes=100 * MIB, sample_interval_s=1.0)
@@ -502,3 +504,17 @@ def test_a_stall_interrupts_idleness() -> None:
     story.tell(MonitorStalled(), Tick())
     assert story.advance(10.0).causes == []
     assert story.advance(7.0).causes == [Cause.IDLE]
+
+
+def test_reports_feed_and_pause_the_heartbeat_timeout_but_do_not_start_it():
+    health = WorkerHealth(SILENT)
+    health.step(Started(1), 0.0)
+    health.step(Reported(1, Report(1, step=1)), 1.0)
+    assert health.due() is None
+    health.step(Heartbeat(), 2.0)
+    health.step(Reported(1, Report(1, step=2)), 5.0)
+    assert health.due() == 15.0
+    health.step(Reported(2, Report(2, paused=1, is_state=True)), 6.0)
+    assert health.due() is None
+    health.step(Reported(2, Report(2, is_state=True)), 100.0)
+    assert health.due() == 110.0

@@ -1,0 +1,141 @@
+"""Runs a script under ``procguard-run --replicas``, and hangs one rank of the README's script."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+README = Path(__file__).parents[1] / "README.md"
+REPLICAS = 2
+TIMEOUT_S = 300.0
+HANG_STEP = 10
+JOURNAL = """\
+import json, os, time
+REPLICA, RANK = int(os.environ["REPLICA_GROUP_ID"]), int(os.environ["RANK"])
+
+def log(event, **fields):
+    fields |= {"event": event, "replica": REPLICA, "rank": RANK, "pid": os.getpid(), "at": time.time()}
+    with open("journal", "a") as journal:
+        journal.write(json.dumps(fields) + "\\n")
+
+def weights():
+    return [value for parameter in model.parameters() for value in parameter.flatten().tolist()]
+
+"""
+BEFORE_LOOP = """\
+log("start")
+while open("journal").read().count('"start"') < {processes}:
+    time.sleep(0.05)
+"""
+AFTER_STEP = """\
+        if optimizer.step() and manager.is_participating():
+            members = manager.num_participants()
+            log("commit", step=manager.current_step(), members=members, samples=inputs[:, 0].tolist())
+            if (REPLICA, RANK) == {victim} and manager.current_step() >= {step} and members > 1:
+                log("hang")
+                time.sleep(10_000)
+"""
+Event = dict[str, Any]
+
+
+class Job:
+    """A running job, and the journal that its ranks write."""
+
+    def __init__(self, directory: Path, launcher: subprocess.Popen[bytes]) -> None:
+        self.directory, self.launcher = directory, launcher
+
+    def events(self, event: str, since: float = 0.0) -> list[Event]:
+        lines = (self.directory / "journal").read_text().split("\n")[:-1]
+        return [each for each in map(json.loads, lines) if each["event"] == event and each["at"] > since]
+
+    def console(self) -> str:
+        return (self.directory / "console").read_text(errors="replace")
+
+    def wait(self, condition: Callable[[], object], what: str) -> None:
+        deadline = time.monotonic() + TIMEOUT_S
+        while True:
+            is_running = self.launcher.poll() is None
+            if condition():
+                return
+            if not is_running or time.monotonic() > deadline:
+                raise RuntimeError(f"gave up waiting for {what}:\n{self.console()[-4000:]}")
+            time.sleep(0.5)
+
+    def finish(self) -> None:
+        self.wait(lambda: self.launcher.poll() == 0, "the job to succeed")
+
+    def error(self, reference: list[float]) -> float:
+        """Return the largest difference between any rank's final weights and the reference."""
+        finals = self.events("final")
+        return max(
+            float(abs(a - b)) for each in finals for a, b in zip(each["weights"], reference, strict=True)
+        )
+
+
+@contextmanager
+def running(script: str, ranks: int) -> Iterator[Job]:
+    """Start the script with default settings. It can call ``log`` and ``weights``."""
+    environment = {key: value for key, value in os.environ.items() if not key.startswith("PROCGUARD_")}
+    command = [sys.executable, "-m", "procguard.agent", f"--replicas={REPLICAS}", f"--nproc-per-node={ranks}"]
+    with tempfile.TemporaryDirectory() as name, open(Path(name, "console"), "wb") as console:
+        Path(name, "train.py").write_text(JOURNAL + script)
+        Path(name, "journal").touch()
+        options: dict[str, Any] = {"cwd": name, "env": environment, "stdout": console, "stderr": console}
+        with subprocess.Popen([*command, "train.py"], **options) as launcher:
+            try:
+                yield Job(Path(name), launcher)
+            finally:
+                launcher.terminate()
+
+
+def hang_trial(ranks: int, seed: int) -> tuple[float, float]:
+    """Return the seconds from a hang to the next commit without that replica, and the weights' error.
+
+    The script is the README's, with two epochs and a journal. Its batches depend on the membership, so the
+    reference is one plain PyTorch process that repeats the committed batches.
+    """
+    source = re.findall(r"```python\n(.*?)```", README.read_text(), re.DOTALL)[0]
+    script = source
+    for pattern, replacement in (
+        (r"(?=while loader.epoch < )(.*) 500", BEFORE_LOOP.format(processes=REPLICAS * ranks) + r"\1 2"),
+        (
+            r" +optimizer.step\(\).*\n",
+            AFTER_STEP.format(victim=divmod(seed % (REPLICAS * ranks), ranks), step=HANG_STEP),
+        ),
+        (r"(?=manager.shutdown)", 'log("final", weights=weights())\n'),
+    ):
+        script, count = re.subn(pattern, replacement, script)
+        assert count == 1, f"the README's script no longer matches {pattern}"
+    with running(script, ranks) as job:
+        job.finish()
+        (hang,), commits = job.events("hang"), job.events("commit")
+        resumed_at = min(each["at"] for each in commits if each["at"] > hang["at"] and each["members"] == 1)
+        return resumed_at - hang["at"], job.error(_replay(source, commits))
+
+
+def _replay(source: str, commits: list[Event]) -> list[float]:
+    import torch
+
+    made: dict[str, Any] = {}
+    exec(source.partition("manager, model")[0], made)  # the README's data, model and optimizer
+    model, optimizer, features = made["model"], made["optimizer"], made["features"]
+    rows = {value: row for row, value in enumerate(features[:, 0].tolist())}
+    steps = defaultdict(list)
+    for commit in commits:
+        steps[commit["step"]].append(features[[rows[value] for value in commit["samples"]]])
+    for step in sorted(steps):
+        optimizer.zero_grad()
+        losses = [torch.nn.functional.mse_loss(model(x), x.sum(1, keepdim=True)) for x in steps[step]]
+        torch.autograd.backward(torch.stack(losses).mean())
+        optimizer.step()
+    return [value for parameter in model.parameters() for value in parameter.flatten().tolist()]

@@ -1,0 +1,49 @@
+"""``progress_timeout="auto"``: leaves a replica behind when its peers have waited for it for too long.
+
+The replica is only marked as failed, so a wrong guess costs one heal. Its gap is never learned as normal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+
+from procguard.lighthouse.health.assessment import busy_ranks
+from procguard.lighthouse.member_list import MemberList
+from procguard.lighthouse.members import Job, Member, Trigger
+from procguard.system.progress import FIRST_STEPS
+from procguard.system.text import span
+from procguard.wire.messages import Cause, CauseKind
+from procguard.wire.snapshot_messages import MemberState
+
+FLOOR_S = 15.0
+
+
+def leave_behind(job: Job, members: Sequence[Member], member_list: MemberList, now: float) -> None:
+    """Evict those members of the current quorum that are hung."""
+    progress = job.health.progress
+    for member in members:
+        if member.state is not MemberState.ALIVE:  # its last heartbeat is outdated
+            member.watchdog.skip(inf, now)
+    idle_s = [member.watchdog.idle_s(now) for member in members]
+    progress.shared_delay_s = max(progress.shared_delay_s, min(idle_s, default=0.0))
+    late = [member for member, seconds in zip(members, idle_s, strict=True) if seconds >= FLOOR_S]
+    waiting = [member for member in members if member.watchdog.is_waiting] if late else []
+    for member in late:
+        # A peer that is behind cannot replace this member's state.
+        peers = [peer for peer in waiting if peer.step >= max(member.step - 1, min(member.step, 1))]
+        waited_s = max((peer.watchdog.waited_s(now) for peer in peers), default=0.0)
+        waited_s = min(waited_s, member.watchdog.idle_s(now))
+        limit_s = max(progress.pace.limit_s(FLOOR_S), progress.shared_delay_s)
+        if is_starting := progress.commits < member.health.first_commit + FIRST_STEPS:
+            limit_s = max(limit_s, member.health.first_steps_s)
+        if len(members) - 1 < job.min_replicas:  # this only serves to restart it before its peers time out
+            limit_s = max(limit_s, member.slots[0].progress_timeout_s / 2)
+        if member.has_auto_timeout and waited_s >= limit_s:
+            member.health.first_steps_s *= 2 if is_starting else 1  # or it might never get past them
+            text = f"left behind after its peers had waited for {span(waited_s)}"
+            cause = Cause(CauseKind.STALLED, text=f"{text}; wrap long operations in pause_progress()")
+            if len(busy := busy_ranks(member)) == 1:
+                member_list.end_rank(busy[0], Trigger.STALLED, cause, now)
+            else:
+                member_list.end(member, Trigger.STALLED, cause, now)

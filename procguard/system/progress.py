@@ -1,0 +1,143 @@
+"""The progress model of the lighthouse, ``procguard-run`` and the guard. Pure; times are monotonic seconds.
+
+A ``Watchdog`` measures how long a *world* has been idle: the ranks of a replica, the workers of a node, or
+the processes of a guard's worker. A ``Pace`` learns how long is too long.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Hashable
+from enum import Enum, auto
+from itertools import combinations
+from statistics import median
+
+FIRST_STEPS = 3
+"""After a start, this many steps may be slow for their own reasons, such as filling caches."""
+STEP_TIMES, GAP_TIMES = 10.0, 2.0
+"""A learned limit is at least this many usual steps, and this many times the longest regular gap."""
+LONG_GAP_S, LONG_GAPS_MAX = 5.0, 32
+PERIODS_MISSED_MAX = 3
+"""A long gap is regular from its second occurrence until it has stayed away for this many periods."""
+SAMPLE_S, SAMPLES_MAX = 1.0, 31
+
+
+class Signal(Enum):
+    """The events of a ``Watchdog``. The last four concern one rank."""
+
+    ARM = auto()
+    """Progress, and more is expected from now on."""
+    DISARM = auto()
+    PROGRESS = auto()
+    WAIT = auto()
+    """The rank is waiting for a peer."""
+    PAUSE = auto()
+    RESUME = auto()
+    LEAVE = auto()
+    """The rank has exited, or does not report its waits."""
+
+
+class Watchdog:
+    """Time counts as idle unless a rank is paused or all ranks wait. Progress on any rank resets it."""
+
+    __slots__ = ("_idle_since", "_paused", "_ranks", "_waiting", "_waiting_since", "is_armed")
+
+    def __init__(self, now: float) -> None:
+        self.is_armed = False
+        """Whether a supervisor may act on ``idle_s``."""
+        self._ranks: set[Hashable] = set()
+        self._waiting: set[Hashable] = set()
+        self._paused: set[Hashable] = set()
+        self._idle_since = self._waiting_since = now
+
+    def step(self, signal: Signal, now: float, rank: Hashable = None) -> None:
+        """Take in one event."""
+        if signal is Signal.PROGRESS or signal is Signal.ARM:
+            self._idle_since = max(self._idle_since, now)
+            self.is_armed |= signal is Signal.ARM
+        elif signal is Signal.DISARM:
+            self.is_armed = False
+        else:
+            if self.is_held:
+                self._idle_since = max(self._idle_since, now)
+            if not self.is_waiting:
+                self._waiting_since = now
+            (self._ranks.discard if signal is Signal.LEAVE else self._ranks.add)(rank)
+            (self._waiting.add if signal is Signal.WAIT else self._waiting.discard)(rank)
+            (self._paused.add if signal is Signal.PAUSE else self._paused.discard)(rank)
+
+    def skip(self, seconds: float, now: float) -> None:
+        """Leave out time in which the observer did not run, or could not receive reports."""
+        self._idle_since = min(now, self._idle_since + seconds)
+        self._waiting_since = min(now, self._waiting_since + seconds)
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether all ranks are waiting, so that the delay is another world's."""
+        return 0 < len(self._waiting) == len(self._ranks)
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the current time does not count."""
+        return bool(self._paused) or self.is_waiting
+
+    def idle_s(self, now: float) -> float:
+        """Return the time without progress."""
+        return 0.0 if self.is_held else now - self._idle_since
+
+    def waited_s(self, now: float) -> float:
+        """Return how long all ranks have been waiting."""
+        return now - self._waiting_since if self.is_waiting else 0.0
+
+    def deadline(self, timeout_s: float) -> float | None:
+        """Return when the world counts as hung, or None if that cannot happen without another event."""
+        return self._idle_since + timeout_s if self.is_armed and not self.is_held else None
+
+
+class Pace:
+    """The usual step time of a job, and its regular long gaps, such as evaluations. Never pass it a hang."""
+
+    def __init__(self) -> None:
+        self.steps = 0
+        self.observed_s = self.longest_s = 0.0
+        self._step_times: deque[float] = deque(maxlen=SAMPLES_MAX)
+        self._sample_s, self._sample_steps = 0.0, 0
+        self._long_gaps: deque[tuple[float, float]] = deque(maxlen=LONG_GAPS_MAX)
+        """Their ends, in ``observed_s``, and their lengths."""
+        self._regular_s = 0.0
+
+    def observe(self, gap_s: float, steps: int, *, is_first: bool = False) -> None:
+        """Record that ``steps`` were completed in ``gap_s``. First steps never count as long gaps."""
+        self.steps += steps
+        self.observed_s += gap_s
+        if not is_first:
+            self.longest_s = max(self.longest_s, gap_s)
+            if gap_s > LONG_GAP_S:
+                self._long_gaps.append((self.observed_s, gap_s))
+        if steps and self._step_times and gap_s > STEP_TIMES * self._step_times[-1] * steps + SAMPLE_S:
+            self._add_sample(gap_s / steps)  # on its own, where the median ignores it
+            return
+        self._sample_s += gap_s
+        self._sample_steps += steps
+        if self._sample_s >= SAMPLE_S and steps:  # reports are too coarse to time a single short step
+            self._add_sample(self._sample_s / self._sample_steps)
+            self._sample_s, self._sample_steps = 0.0, 0
+
+    def _add_sample(self, step_s: float) -> None:
+        self._step_times.append(step_s)
+        self._regular_s = 0.0
+        for (first, first_s), (second, second_s) in combinations(self._long_gaps, 2):
+            if self.observed_s - second <= PERIODS_MISSED_MAX * (second - first):
+                self._regular_s = max(self._regular_s, min(first_s, second_s))
+
+    @property
+    def step_s(self) -> float | None:
+        """The usual time per step."""
+        times = [*self._step_times]
+        if self._sample_steps and len(times) < 3:
+            times.append(self._sample_s / self._sample_steps)
+        return median(times) if len(times) > 2 else min(times, default=None)
+
+    def limit_s(self, floor_s: float) -> float:
+        """Return the longest gap that is not suspicious."""
+        return max(floor_s, STEP_TIMES * (self.step_s or 0.0), GAP_TIMES * self._regular_s)

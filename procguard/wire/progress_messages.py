@@ -1,0 +1,57 @@
+"""What a process reports to its local supervisor, which is ``procguard-run`` or a guard.
+
+A report is a JSON object in an ``sd_notify`` datagram. Earlier releases write it to a named pipe.
+"""
+
+from __future__ import annotations
+
+import msgspec
+
+from procguard.system.progress import Signal
+
+VARIABLE, PIPE_VARIABLE = "PROCGUARD_PROGRESS", "PROCGUARD_STEPS"
+"""The paths of the supervisor's socket, and of the pipe that only ``procguard-run`` has."""
+PREFIX = "X_PROCGUARD_PROGRESS="
+
+
+class Report(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Each report of a trainer carries its whole state, so a lost one is made up for by the next.
+
+    Attributes:
+        step: this step has completed.
+        progress: the program has called ``report_progress()`` without a step.
+        is_state: the report only updates the state, and is not progress.
+        manager: set if the process has a Manager, which reports its steps and waits. If not 0, the seconds
+            after which to restart a replica that was left behind.
+        is_done: its last Manager has shut down.
+        collectives: from the worker hook. True: they have advanced. False: there is no process group anymore.
+        is_left_behind: from the listener. The lighthouse has evicted this replica for lack of progress.
+    """
+
+    pid: int
+    step: int | None = None
+    progress: int = 0
+    paused: int = 0
+    waiting: int = 0
+    is_state: bool = False
+    manager: float | None = None
+    is_done: bool = False
+    collectives: bool | None = None
+    is_left_behind: bool = False
+
+    @property
+    def state(self) -> Signal | None:
+        """What the sender's rank is doing, if it knows."""
+        if self.collectives is not None or self.is_left_behind:
+            return None
+        if self.paused or self.waiting:
+            return Signal.PAUSE if self.paused else Signal.WAIT
+        return Signal.LEAVE if self.manager is None else Signal.RESUME
+
+
+def parse(text: bytes | str) -> Report | None:
+    """Return None for anything but a report."""
+    try:
+        return msgspec.json.decode(text, type=Report)
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return None

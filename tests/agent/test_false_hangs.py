@@ -1,0 +1,131 @@
+"""procguard-run never takes a healthy job for a hung one, and still finds the hang afterward."""
+
+from __future__ import annotations
+
+import importlib.util
+import time
+
+import psutil
+import pytest
+
+from procguard.agent.watch.other_nodes import OtherNodes
+from procguard.agent.watch.step_watch import StepWatch
+from procguard.wire.progress_messages import Report
+from tests.adapters.communication.test_contract import eventually
+
+FAKE_COLLECTIVES = """\
+import glob, os, shutil, sys, time
+count = [0]
+sys.modules["_procguard_hook.inspector"].Inspector.counters = lambda self: [str(count[0])] * bool(count[0])
+def train(seconds):
+    for _ in range(int(seconds * 20)):
+        count[0] += 1
+        time.sleep(0.05)
+"""
+
+
+def test_deleted_temporary_files_are_restored(run):
+    program = FAKE_COLLECTIVES + (
+        "train(0.5)\n"
+        "for path in glob.glob('procguard_*'): shutil.rmtree(path)\n"
+        "train(3)\nprint('survived', flush=True)\ntime.sleep(100)"
+    )
+    output, errors = run(program, "--progress-timeout=2").communicate()
+    assert "survived" in output
+    assert "it is in <module> (train.py:12)" in errors
+
+
+def test_the_hook_survives_exec(run):
+    program = "import os, sys\nif len(sys.argv) < 2: os.execv(sys.executable, ['python', *sys.argv, 'x'])\n"
+    program = program.replace("'python'", "sys.executable") + FAKE_COLLECTIVES + "train(0.5)\ntime.sleep(100)"
+    _, errors = run(program, "--progress-timeout=1").communicate()
+    assert "hung: no collective progress" in errors
+
+
+def test_a_lost_hook_is_reported_and_is_not_a_hang(run):
+    running = run(FAKE_COLLECTIVES + "train(0.5)\nos.closerange(3, 100)\ntrain(3)", "--progress-timeout=1")
+    _, errors = running.communicate()
+    assert running.returncode == 0, errors
+    assert "no longer run the hook" in errors
+
+
+def test_importing_the_progress_functions_changes_nothing(run):
+    program = FAKE_COLLECTIVES + (
+        "from procguard.client import pause_progress, report_progress\ntrain(0.3)\n"
+        "with pause_progress(): time.sleep(2)\nprint('survived', flush=True)\ntime.sleep(100)"
+    )
+    output, errors = run(program, "--progress-timeout=1").communicate()
+    assert "survived" in output
+    assert "hung: no collective progress" in errors
+
+
+def test_a_suspension_of_the_whole_job_is_not_a_hang(run, tmp_path):
+    program = (
+        "import pathlib, time\nfrom procguard.client import report_progress\nreport_progress(1)\n"
+        "pathlib.Path('started').touch()\nfor _ in range(5): time.sleep(0.1)"
+    )
+    running = run(program, "--progress-timeout=2")
+    assert eventually((tmp_path / "started").exists)
+    job = [psutil.Process(running.pid), *psutil.Process(running.pid).children(recursive=True)]
+    for process in job:
+        process.suspend()
+    time.sleep(2.5)
+    for process in job:
+        process.resume()
+    _, errors = running.communicate()
+    assert running.returncode == 0, errors
+
+
+@pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs PyTorch")
+def test_sends_and_receives_are_progress_and_destroying_the_group_ends_the_timer(run):
+    program = """\
+import time, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+dist.barrier()
+for _ in range(30):
+    dist.send(torch.ones(1), 1) if dist.get_rank() == 0 else dist.recv(torch.ones(1), 0)
+    time.sleep(0.1)
+dist.destroy_process_group()
+time.sleep(3)
+"""
+    running = run(program, "--progress-timeout=2", "--nproc-per-node=2")
+    _, errors = running.communicate()
+    assert running.returncode == 0, errors
+
+
+@pytest.mark.parametrize(
+    ("report", "is_hung"),
+    [
+        (Report(1, paused=1), False),
+        (Report(1, progress=1), False),
+        (Report(1, waiting=1), True),
+        (None, True),
+    ],
+)
+def test_a_pause_or_progress_on_another_node_holds_the_timer(report, is_hung):
+    now, notes = 0.0, {}
+    watches = [StepWatch(20.0, 0, lambda: now) for _ in range(2)]
+
+    def share_as(name):
+        def share(topic, note):
+            notes[name] = note
+            return [each for each in notes.values() if each]
+
+        return share
+
+    nodes = [OtherNodes(watch, share_as(name)) for name, watch in enumerate(watches)]
+    for watch, node in zip(watches, nodes, strict=True):
+        watch.hear(Report(1, step=1))
+        node.exchange(1)
+        node.close()
+    assert not any(notes.values()), "nodes that are on time leave no notes"
+    hung_at = None
+    while now < 100 and hung_at is None:
+        now += 2.0
+        if report:
+            watches[0].hear(report)
+        for node in nodes:
+            node.exchange(1)
+        if (late := watches[1].look()) and not late.is_early:
+            hung_at = now
+    assert hung_at == (20.0 if is_hung else None)

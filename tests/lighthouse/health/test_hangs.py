@@ -1,0 +1,114 @@
+"""progress_timeout="auto": when the others continue without a replica."""
+
+from __future__ import annotations
+
+import pytest
+
+from procguard.lighthouse.events import LoopStalled
+from procguard.wire.messages import CauseKind, Phase
+from procguard.wire.snapshot_messages import MemberState
+from tests.lighthouse.health.training_job import TrainingJob
+
+
+class AutoJob(TrainingJob):
+    def __init__(self, names="abc", min_replicas=1, steps=4, step_s=0.5):
+        self.auto = {"has_auto_timeout": True, "progress_timeout_s": 600.0}
+        super().__init__(names, min_replicas)
+        self.commit(steps, step_s)
+
+    def join(self, *names, **fields):
+        return super().join(*names, **{**fields, **self.auto})
+
+    def commit(self, steps=1, seconds=0.5):
+        for _ in range(steps):
+            self.set_phase(self.members, Phase.COMPUTE)
+            super().commit(1, seconds)
+            for trainer in self.trainers.values():
+                trainer.progress += 1
+
+    def hang(self, name, limit_s=700):
+        """Let the others wait, and return the seconds after which the replica is left behind."""
+        self.set_phase(self.members.replace(name, ""), Phase.COLLECTIVE)
+        for seconds in range(1, limit_s):
+            self.advance(1.0)
+            if self.state(name) is MemberState.FAILED:
+                return seconds
+        return None
+
+    def heal(self, name, steps):
+        self.request(*self.members.replace(name, ""), failed=True)
+        self.await_quorum()
+        self.commit(2)
+        self.rejoin(name)
+        self.request(name)
+        self.commit(1 + steps)
+
+
+@pytest.mark.parametrize(("step_s", "seconds"), [(0.5, 16), (3.0, 31)])
+def test_a_replica_is_left_behind_after_ten_steps_and_at_least_15_seconds(step_s, seconds):
+    job = AutoJob(step_s=step_s)
+    assert job.hang("b") == pytest.approx(seconds, abs=1)
+    assert "left behind" in job.expect_notice("b", CauseKind.STALLED).cause.text
+    assert job.state("a") is job.state("c") is MemberState.ALIVE
+
+
+def test_repeated_hangs_do_not_raise_the_threshold():
+    job = AutoJob()
+    for _ in range(5):
+        assert job.hang("b") == 16
+        job.advance(20.0)
+        job.heal("b", steps=4)
+
+
+def test_first_steps_get_more_time_until_they_fit():
+    job = AutoJob(steps=1)
+    assert job.hang("b") == 61
+    job.heal("b", steps=0)
+    assert job.hang("b") == 121
+
+
+def test_regular_gaps_raise_the_threshold():
+    job = AutoJob()
+    for _ in range(2):
+        job.commit(1, 12.0)
+        job.commit(10)
+    assert job.hang("b") == pytest.approx(25, abs=1)
+
+
+def test_a_declared_pause_is_waited_for():
+    job = AutoJob()
+    job.set_phase("b", Phase.PAUSED)
+    assert job.hang("b", 100) is None
+
+
+def test_if_all_are_late_none_is_left_behind_and_the_slowest_gets_twice_the_time():
+    job = AutoJob()
+    job.advance(100.0)
+    job.expect_no_notice()
+    assert job.hang("b") == pytest.approx(101, abs=1)
+
+
+def test_the_only_up_to_date_replica_is_not_left_behind():
+    job = AutoJob("ab")
+    job.trainer("a").step = 0
+    assert job.hang("b", 100) is None
+
+
+def test_a_replica_that_the_others_need_is_left_behind_before_they_time_out():
+    assert AutoJob("ab", min_replicas=2).hang("b") == 301
+
+
+def test_time_in_which_the_lighthouse_was_suspended_does_not_count():
+    job = AutoJob()
+    assert job.hang("b", 6) is None
+    job.now += 100.0
+    job.step(LoopStalled(100.0))
+    assert job.hang("b") == pytest.approx(11, abs=1)
+
+
+def test_without_auto_no_replica_is_left_behind():
+    job = TrainingJob("ab")
+    job.commit(5)
+    job.set_phase("a", Phase.COLLECTIVE)
+    job.advance(100.0)
+    job.expect_no_notice()

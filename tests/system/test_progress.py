@@ -1,0 +1,91 @@
+"""The progress model, in virtual time."""
+
+from __future__ import annotations
+
+import pytest
+
+from procguard.system.progress import Pace, Signal, Watchdog
+
+
+def world(*states):
+    """An armed watchdog whose ranks entered these states at time 0."""
+    watchdog = Watchdog(0.0)
+    watchdog.step(Signal.ARM, 0.0)
+    for rank, state in enumerate(states):
+        watchdog.step(state, 0.0, rank)
+    return watchdog
+
+
+def test_progress_feeds_a_watchdog_but_does_not_arm_it():
+    watchdog = Watchdog(0.0)
+    watchdog.step(Signal.PROGRESS, 5.0)
+    assert (watchdog.idle_s(7.0), watchdog.deadline(10.0)) == (2.0, None)
+    watchdog.step(Signal.ARM, 8.0)
+    watchdog.step(Signal.PROGRESS, 9.0)
+    assert watchdog.deadline(10.0) == 19.0
+    watchdog.step(Signal.DISARM, 9.0)
+    assert watchdog.deadline(10.0) is None
+
+
+@pytest.mark.parametrize(
+    ("states", "idle_s"),
+    [
+        ((Signal.PAUSE, Signal.RESUME), 0.0),
+        ((Signal.WAIT, Signal.WAIT), 0.0),
+        ((Signal.WAIT, Signal.LEAVE), 0.0),
+        ((Signal.WAIT, Signal.RESUME), 100.0),
+        ((), 100.0),
+    ],
+)
+def test_time_counts_unless_one_rank_pauses_or_all_wait(states, idle_s):
+    assert world(*states).idle_s(100.0) == idle_s
+
+
+@pytest.mark.parametrize(
+    ("other", "idle_s"), [(Signal.WAIT, 1.0), (Signal.PAUSE, 0.0), (Signal.RESUME, 51.0)]
+)
+def test_the_end_of_a_wait_resets_the_time_only_if_the_world_was_waiting(other, idle_s):
+    watchdog = world(Signal.WAIT, other)
+    watchdog.step(Signal.RESUME, 50.0, 0)
+    assert watchdog.idle_s(51.0) == idle_s
+
+
+def test_a_repeated_wait_is_one_wait():
+    watchdog = world(Signal.WAIT)
+    watchdog.step(Signal.WAIT, 9.0, 0)
+    assert watchdog.waited_s(10.0) == 10.0
+
+
+def test_time_in_which_the_observer_did_not_run_is_left_out():
+    computing, waiting = world(Signal.RESUME), world(Signal.WAIT)
+    for watchdog in computing, waiting:
+        watchdog.skip(100.0, 103.0)
+    assert (computing.idle_s(104.0), waiting.waited_s(104.0)) == (4.0, 4.0)
+
+
+def paced(*runs):
+    pace = Pace()
+    for count, each_s in runs:
+        for _ in range(count):
+            pace.observe(each_s, 1)
+    return pace
+
+
+def test_the_limit_is_ten_usual_steps_and_at_least_the_floor():
+    assert paced((3, 2.0)).limit_s(15.0) == 20.0
+    assert paced((100, 0.1)).limit_s(15.0) == 15.0
+
+
+def test_only_a_gap_that_keeps_recurring_raises_the_limit():
+    period = (50, 1.0), (1, 40.0)
+    assert paced(*period, (10, 1.0)).limit_s(15.0) == 15.0
+    assert paced(*period * 2, (200, 1.0)).limit_s(15.0) == 80.0
+    assert paced(*period * 100, (200, 1.0)).limit_s(15.0) == 80.0
+    assert paced(*period * 2, (300, 1.0)).limit_s(15.0) == 15.0
+
+
+def test_slow_first_steps_are_not_regular_gaps():
+    pace = paced((50, 1.0))
+    for _ in range(3):
+        pace.observe(50.0, 1, is_first=True)
+    assert (pace.limit_s(15.0), pace.longest_s) == (15.0, 1.0)
