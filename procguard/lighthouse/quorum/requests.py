@@ -173,12 +173,11 @@ class QuorumRequests:
         """
         asking = _asking(job)
         steps = [asks.step for asks in asking if standing.has(asks.replica_id, asks.incarnation)]
+        has_joiner = bool(asking) or self._observers.are_waiting(job)
         regroup = None
         if steps:
             regroup = standing.member_asks(min(steps), now)
-        elif ((asking or self._observers.are_waiting(job)) and not job.shrink_only) or _one_is_to_end(
-            job, standing
-        ):
+        elif (has_joiner and not job.shrink_only) or _one_is_to_end(job, standing):
             regroup = standing.change_wanted(_step_of(job, standing), now)
         if regroup is not None and not standing.is_told and len(steps) < len(standing.members):
             job.notices.regroup(regroup)
