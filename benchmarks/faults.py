@@ -209,6 +209,7 @@ FAULTS = {
         "traceback.print_exc()\ndist.destroy_process_group()\ntime.sleep(99 * (rank == CULPRIT))\nexit(1)"
     ),
     "logged-return": _handler("traceback.print_exc()\nreturn 1")._replace(run="raise SystemExit(main())"),
+    "logged-then-barrier": _handler("logging.exception('failed')")._replace(end="dist.barrier()"),
     "logged-message": _handler("logging.error(f'failed: {error}')\nraise SystemExit(1)"),
     "logged-hard-exit": _handler("print(error)\nos._exit(1)"),
     "swallowed": _handler(

@@ -23,6 +23,7 @@ _COMMUNICATION = re.compile(
     r"|\ARuntimeError: .*(gloo/transport|Gloo connectFullMesh|NCCL communicator was aborted|monitoredBarrier)"
     r"|\ARuntimeError: (Operation timed out!|Wait timeout|Socket Timeout)"
 )
+_CONSUMES = re.compile(r"/queue\.py|/concurrent/futures/")
 _TIMEOUT = re.compile(r"timed out|timeout|failed to pass monitoredBarrier", re.IGNORECASE)
 
 
@@ -88,8 +89,8 @@ class Caught(msgspec.Struct, frozen=True):
     """An exception that did not reach the top of the main thread.
 
     Attributes:
-        when: ``now`` if the rank is handling it or exited in its handler. ``recently`` if the rank printed it
-            in the last minute and has not communicated since.
+        when: ``now`` if the rank is handling it or exited in its handler. ``recently`` if the rank logged it
+            and has not continued to train.
         thread: The name of the thread that it terminated, if any.
     """
 
@@ -156,7 +157,8 @@ class RankState(msgspec.Struct, frozen=True):
     def blocker(self) -> Helper | None:
         """The thread or child process that keeps its main thread from running."""
         blocking = [helper for helper in self.helpers if helper.is_blocking]
-        if not blocking and self.waits_for_thread and len(self.helpers) == 1:
+        needs_item = any(_CONSUMES.search(frame.file) for frame in library_frames(self.stack))
+        if not blocking and needs_item and len(self.helpers) == 1 and not self.is_waiting:
             return self.helpers[0]
         return blocking[0] if blocking else None
 

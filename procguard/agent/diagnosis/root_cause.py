@@ -84,7 +84,7 @@ def _with_unseen_errors(states: States) -> States:
             call.backend == "gloo"
             and call.name in NEED_ALL_RANKS
             and not call.is_pending
-            and call.number > lowest[name]
+            and call.number == lowest[name] + 1
             for name, call in latest
         )
 

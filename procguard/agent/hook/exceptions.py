@@ -31,18 +31,21 @@ CHAIN_MAX = 8
 RECENT_S = 60.0
 TEXT_CHARS_MAX = 8_000
 
+Position = dict[str, tuple[int, int]]
+"""See ``FlightRecorder.position``."""
+
 
 class ExceptionLog:
     """The latest exception that the script reported, and where it called an exit function.
 
     Args:
-        position: Returns a value that changes when this rank communicates.
+        position: Returns how far this rank has come in its collectives.
         before_hard_exit: Called by ``os._exit``, which skips ``atexit``.
     """
 
-    def __init__(self, position: Callable[[], object], before_hard_exit: Callable[[], None]) -> None:
+    def __init__(self, position: Callable[[], Position], before_hard_exit: Callable[[], None]) -> None:
         self._position, self._before_hard_exit, self._pid = position, before_hard_exit, os.getpid()
-        self._logged: tuple[dict[str, Any], object] | None = None
+        self._logged: tuple[dict[str, Any], Position] | None = None
         self._exit: tuple[stacks.Stack, dict[str, Any] | None] = [], None
         self._busy = threading.local()
 
@@ -79,8 +82,10 @@ class ExceptionLog:
         exit_call, at_exit = self._exit if is_exiting else ([], None)
         exception = self.describe(handled, "now") or at_exit
         if exception is None and (logged := self._logged):
-            exception, position = logged
-            if position != self._position() or time.time() - exception["at"] > RECENT_S:
+            (exception, then), now = logged, self._position()
+            has_continued = any(done > then.get(group, (0, 0))[0] for group, (_, done) in now.items())
+            # A blocked rank is examined only after the progress timeout, however long that is.
+            if has_continued or ((is_exiting or not now) and time.time() - exception["at"] > RECENT_S):
                 exception = {**exception, "when": "earlier"}
         return {"exit_call": exit_call, "exception": exception}
 

@@ -48,8 +48,8 @@ class FlightRecorder:
         c10d: Any = sys.modules.get("torch.distributed.distributed_c10d")
         return hasattr(c10d, "get_rank") and bool(c10d.is_initialized())
 
-    def position(self) -> list[str] | None:
-        """Return values that change only when a collective is enqueued, or None if they are unknown."""
+    def position(self) -> dict[str, tuple[int, int]] | None:
+        """Return the numbers of each group's last enqueued and completed operation, or None if unknown."""
         c10d = sys.modules.get("torch.distributed.distributed_c10d")
         self._is_active |= hasattr(c10d, "destroy_process_group")
         self._statuses()
@@ -57,7 +57,14 @@ class FlightRecorder:
             return None
         try:
             statuses = [json.loads(dump(False, False)).get("pg_status", {}) for dump in self._dumps("_json")]
-            return [group["last_enqueued_collective"] for status in statuses for group in status.values()]
+            return {
+                f"{index}/{key}": (
+                    int(group["last_enqueued_collective"]),
+                    int(group["last_completed_collective"]),
+                )
+                for index, status in enumerate(statuses)
+                for key, group in status.items()
+            }
         except Exception as error:  # noqa: BLE001 - private API can change in any way
             self._give_up(error)
             return None

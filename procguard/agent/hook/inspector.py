@@ -26,7 +26,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any
 
 from . import gil, waits
-from .exceptions import ExceptionLog, message_of
+from .exceptions import ExceptionLog, Position, message_of
 from .flight_recorder import FlightRecorder
 from .locations import is_installed
 
@@ -146,9 +146,9 @@ class Inspector:
             if is_held:
                 self._lock.release()
 
-    def _position(self) -> object:
+    def _position(self) -> Position:
         with self._locked(0.1) as is_held:
-            return self._recorder.position() if is_held else None
+            return (self._recorder.position() if is_held else None) or {}
 
     def _collectives(self, *, with_stacks: bool) -> dict[str, Any]:
         with self._locked(LOCK_TIMEOUT_S) as is_held:

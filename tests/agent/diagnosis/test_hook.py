@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from procguard.agent.hook import waits
+from procguard.agent.hook import exceptions, waits
 from procguard.agent.hook.flight_recorder import FlightRecorder
 from tests.agent.conftest import REPOSITORY
 
@@ -184,3 +184,23 @@ def test_native_waits_are_recognized_from_the_frame():
 
     assert wait_in("works[0].wait()") == wait_in("value = owner.store.get('key')") == {}
     assert wait_in("os.wait()") is wait_in("items.get()") is wait_in("time.sleep(1)") is None
+
+
+@pytest.mark.parametrize(
+    ("now", "age_s", "is_exiting", "when"),
+    [
+        ((8, 7), 600, False, "recently"),  # blocked in the next collective
+        ((8, 8), 1, False, "earlier"),
+        ((7, 7), 1, True, "recently"),
+        ((7, 7), 600, True, "earlier"),
+    ],
+)
+def test_logged_exception_expires_when_the_rank_continues(monkeypatch, now, age_s, is_exiting, when):
+    positions = iter([{"0": (7, 6)}, {"0": now}])
+    log = exceptions.ExceptionLog(lambda: next(positions), lambda: None)
+    monkeypatch.setattr(exceptions, "RECENT_S", 60 - age_s)
+    try:
+        raise KeyError(7)
+    except KeyError as error:
+        log._log(error)
+    assert log.latest(None, is_exiting=is_exiting)["exception"]["when"] == when
