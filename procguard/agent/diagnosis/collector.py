@@ -47,6 +47,11 @@ class Collector:
         self._is_stalled = self._is_late = False
         self._lock = threading.Lock()
 
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether all workers of this node have exited with 0."""
+        return self._is_final and all(state.has_succeeded for state in self._states.values())
+
     def announce(self) -> None:
         """Tell the other nodes what is known so far."""
         self._exchange()

@@ -59,8 +59,9 @@ class Investigator:
 
     def begin_round(self, round_: Round, workers: Sequence[Worker]) -> None:
         """Start collecting for new workers, and log why the previous ones failed."""
-        if self._collector and self._has_failed:
-            previous = self._collector
+        previous = self._collector
+        # The count also rises if this node's workers succeeded and another node's failed.
+        if previous and (self._has_failed or round_.restart_count > previous.round.restart_count):
             self._thread.call(lambda: self._log_cause(previous))
         self._collector = Collector(self._hook, self._share, round_, workers, self._host)
         self._has_failed = False
@@ -94,7 +95,8 @@ class Investigator:
         """Diagnose the last round. With ``wait``, give the other nodes time to stop their workers."""
         if self._collector is None:
             return Diagnosis()
-        return self._recorded(self._collector.diagnose(wait=wait and self._has_failed))
+        is_by_workers = self._has_failed or self._collector.has_succeeded
+        return self._recorded(self._collector.diagnose(wait=wait and is_by_workers))
 
     def close(self) -> None:
         """Stop the thread."""

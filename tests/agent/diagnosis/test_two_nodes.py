@@ -74,3 +74,16 @@ def test_report_names_the_rank_and_line(run, address, seed):
             assert 'raise ValueError("corrupt sample")' in errors[found.end() :]
         if kind in ("sleep", "gil") and seed < 14:
             assert f"did not enter all_reduce #{step + 1};" in errors
+
+
+def test_node_whose_workers_succeeded_reports_the_cause_too(run, address):
+    program = """\
+import os, sys, time
+if os.environ["RANK"] == "1":
+    time.sleep(1)
+    sys.exit(3)
+"""
+    options = ("--nnodes=2", f"--rdzv-endpoint={address}", "--rdzv-id=succeeded", "--max-restarts=1")
+    for agent in [run(program, *options, f"--node-rank={node}") for node in range(2)]:
+        _, errors = agent.communicate()
+        assert len(re.findall(r"(restart|cause): rank 1 .*\(train.py:4\)", errors)) == 2, errors
