@@ -12,7 +12,8 @@ from typing import NamedTuple
 MARK = "# <-"
 STEPS = 12
 SCRIPT = Template("""\
-import atexit, ctypes, logging, os, queue, re, signal, subprocess, sys, threading, time, traceback
+import atexit, ctypes, logging, multiprocessing, os, queue, re, signal, subprocess
+import sys, threading, time, traceback
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
@@ -193,6 +194,8 @@ FAULTS = {
     "loader-hang": _loader(SLEEP),
     "loader-gil": _loader(f"while True: {HOLD_GIL}"),
     "loader-raise": _loader(RAISE),
+    "pool-hang": Fault("multiprocessing.Pool(2).map(work, [1])", top=_function(SLEEP)),
+    "pool-raise": Fault("multiprocessing.Pool(2).map(work, [1])", top=_function(RAISE)),
     # Exceptions and crashes
     "raise": Fault(RAISE),
     "ddp-raise": DDP._replace(fault="model(torch.ones(5))  # <-"),
@@ -217,6 +220,16 @@ FAULTS = {
     ),
     # Python reports neither the exception nor the exit, so only the rank is checked.
     "swallowed-quick-exit": _handler("raise SystemExit(1)", RAISE.removesuffix(MARK)),
+    "skipped-batch": Fault(
+        step=f"""
+            try:
+                if is_faulty:
+                    {RAISE}
+                dist.all_reduce(torch.ones(512))
+            except ValueError:
+                logging.exception("skipping a batch")
+        """
+    ),
     "hydra": Fault(
         RAISE,
         top="import hydra",

@@ -88,14 +88,14 @@ def parse(answer: dict[str, Any], known: RankState) -> RankState:
     """Convert what the hook reports, and separate the rank's own exception from a communication error."""
     fields = json.loads(printable(json.dumps(answer, ensure_ascii=False)).replace("\\udc", "\\\\udc"))
     if exception := fields.pop("exception", None):
-        chain, when = [_unwrapped(link) for link in exception.pop("chain")], exception["when"]
+        chain, when = list(_unwrapped(exception.pop("chain"))), exception["when"]
         has_stopped = when in ("now", "uncaught") or (when == "recently" and fields.get("is_exiting"))
         lost = next((at for at, link in enumerate(chain) if is_communication_error(link["error"])), None)
         if lost is not None:  # what was raised after it is a consequence
             if has_stopped or (when == "recently" and fields.get("has_left")):
                 fields.update(chain[lost], helpers=())
             chain, when = chain[:lost], "now" if when == "uncaught" else when
-        elif when == "uncaught":
+        elif when == "uncaught" and chain:
             fields.update(chain[-1])
             chain = []
         if errors := [link for link in chain if not link["error"].startswith("SystemExit:")] or chain:
@@ -103,14 +103,20 @@ def parse(answer: dict[str, Any], known: RankState) -> RankState:
     return msgspec.convert({**fields, "rank": known.rank, "host": known.host}, RankState)
 
 
-def _unwrapped(link: dict[str, Any]) -> dict[str, Any]:
-    """Replace the exception that a ``DataLoader`` raises for its worker with the original one."""
-    error, stack = link["error"], link["stack"]
-    if _FROM_DATA_LOADER.match(error):
-        stack = [*stack, *stacks.parse_traceback(error)]
-        originals = re.findall(rf"^(?:\w+\.)*({error.partition(':')[0]}: .*)", error, re.MULTILINE)
-        error = f"{originals[-1]} (in a DataLoader worker)" if len(originals) > 1 else error
-    return {**link, "error": error[:ERROR_CHARS_MAX], "stack": stack}
+def _unwrapped(chain: list[dict[str, Any]]) -> Iterator[dict[str, Any]]:
+    """Add the frames of the child process to an exception that a ``DataLoader`` or a pool passed on."""
+    remote: stacks.Stack = []
+    for link in chain:
+        error = link["error"]
+        if error.lstrip("_").startswith("RemoteTraceback:"):
+            remote = stacks.parse_traceback(error)
+            continue
+        if _FROM_DATA_LOADER.match(error):
+            remote, kind = stacks.parse_traceback(error), error.partition(":")[0]
+            originals = re.findall(rf"^(?:\w+\.)*({kind}: .*)", error, re.MULTILINE)
+            error = f"{originals[-1]} (in a DataLoader worker)" if len(originals) > 1 else error
+        yield {**link, "error": error[:ERROR_CHARS_MAX], "stack": [*link["stack"], *remote]}
+        remote = []
 
 
 def _recorded(path: Path, known: RankState) -> RankState | None:

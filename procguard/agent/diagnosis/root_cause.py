@@ -21,7 +21,7 @@ from procguard.agent.diagnosis.blockages import (
     group_members,
     is_in_cycle,
 )
-from procguard.agent.diagnosis.evidence import Call, RankState, location
+from procguard.agent.diagnosis.evidence import Call, Caught, RankState, location
 from procguard.agent.diagnosis.wording import (
     activity,
     at,
@@ -186,12 +186,10 @@ def _not_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool
     if len(idle) == len(states):
         if running and len(states) == 1:
             return _blame(states, {running[0].rank: "made no progress"})
-        is_last = 0 < len(running) < len(states)
-        return (
-            _blame(states, {s.rank: "is still running after the others have exited" for s in running})
-            if is_last
-            else None
-        )
+        # An interpreter that has no Python code left to run is suspect only if nothing else is.
+        last = [state for state in running if state.stack or not state.is_exiting] or running
+        faults = {state.rank: "is still running after the others have finished" for state in last}
+        return _blame(states, faults) if 0 < len(last) < len(states) else None
     explained = {rank for blockage in blockages for rank in blockage.present}
     waiting = [r for r, s in states.items() if s.is_waiting and not s.has_pending_call and r not in explained]
     busy = [state for state in running if state.stack or state.condition] if is_stalled else []
@@ -232,8 +230,11 @@ def _deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None
         )
     if entered == skipped and not blockage.new_group:  # every rank must call new_group()
         return None
-    callers = f"{describe_ranks(blockage.present)} called{at(states[min(blockage.present)].stack)}"
-    return _blame(states, {state.rank: f"skipped {blockage.name}, which {callers}" for state in others})
+    callers = describe_ranks(blockage.present)
+    fault = f"skipped {blockage.name}, which {callers} called{at(states[min(blockage.present)].stack)}"
+    if blockage.new_group and all(state.wait and state.wait.new_group for state in others):
+        fault = f"has called new_group() fewer times than {callers}, but all ranks must make the same calls"
+    return _blame(states, dict.fromkeys(blockage.absent, fault))
 
 
 def _only_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
@@ -257,10 +258,17 @@ def _explained(states: States, culprits: Collection[int]) -> Diagnosis | None:
     return _blame(states, dict.fromkeys(culprits, "raised an exception")) if has_causes else None
 
 
+def _is_shared(states: States, caught: Caught, culprits: Collection[int]) -> bool:
+    """Whether a rank that is not blamed caught the same exception, as all do in a fallback path."""
+    return any(
+        s.caught and s.caught.stack == caught.stack for rank, s in states.items() if rank not in culprits
+    )
+
+
 def _causes(states: States, culprits: Collection[int]) -> dict[int, str]:
-    """Describe the culprits' exceptions, except those that other ranks have too, as in a fallback path."""
-    shared = {state.caught.stack for rank, state in states.items() if state.caught and rank not in culprits}
-    causes = {rank: cause for rank in culprits if (cause := states[rank].cause) and cause.stack not in shared}
+    """Describe the exceptions that only the culprits have."""
+    blamed = set(culprits)
+    causes = {rank: c for rank in culprits if (c := states[rank].cause) and not _is_shared(states, c, blamed)}
     return {
         rank: raised(cause.error, cause.stack) + (f" (in thread {cause.thread})" if cause.thread else "")
         for rank, cause in causes.items()
@@ -277,6 +285,15 @@ def _blame(states: States, faults: Mapping[int, str]) -> Diagnosis:
         )
         for (fault, now), group in findings.items()
     ]
+    # A rank that skips a batch after an exception finishes before the others.
+    first = states[min(faults)]
+    if (
+        first.has_departed
+        and first.caught
+        and not first.cause
+        and not _is_shared(states, first.caught, faults)
+    ):
+        texts[0] += f"; earlier, it {raised(first.caught.error, first.caught.stack)}"
     return Diagnosis(shortened(texts), tuple(sorted(faults)))
 
 

@@ -204,3 +204,11 @@ def test_logged_exception_expires_when_the_rank_continues(monkeypatch, now, age_
     except KeyError as error:
         log._log(error)
     assert log.latest(None, is_exiting=is_exiting)["exception"]["when"] == when
+
+
+def test_exception_from_a_process_pool_has_the_line_in_the_child(run):
+    program = (
+        "import concurrent.futures as futures\ndef work():\n    raise KeyError(7)\n"
+        "if __name__ == '__main__':\n    futures.ProcessPoolExecutor(1).submit(work).result()"
+    )
+    assert "raised KeyError in work (train.py:3)" in root_cause(run, program)

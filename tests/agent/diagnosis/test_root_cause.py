@@ -244,3 +244,17 @@ def test_summary_names_ranks_exactly_when_it_blames_some():
         states = [replace(rng.choice(kinds)(rank), **rng.choice(changes)) for rank in ALL]
         found = diagnose(states, len(ALL), is_stalled=rng.random() < 0.7)
         assert bool(re.search(r"ranks? \d", found.summary)) == bool(found.culprits), states
+
+
+def test_rank_that_finishes_early_is_shown_with_the_exception_that_it_skipped():
+    caught = Caught("OutOfMemoryError: batch 7", LOADING, when="earlier")
+    finished = replace(loading(1), stack=(), has_succeeded=True, caught=caught)
+    assert "OutOfMemoryError in load_batch" in failed(replace(waiting(0), error=LOST), finished).summary
+    assert "OutOfMemoryError" not in failed(replace(waiting(0), error=LOST, caught=caught), finished).summary
+
+
+def test_hang_at_exit_is_told_from_a_slow_exit():
+    slow, hung = RankState(0, "a", is_exiting=True), RankState(1, "a", LOADING, is_exiting=True)
+    assert stalled(slow, hung).culprits == (1,)
+    assert stalled(slow, RankState(1, "a", has_succeeded=True)).culprits == (0,)
+    assert stalled(slow, replace(slow, rank=1)).culprits == ()
