@@ -58,7 +58,6 @@ PURE = {
     "client.step.heal_plan",
     "client.step.process_group",
     "client.step.work",
-    "client.worker.session",
     "exit_codes",
     "demo.agreement",
     "demo.timeline",

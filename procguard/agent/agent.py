@@ -210,7 +210,7 @@ class LocalElasticAgent:
                     self._look()
                     self._say_waiting()
                     say_in_s = max(0.0, self._say_at - time.monotonic())
-                    timeout_s = min(self._live.interval_s, say_in_s)
+                    timeout_s = min(self._steps.interval_s, say_in_s)
                     with contextlib.suppress(Empty):
                         self._take(self._inbox.get(timeout=timeout_s))
                 self._finish(self._outcome)
@@ -408,7 +408,8 @@ class LocalElasticAgent:
         ranks = {worker.id: worker.global_rank for worker in self._group.workers if worker.id}
         next_ranks = [worker.global_rank for worker in places(event.round, self._spec.local_world_size)]
         has_stepped = self._steps.last_step is not None
-        self._in_vain = self._live.begin_round(event.round.restart_count, ranks, next_ranks)
+        self._live.begin_round()
+        self._in_vain = self._steps.begin_round(event.round.restart_count, ranks, next_ranks)
         if self._ends.round.number and not self._in_vain:
             has_failed = event.round.restart_count > self.restart_count
             self._in_vain = self._supervisor.forbids_restart(has_stepped=has_stepped, has_failed=has_failed)

@@ -1,30 +1,42 @@
-"""``Liveness``: who of the workers hangs, and whether this node as a whole makes progress."""
+"""Receives the workers' progress reports, and the timers that they set with torch's ``FileTimerClient``.
+
+Timers come through a named pipe, as do the reports of workers that run an earlier release.
+"""
 
 from __future__ import annotations
 
 import json
 import logging
 import os
+import select
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing, suppress
+from math import inf
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
-from procguard.agent.watch import stuck_workers
-from procguard.agent.watch.health_port import VARIABLE, HealthPort
-from procguard.agent.watch.receiver import ENABLED_VARIABLE, FILE_VARIABLE, Receiver
+from msgspec.structs import replace
+
+from procguard.agent.watch import health_port
 from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.watch.stuck_workers import StuckWorkers
-from procguard.agent.watch.timers import Timer
-from procguard.errors import StateError, UsageError
+from procguard.agent.watch.timers import Timer, Timers
+from procguard.errors import ProtocolError, StateError, UsageError
+from procguard.process.health.events import Reported
+from procguard.process.health.notify_socket import NotifySocket, socket_path
 from procguard.process.health.stacks import take_stacks, threads
 from procguard.system import proc
+from procguard.system.deadlines import Suspensions
+from procguard.system.event_loop import EventLoop
 from procguard.system.stacks import STACK_SIGNAL
-from procguard.wire import progress_messages
+from procguard.wire.progress_messages import PIPE_VARIABLE, VARIABLE, parse
 
 _log = logging.getLogger(__name__)
+
+ENABLED_VARIABLE, FILE_VARIABLE = "TORCHELASTIC_ENABLE_FILE_TIMER", "TORCHELASTIC_TIMER_FILE"
+READ_BYTES = 1 << 16
 
 
 class Hang(NamedTuple):
@@ -65,75 +77,89 @@ class Liveness:
         stack: ExitStack,
     ) -> None:
         self._steps, self._hangs = steps, hangs
-        self._beat_at = time.monotonic()
-        self._stuck = StuckWorkers(_timeout(environment) if stuck_timeout_s is None else stuck_timeout_s)
-        self._are_timers_wanted = environment.get(ENABLED_VARIABLE) == "1"
-        named = environment.get(FILE_VARIABLE) if self._are_timers_wanted else None
-        self._receiver = self._opened(Path(named) if named else None, folder, stack)
-        if port := environment.get(VARIABLE):
-            stack.callback(HealthPort(port, self.silent_s).close)
+        self._stuck = StuckWorkers.of(environment, stuck_timeout_s)
+        self._timers, self._timer_s, self._unread = Timers(), inf, b""
+        self._beat_at = self._poll_at = time.monotonic()
+        self._suspensions = Suspensions(self._beat_at, 2.0)
+        self._loop: EventLoop | None = None
+        self.worker_environment: dict[str, str] = {}
+        try:
+            self._open(folder, environment, stack)
+        except (OSError, UsageError, StateError):  # not every file system has pipes and sockets
+            try:
+                temporary = TemporaryDirectory(prefix="procguard_progress_", ignore_cleanup_errors=True)
+                self._open(Path(stack.enter_context(temporary)), environment, stack)
+            except (OSError, UsageError, StateError) as error:
+                if environment.get(ENABLED_VARIABLE) == "1":
+                    raise
+                _log.warning("Hang detection is unavailable: %s", error)
+        if port := environment.get(health_port.VARIABLE):
+            stack.callback(health_port.HealthPort(port, self.silent_s).close)
 
-    @property
-    def worker_environment(self) -> dict[str, str]:
-        """Variables for workers."""
-        if self._receiver is None:
-            return {}
-        pipe = str(self._receiver.pipe)
-        variables = {
-            progress_messages.VARIABLE: str(self._receiver.socket.path),
-            progress_messages.PIPE_VARIABLE: pipe,
-        }
-        return variables | ({FILE_VARIABLE: pipe} if self._are_timers_wanted else {})
-
-    @property
-    def interval_s(self) -> float:
-        """How often to call ``look``."""
-        return min(self._stuck.timeout_s / 4 or self._steps.interval_s, self._steps.interval_s)
-
-    def begin_round(self, restart_count: int, ranks: Mapping[int, int], next_ranks: Collection[int]) -> str:
-        """New workers are about to start; see ``StepWatch.begin_round``."""
-        if self._receiver:
-            self._receiver.begin_round()
-        return self._steps.begin_round(restart_count, ranks, next_ranks)
+    def begin_round(self) -> None:
+        """Forget the timers of the previous workers."""
+        if self._loop:
+            self._loop.call_soon(self._timers.clear)
 
     def look(self, pids: Mapping[int, int]) -> None:
         """The agent is awake, and these are its workers that run."""
         self._beat_at = time.monotonic()
-        if self._stuck.timeout_s:
-            stats = {rank: proc.find_stat(pid) for rank, pid in pids.items()}
-            letters = {rank: stat.letter for rank, stat in stats.items() if stat}
-            rank = self._stuck.look(letters, self._beat_at)
-            if rank is not None:
-                why = f"blocked in a system call for {self._stuck.timeout_s:g} s (state D)"
-                self._hangs(Hang(pids[rank], why, is_stuck=True))
+        letters = {rank: proc.state_of(pid) for rank, pid in pids.items() if self._stuck.timeout_s}
+        if (rank := self._stuck.look(letters, self._beat_at)) is not None:
+            why = f"blocked in a system call for {self._stuck.timeout_s:g} s (state D)"
+            self._hangs(Hang(pids[rank], why, is_stuck=True))
 
     def silent_s(self) -> float:
         """Return the time since the last sign of progress: of a worker that gives any, else of the agent."""
-        overdue_s = 0.0 if self._receiver and self._receiver.has_timer else self._steps.overdue_s
-        return overdue_s or time.monotonic() - self._beat_at
+        return (self._timer_s == inf and self._steps.overdue_s) or time.monotonic() - self._beat_at
 
-    def _opened(self, pipe: Path | None, folder: Path | None, stack: ExitStack) -> Receiver | None:
-        if folder is not None:
-            with suppress(UsageError, StateError):  # not every file system has pipes and sockets
-                return stack.enter_context(closing(Receiver(folder, pipe, self._steps, self._expired)))
-        try:
-            temporary = TemporaryDirectory(prefix="procguard_progress_", ignore_cleanup_errors=True)
-            folder = Path(stack.enter_context(temporary))
-            return stack.enter_context(closing(Receiver(folder, pipe, self._steps, self._expired)))
-        except (OSError, UsageError, StateError) as error:
-            if self._are_timers_wanted:
-                raise
-            _log.log(
-                logging.WARNING if self._steps.is_enforced else logging.INFO,
-                "Hang detection is unavailable: %s",
-                error,
-            )
-            return None
+    def _open(self, folder: Path | None, environment: Mapping[str, str], stack: ExitStack) -> None:
+        if folder is None:
+            raise FileNotFoundError
+        has_timers = environment.get(ENABLED_VARIABLE) == "1"
+        self._socket = stack.enter_context(closing(NotifySocket(socket_path(folder))))
+        self._pipe, fd = _make_pipe(
+            Path((has_timers and environment.get(FILE_VARIABLE)) or folder / "timers")
+        )
+        stack.callback(self._pipe.unlink, missing_ok=True)
+        stack.callback(os.close, fd)
+        loop = self._loop = stack.enter_context(closing(EventLoop("procguard-progress", self._end_of_turn)))
+        loop.add_reader(fd, lambda: self._read_pipe(fd))
+        loop.add_reader(self._socket.fileno(), self._read_socket)
+        self.worker_environment = {VARIABLE: str(self._socket.path), PIPE_VARIABLE: str(self._pipe)}
+        self.worker_environment |= {FILE_VARIABLE: str(self._pipe)} if has_timers else {}
 
-    def _expired(self, timer: Timer) -> None:
-        stacks, late_s = stacks_of(timer.pid), time.time() - timer.expires_at
-        why = f"hung: its timer {timer.scope!r} expired {late_s:.1f} s ago"
-        self._hangs(Hang(timer.pid, why, timer, stacks, is_only_told=timer.signal <= 0))
+    # --- on the loop's thread ---
+
+    def _end_of_turn(self) -> None:
+        assert self._loop is not None
+        now = time.monotonic()
+        self._timers.postpone(self._suspensions.since_last(now))
+        if now >= self._poll_at:
+            self._poll_at = now + self._steps.interval_s
+            self._steps.poll(proc.state_of, is_deaf=self._socket.repair(self._loop, self._read_socket))
+        for timer in self._timers.take_expired(time.time()):
+            why = f"hung: its timer {timer.scope!r} expired {time.time() - timer.expires_at:.1f} s ago"
+            self._hangs(Hang(timer.pid, why, timer, stacks_of(timer.pid), is_only_told=timer.signal <= 0))
+        self._timer_s = self._timers.next_deadline() - time.time()
+        self._loop.call_at("poll", min(self._poll_at, now + self._timer_s), lambda: None)
+
+    def _read_socket(self) -> None:
+        for event in (event for datagram in self._socket.receive() for event in datagram.events):
+            if isinstance(event, Reported):
+                self._steps.hear(replace(event.report, pid=event.pid))  # in this PID namespace
+
+    def _read_pipe(self, fd: int) -> None:
+        *lines, unread = (self._unread + os.read(fd, READ_BYTES)).split(b"\n")
+        self._unread = unread[-select.PIPE_BUF :]
+        for line in lines:
+            try:
+                if b'"scope_id"' not in line and (report := parse(line)):
+                    self._steps.hear(report)
+                elif (timer := self._timers.take(line)).expires_at >= 0:
+                    self._steps.timer_set(timer.pid)
+            except ProtocolError as error:
+                _log.warning("%s: %s", self._pipe, error)
 
 
 def stacks_of(pid: int) -> str:
@@ -150,11 +176,18 @@ def session_of(pid: int) -> int | None:
         return None
 
 
-def _timeout(environment: Mapping[str, str]) -> float:
-    text = environment.get(stuck_workers.VARIABLE) or "0"
+def _make_pipe(path: Path) -> tuple[Path, int]:
+    """Return a pipe that no other agent reads, and a descriptor that sees no end when a writer closes it."""
+    with suppress(OSError):
+        os.close(os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+        path = path.with_name(f"{path.name}.{os.getpid()}") if path.is_fifo() else path
     try:
-        return max(0.0, float(text))
-    except ValueError:
+        with suppress(FileNotFoundError):
+            if path.is_fifo() or (path.is_file() and not path.stat().st_size):
+                path.unlink()  # left by a killed agent, or a placeholder from mktemp
+        os.mkfifo(path, 0o600)
+        return path, os.open(path, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError as error:
         raise UsageError(
-            f"{stuck_workers.VARIABLE}: {text!r} is not a valid duration. Use seconds, or 0 to disable."
+            f"{FILE_VARIABLE}: cannot create a named pipe at {path} ({error.strerror})"
         ) from None

@@ -144,13 +144,12 @@ class StepWatch:
         with self._lock:
             self._progress(self._now(), is_step=self._steps.timer_set(pid), arms=False)
 
-    def poll(self, letter_of: Callable[[int], str]) -> None:
-        """End the pauses and waits of processes that are stopped (state T) or gone (X)."""
+    def poll(self, letter_of: Callable[[int], str], *, is_deaf: bool = False) -> None:
+        """End the pauses and waits of stopped (T) or exited (X) processes. ``is_deaf``: reports were lost."""
         with self._lock:
             now = self._now()
-            self._suspensions.turn_s_max = max(
-                0.25, 4 * self.interval_s
-            )  # from now on it is called regularly
+            self._watchdog.skip(inf if is_deaf else 0.0, now)
+            self._suspensions.turn_s_max = max(0.25, 4 * self.interval_s)  # polling has begun
             for pid in {*self._states, *self._in_groups}:
                 if (letter := letter_of(pid)) == "X":
                     self._states.pop(pid, None)
@@ -158,11 +157,6 @@ class StepWatch:
                     self._leave_groups(pid, "the processes that ran collectives have exited")
                 elif letter == "T" and self._states.get(pid) in (Signal.PAUSE, Signal.WAIT):
                     self._watchdog.step(Signal.RESUME, now, pid)
-
-    def channel_lost(self) -> None:
-        """Reports may have been lost, so the time so far does not count."""
-        with self._lock:
-            self._watchdog.skip(inf, self._now())
 
     def own_idle_s(self) -> tuple[float, bool]:
         """For other nodes: the time since this node's progress or pause, and whether it needs theirs."""

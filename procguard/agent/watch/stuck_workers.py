@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from procguard.errors import UsageError
+
 VARIABLE = "TORCHELASTIC_UNINTERRUPTIBLE_STATE_TIMEOUT"
 STATE = "D"
 
@@ -17,6 +19,17 @@ class StuckWorkers:
     def __init__(self, timeout_s: float) -> None:
         self.timeout_s = timeout_s
         self._since: dict[int, float] = {}
+
+    @classmethod
+    def of(cls, environment: Mapping[str, str], timeout_s: float | None) -> StuckWorkers:
+        """Take the timeout from the environment, unless one is given."""
+        text = environment.get(VARIABLE) or "0"
+        try:
+            return cls(max(0.0, float(text)) if timeout_s is None else timeout_s)
+        except ValueError:
+            raise UsageError(
+                f"{VARIABLE}: {text!r} is not a valid duration. Use seconds, or 0 to disable."
+            ) from None
 
     def look(self, letters: Mapping[int, str], now: float) -> int | None:
         """A local rank that is stuck; ``letters`` are the states of all, as the kernel calls them."""

@@ -1,6 +1,3 @@
-"""A guard's worker, seen from inside: it sends heartbeats and carries out commands.
-
-``heartbeat`` has ``Heart``; open it first. ``session`` is the conversation, without I/O.
-"""
+"""A worker's end of the guard's ``zmq`` adapter: heartbeats and commands."""
 
 from __future__ import annotations

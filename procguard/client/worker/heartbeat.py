@@ -27,22 +27,22 @@ from functools import lru_cache
 from typing import Any
 
 from procguard.client.membership.membership import TOKEN_BYTES, this_process
-from procguard.client.worker.session import Refused, WorkerSession
 from procguard.env import Address, WorkerSettings, parse_address, parse_name
 from procguard.errors import ProtocolError, UsageError
+from procguard.system.threads import JobThread
 from procguard.system.wakeup import Wakeup
 from procguard.transport.base import MemberTransport
 from procguard.transport.zmq.endpoints import ZmqMemberTransport
 from procguard.wire.codec import ClientCodec
 from procguard.wire.guard_messages import GUARD, JOB, Answer, Command
 from procguard.wire.legacy import GUARD_PROBE, version_mismatch
-from procguard.wire.messages import DATA_BYTES_MAX, Hello, HelloWanted
+from procguard.wire.messages import DATA_BYTES_MAX, Heartbeat, Hello, HelloWanted, Phase, Rejected, Welcome
 
 CommandFunction = Callable[[str, Mapping[str, Any]], Any]
 
 EXCHANGE_INTERVAL_S = 0.05
 """``beat()`` called more often than this returns at once: it may stand in a loop of microseconds."""
-HELLOS_BEFORE_PROBE = 3
+HELLO_INTERVAL_S, HELLOS_BEFORE_PROBE = 0.5, 3
 RECEIVE_MAX = 100
 COMMANDS_WAITING_MAX = 16
 ERROR_CHARACTERS_MAX = 1000
@@ -102,28 +102,22 @@ class Heart:
         self._lock = threading.Lock()
         self._exchange_at = 0.0
         self._thread: threading.Thread | None = None
-        self._command_thread: threading.Thread | None = None
-        self._commands: queue.Queue[Command | None] = queue.Queue(COMMANDS_WAITING_MAX)
+        self._command_thread: JobThread | None = None
+        self._places = threading.Semaphore(COMMANDS_WAITING_MAX)
         self._answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
         self._deferred: list[Command] = []
         self._stopping = False
         self._codec = ClientCodec(GUARD)
-        self._guard_has_replied = False
-        self._unanswered_hellos = 0
+        self._welcome: Welcome | None = None
+        self._guard_has_replied, self._refusal = False, ""
+        self._due_at, self._count = 0.0, 0
         self._transport: MemberTransport | None = None
-        self._address, self._worker_id = _find_guard(guard, worker_id, environ)
-        if self._address is None:
+        self._address, name = _find_guard(guard, worker_id, environ)
+        if (address := self._address) is None or name is None:
             return
-        assert self._worker_id is not None
-        self._hello = Hello(
-            job_id=JOB,
-            replica_id=self._worker_id,
-            token=secrets.token_bytes(TOKEN_BYTES),
-            process=this_process(),
-        )
-        self._session = WorkerSession(self._hello, threaded=False)
+        self._hello = Hello(JOB, name, secrets.token_bytes(TOKEN_BYTES), this_process())
         self._wakeup = Wakeup()
-        self._transport = (connect or _connected)(self._address)
+        self._transport = connect(address) if connect else ZmqMemberTransport(address.host, address.port)
         atexit.register(self.close)
         if guard is None and worker_id is None and environ is os.environ:
             _hearts.append(self)
@@ -131,7 +125,7 @@ class Heart:
     @property
     def connected(self) -> bool:
         """Whether the guard has accepted this worker."""
-        return self._transport is not None and self._session.welcome is not None
+        return self._transport is not None and self._welcome is not None
 
     def beat(self) -> bool:
         """Send a heartbeat and run pending commands. After ``start``, return whether the thread is alive."""
@@ -167,7 +161,7 @@ class Heart:
         """Send heartbeats from a background thread until ``close`` is called. Idempotent."""
         with self._lock:
             if self._transport is not None and self._thread is None:
-                self._session = WorkerSession(self._hello, threaded=True)
+                self._welcome, self._due_at = None, 0.0
                 self._thread = threading.Thread(
                     target=self._run, args=(self._transport,), name="procguard-heart", daemon=True
                 )
@@ -185,13 +179,13 @@ class Heart:
         self._wakeup.wake()
         if self._thread is not None:
             self._thread.join(JOIN_TIMEOUT_S)
-        with suppress(queue.Full):
-            self._commands.put_nowait(None)
+        if self._command_thread is not None:
+            self._command_thread.close(0.0, cancel=True)
         with self._lock:
             transport, self._transport = self._transport, None
             if transport is None:
                 return
-            if self._session.welcome is None:
+            if self._welcome is None:
                 transport.reconnect()  # drops what nobody took: the end need not wait for it
             transport.close()
             self._wakeup.close()
@@ -217,18 +211,25 @@ class Heart:
                 # The guard answered the probe, but none of the Hellos before it.
                 _log.warning("Heartbeats to %s are ignored: %s", self._address, version_mismatch("the guard"))
             self._guard_has_replied = True
-            received = self._session.receive(reply, now)
-            if isinstance(received, Command):
-                commands.append(received)
-            elif isinstance(received, Refused):
-                _log.warning("The guard at %s rejected this worker: %s", self._address, received.text)
-        message = self._session.time_passed(now)
-        if message is not None:
-            transport.send(self._codec.encode(message))
-            if not self._guard_has_replied:
-                self._unanswered_hellos += 1
-                if self._unanswered_hellos == HELLOS_BEFORE_PROBE:
-                    transport.send(GUARD_PROBE)
+            if isinstance(reply, Command):
+                commands.append(reply)
+            elif isinstance(reply, Welcome):
+                if self._welcome is None:
+                    self._due_at = now + reply.settings.heartbeat_interval_s
+                self._welcome, self._refusal = reply, ""
+            elif isinstance(reply, HelloWanted):  # the guard has restarted
+                self._welcome, self._due_at = None, now
+            elif isinstance(reply, Rejected) and reply.text != self._refusal:
+                self._refusal = reply.text
+                _log.warning("The guard at %s rejected this worker: %s", self._address, reply.text)
+        if now >= self._due_at:
+            self._count, welcome = self._count + 1, self._welcome
+            self._due_at = now + (welcome.settings.heartbeat_interval_s if welcome else HELLO_INTERVAL_S)
+            state = self._thread is not None, False, Phase.COMPUTE, self._count, 0
+            message = Heartbeat(self._hello.token, welcome.incarnation, *state) if welcome else self._hello
+            transport.send(self._codec.encode(message))  # a Hello also counts as a heartbeat
+            if self._count == HELLOS_BEFORE_PROBE and not self._guard_has_replied:
+                transport.send(GUARD_PROBE)
         return commands
 
     def _run_command(self, command: Command) -> Answer:
@@ -256,30 +257,22 @@ class Heart:
                 self._queue_command(command)
             while not self._answers.empty():
                 transport.send(self._codec.encode(self._answers.get()))
-            wait_s = max(0.0, self._session.next_deadline() - self._clock())
+            wait_s = max(0.0, self._due_at - self._clock())
             if transport.wait(wait_s, (self._wakeup.fileno(),)):
                 self._wakeup.clear()
 
     def _queue_command(self, command: Command) -> None:
-        if self._command_thread is None:
-            self._command_thread = threading.Thread(
-                target=self._run_commands, name="procguard-commands", daemon=True
-            )
-            self._command_thread.start()
-        try:
-            self._commands.put_nowait(command)
-        except queue.Full:
-            text = f"this worker is busy: {COMMANDS_WAITING_MAX} commands are already queued"
-            self._answers.put(Answer(self._hello.token, command.number, False, b"", text))
-
-    def _run_commands(self) -> None:
-        while (command := self._commands.get()) is not None and not self._stopping:
+        def run() -> None:
+            self._places.release()
             self._answers.put(self._run_command(command))
             self._wakeup.wake()
 
-
-def _connected(address: Address) -> MemberTransport:
-    return ZmqMemberTransport(address.host, address.port)
+        self._command_thread = self._command_thread or JobThread("procguard-commands")
+        if self._places.acquire(blocking=False):
+            self._command_thread.call(run)
+        else:
+            text = f"this worker is busy: {COMMANDS_WAITING_MAX} commands are already queued"
+            self._answers.put(Answer(self._hello.token, command.number, False, b"", text))
 
 
 def _find_guard(

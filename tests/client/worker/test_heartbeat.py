@@ -17,7 +17,16 @@ from procguard.client import Heart, beat
 from procguard.client.worker.heartbeat import EXCHANGE_INTERVAL_S, _process_heart
 from procguard.errors import ConfigError, UsageError
 from procguard.wire.guard_messages import GUARD, Answer, Command, FromGuard, GuardMessage
-from procguard.wire.messages import Heartbeat, Hello, HelloWanted, Incarnation, Settings, Welcome
+from procguard.wire.messages import (
+    Heartbeat,
+    Hello,
+    HelloWanted,
+    Incarnation,
+    Rejected,
+    Rejection,
+    Settings,
+    Welcome,
+)
 from tests.adapters.communication.test_contract import eventually
 from tests.client.fakes import Clock
 from tests.lighthouse.running import free_ports
@@ -155,6 +164,22 @@ def test_a_guard_that_was_started_again_is_told_who_this_is(place: Place) -> Non
     place.line.hears(HelloWanted(6))
     [hello] = place.beat()
     assert isinstance(hello, Hello)
+
+
+def test_a_second_welcome_does_not_delay_the_heartbeat(place):
+    place.beat()
+    place.line.hears(WELCOME)
+    place.beat(0.1)
+    place.line.hears(WELCOME)
+    assert place.beat(0.9) == []
+    assert [type(message) for message in place.beat(0.2)] == [Heartbeat]
+
+
+def test_a_rejection_is_logged_once_and_the_hello_is_repeated(place, caplog):
+    for _ in range(2):
+        place.line.hears(Rejected(Rejection.UNSUPPORTED, "no worker a", "", 0))
+        assert [type(message) for message in place.beat()] == [Hello]
+    assert caplog.text.count("no worker a") == 1
 
 
 def test_garbage_is_dropped(place: Place, caplog: pytest.LogCaptureFixture) -> None:
