@@ -41,7 +41,7 @@ from procguard.agent.standalone import StandaloneRendezvous
 from procguard.agent.torch_compat.rendezvous import TorchRendezvous
 from procguard.agent.warm.packages import package_patterns
 from procguard.agent.warm.standby import Standby
-from procguard.agent.watch.liveness import Hang, Liveness, session_of
+from procguard.agent.watch.liveness import Hang, Liveness
 from procguard.agent.watch.other_nodes import OtherNodes
 from procguard.agent.watch.step_watch import StepWatch
 from procguard.agent.worker_hook import WorkerHook
@@ -50,6 +50,7 @@ from procguard.client.rendezvous.rounds import Round
 from procguard.errors import LighthouseUnreachable, NodeUnfit, SignalException, UsageError
 from procguard.process.events import WorkerEnded, WorkerEvent, WorkerStarted
 from procguard.process.exits import ExitKind, Stop, StopReason
+from procguard.process.health.process_tree import owner_of
 from procguard.process.stop_signals import stop_signals
 from procguard.snapshots.keeper import SnapshotKeeper
 from procguard.system.signals import signal_name, signal_number
@@ -448,7 +449,7 @@ class LocalElasticAgent:
 
     def _hangs(self, hang: Hang) -> None:
         ranks = {pid: rank for rank, pid in self._pids().items()}
-        rank = ranks.get(hang.pid, ranks.get(session_of(hang.pid) or 0))
+        rank = owner_of(hang.pid, ranks)
         if hang.timer is not None:
             fields = {"scope_id": hang.timer.scope, "expiration_time": hang.timer.expires_at}
             fields |= {"signal": hang.timer.signal, "worker_pid": hang.pid, "local_rank": rank}

@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import socket
 import threading
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, closing, nullcontext
 from http.server import ThreadingHTTPServer
 from typing import Any
 
@@ -54,16 +54,9 @@ class HealthPort:
         self._thread.join()
 
 
-@contextmanager
-def well_meanwhile(environment: Mapping[str, str]) -> Iterator[None]:
+def well_meanwhile(environment: Mapping[str, str]) -> AbstractContextManager[object]:
     """Answer that all is well, where a port is wanted: nobody is to end a node that waits for the others."""
-    port = environment.get(VARIABLE)
-    health = HealthPort(port, lambda: 0.0) if port else None
-    try:
-        yield
-    finally:
-        if health:
-            health.close()
+    return closing(HealthPort(port, lambda: 0.0)) if (port := environment.get(VARIABLE)) else nullcontext()
 
 
 class _Server(ThreadingHTTPServer):

@@ -168,14 +168,6 @@ def stacks_of(pid: int) -> str:
     return found.text or f"({found.by})\n{json.dumps(threads(pid), indent=1)}"
 
 
-def session_of(pid: int) -> int | None:
-    """The pid of the worker to which a process belongs: each leads a session."""
-    try:
-        return os.getsid(pid)
-    except OSError:
-        return None
-
-
 def _make_pipe(path: Path) -> tuple[Path, int]:
     """Return a pipe that no other agent reads, and a descriptor that sees no end when a writer closes it."""
     with suppress(OSError):

@@ -179,10 +179,8 @@ class StepWatch:
             is_expected = self._watchdog.is_armed or self._count > 0
             if self._is_left_behind and not self._has_warned and self.interval_s < idle_s < timeout_s:
                 self._has_warned, self._told = True, None
-                why = f"this replica was left behind; {self._described(idle_s)}"
-                return Lateness(
-                    why, False, not_restarting or f"it has {timeout_s - idle_s:.0f} s left to return"
-                )
+                because = not_restarting or f"it has {timeout_s - idle_s:.0f} s left to return"
+                return Lateness(f"this replica was left behind; {self._described(idle_s)}", False, because)
             if idle_s < EARLY * timeout_s:
                 self._told = None
                 return None
@@ -265,10 +263,8 @@ class StepWatch:
             return "--progress-timeout is not set"
         if not self._watchdog.is_armed:
             return self._unarmed
-        is_sure = (
-            self._pace.steps >= SURE_STEPS
-            and self._pace.observed_s >= SURE_TIMEOUTS * self._pace.limit_s(FLOOR_S)
-        )
+        pace = self._pace
+        is_sure = pace.steps >= SURE_STEPS and pace.observed_s >= SURE_TIMEOUTS * pace.limit_s(FLOOR_S)
         return "" if self._fixed_s or is_sure else "too few steps have been observed"
 
     def _described(self, idle_s: float) -> str:

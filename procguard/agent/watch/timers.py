@@ -6,25 +6,25 @@ the second with a negative time. Pure: lines and the time (Unix seconds, as the 
 
 from __future__ import annotations
 
-import json
-from dataclasses import dataclass, replace
-from math import inf, isfinite
+from math import inf
+from typing import Any, Literal
+
+from msgspec import DecodeError, Struct, field, json
+from msgspec.structs import replace
 
 from procguard.errors import ProtocolError
 
-VERSION = 1
 TIMERS_COUNT_MAX = 10_000
-SCOPE_CHARS_MAX = 1_000
 
 
-@dataclass(frozen=True, slots=True)
-class Timer:
+class Timer(Struct, frozen=True):
     """``signal``: what the worker gets when it expires; 0: nothing, it is only told of."""
 
     pid: int
-    scope: str
-    expires_at: float
+    scope: Any = field(name="scope_id")
+    expires_at: float = field(name="expiration_time")
     signal: int
+    version: Literal[1] = 1
 
 
 class Timers:
@@ -35,8 +35,11 @@ class Timers:
 
     def take(self, line: bytes) -> Timer:
         """Set or release a timer; returns it. Raises ``ProtocolError`` for a line that says neither."""
-        timer = _parse(line)
-        key = timer.pid, timer.scope
+        try:
+            timer = json.decode(line, type=Timer)
+        except (DecodeError, UnicodeError, RecursionError) as error:
+            raise ProtocolError(f"{line[:100]!r} is not a valid timer request: {error}") from None
+        key = timer.pid, str(timer.scope)
         if timer.expires_at < 0:
             self._timers.pop(key, None)
         elif key in self._timers or len(self._timers) < TIMERS_COUNT_MAX:
@@ -67,15 +70,3 @@ class Timers:
     def clear(self) -> None:
         """The workers have ended."""
         self._timers.clear()
-
-
-def _parse(line: bytes) -> Timer:
-    try:
-        content = json.loads(line)
-        version, pid, scope = content["version"], content["pid"], content["scope_id"]
-        expires_at, signal = float(content["expiration_time"]), content["signal"]
-    except (ValueError, LookupError, TypeError, RecursionError):
-        raise ProtocolError(f"{line[:100]!r} is not a valid timer request") from None
-    if version != VERSION or type(pid) is not int or type(signal) is not int or not isfinite(expires_at):
-        raise ProtocolError(f"{line[:100]!r} is not a valid timer request of version {VERSION}")
-    return Timer(pid, str(scope)[:SCOPE_CHARS_MAX], expires_at, signal)

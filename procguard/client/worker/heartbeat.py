@@ -284,14 +284,9 @@ def _find_guard(
     name = _argument("worker_id", parse_name, worker_id) if worker_id is not None else found.worker_id
     if (address is None) == (name is None):
         return address, name
-    missing, given = (
-        ("PROCGUARD_GUARD", f"worker_id {name!r}")
-        if address is None
-        else ("PROCGUARD_WORKER_ID", f"guard {address}")
-    )
-    raise UsageError(
-        f"{given} is set without {missing}; set both or neither (a guard sets both for its workers)"
-    )
+    given = f"guard {address}" if address else f"worker_id {name!r}"
+    missing = "PROCGUARD_WORKER_ID" if address else "PROCGUARD_GUARD"
+    raise UsageError(f"{given} is set without {missing}; set both or neither (a guard sets both)")
 
 
 def _argument(name: str, parse: Callable[[str], Any], text: str) -> Any:

@@ -125,7 +125,7 @@ class Progress:
         if steps <= 0 or self._gap_start is None:
             return
         gap_s = productive_s = now - self._gap_start
-        if self._is_disturbed or (gap_s > self._least_stall_s and gap_s > self.stall_after_s):
+        if self._is_disturbed or (gap_s > (self._fixed_s or STALL_FLOOR_S) and gap_s > self.stall_after_s):
             productive_s = min(gap_s, steps * (self.step_s or 0.0))
         if not self._is_disturbed:
             self.pace.observe(gap_s, steps, is_first=self.commits < self.joined_at + FIRST_STEPS)
@@ -135,10 +135,6 @@ class Progress:
         self._gap_start = self.committed_at = now
         self.shared_delay_s = 0.0
         self.has_committed, self._is_disturbed, self.failed_in_a_row = True, False, 0
-
-    @property
-    def _least_stall_s(self) -> float:
-        return self._fixed_s or STALL_FLOOR_S
 
     @property
     def step_s(self) -> float | None:
