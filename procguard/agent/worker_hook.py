@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import json
 import logging
 import os
@@ -63,13 +62,10 @@ class WorkerHook:
     def is_running_in(self, pid: int) -> bool:
         """Return False if a process has lost the hook, for example by closing its descriptors."""
         for path in self._directory.glob(f"*-{pid}.sock") if self._directory else ():
-            with (
-                suppress(OSError),
-                socket.socket(socket.AF_UNIX) as probe,
-                channel.short_path(str(path)) as address,
-            ):
-                probe.setblocking(False)
-                return probe.connect_ex(address) != errno.ECONNREFUSED
+            try:
+                ask(path, "import count", 0.1)
+            except OSError as error:
+                return not isinstance(error, ConnectionRefusedError)
         return True
 
     def end_round(self) -> None:

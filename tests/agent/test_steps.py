@@ -26,7 +26,7 @@ def rounds(*reports: list[Report | int], has_failed: bool = True) -> list[int]:
     for number, one in enumerate(reports):
         for report in one:
             steps.timer_set(report) if isinstance(report, int) else steps.report(report.pid, report.step)
-        found.append(steps.end_round(RANKS, was_restart=number > 0, has_failed=has_failed))
+        found.append(steps.end_round(number + 1 if has_failed else 1, RANKS))
     return found
 
 
@@ -270,7 +270,7 @@ def test_a_group_that_went_back_makes_progress_by_passing_its_previous_attempt(l
     steps = Steps(follows_rollbacks=True)
     for attempt, step in enumerate(last_steps):
         steps.report(1, step)
-        count = steps.end_round({1: 0}, was_restart=attempt > 0, has_failed=True)
+        count = steps.end_round(attempt + 1, {1: 0})
     assert count == stalled
 
 

@@ -60,7 +60,7 @@ class StepWatch:
         self._fixed_s = float(timeout) if timeout and timeout != "auto" else 0.0
         self.interval_s = min(1.0, (self._fixed_s or FLOOR_S) / 20)
         self.is_hooked: Callable[[int], bool] = lambda pid: True
-        self._stalled_restarts, self._restart_count = stalled_restarts, 0
+        self._stalled_restarts = stalled_restarts
         self._clock, self._lock = clock, threading.Lock()
         self._suspensions = Suspensions(clock(), inf)
         self._steps, self._pace = Steps(follows_rollbacks=follows_rollbacks), Pace()
@@ -210,9 +210,7 @@ class StepWatch:
             next_ranks: those of the new workers.
         """
         with self._lock:
-            was_restart, has_failed = self._restart_count > 0, restart_count > self._restart_count
-            count = self._steps.end_round(ranks, was_restart=was_restart, has_failed=has_failed)
-            self._restart_count = restart_count
+            count = self._steps.end_round(restart_count, ranks)
             self._reporting_ranks |= {ranks[pid] for pid in self._reporters if pid in ranks}
             self._begin(self._now(), expects_reports=not self._reporting_ranks.isdisjoint(next_ranks))
             if not 0 < self._stalled_restarts <= count:

@@ -23,7 +23,7 @@ class Steps:
         self._is_further = False
         self._timed: set[int] = set()
         self._speakers: set[int] = set()
-        self._stalled_count = 0
+        self._stalled_count = self._restart_count = 0
 
     def report(self, pid: int, step: int) -> bool:
         """Record a step. Returns whether it is the first report of that step on this node."""
@@ -40,18 +40,13 @@ class Steps:
         self._is_further = self._is_further or is_second
         return is_second
 
-    def end_round(self, ranks: Mapping[int, int], *, was_restart: bool, has_failed: bool) -> int:
-        """Return how many consecutive restarts have brought no new step.
-
-        Args:
-            ranks: global ranks by PID.
-            was_restart: the round followed a failure.
-            has_failed: it has ended with a failure, on any node.
-        """
+    def end_round(self, restart_count: int, ranks: Mapping[int, int]) -> int:
+        """Return how many consecutive restarts brought no new step. ``ranks``: global ranks by PID."""
+        has_failed_again, self._restart_count = restart_count > self._restart_count > 0, restart_count
         self._speakers |= {ranks[pid] for pid in {*self.last, *self._timed} if pid in ranks}
         if self._is_further:
             self._stalled_count = 0
-        elif was_restart and has_failed and not self._speakers.isdisjoint(ranks.values()):
+        elif has_failed_again and not self._speakers.isdisjoint(ranks.values()):
             self._stalled_count += 1
         if self._follows_rollbacks:
             self.best = max(self.last.values(), default=self.best)

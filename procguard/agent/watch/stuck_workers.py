@@ -33,9 +33,9 @@ class StuckWorkers:
 
     def look(self, letters: Mapping[int, str], now: float) -> int | None:
         """A local rank that is stuck; ``letters`` are the states of all, as the kernel calls them."""
-        if not self.timeout_s:
-            return None
         self._since = {
-            rank: self._since.get(rank, now) for rank, letter in letters.items() if letter == STATE
+            rank: self._since.get(rank, now)
+            for rank, letter in letters.items()
+            if letter == STATE and self.timeout_s
         }
         return next((rank for rank, since in self._since.items() if now - since >= self.timeout_s), None)

@@ -13,10 +13,13 @@ import contextlib
 import os
 import stat
 from collections.abc import Mapping
+from typing import TypeVar
 
 from procguard.process.health.events import Usage
 from procguard.process.orphans import tokens_of
 from procguard.system import proc
+
+K = TypeVar("K")
 
 PROCESSES_COUNT_MAX = 1_000
 """Processes of one worker that are looked at."""
@@ -74,7 +77,7 @@ def descendants(pid: int) -> list[int]:
     return found[1:PROCESSES_COUNT_MAX]
 
 
-def owner_of(pid: int, workers: Mapping[int, str]) -> str | None:
+def owner_of(pid: int, workers: Mapping[int, K]) -> K | None:
     """The worker to whose process tree ``pid`` belongs: by its ancestors, its session or its start token.
 
     A descendant that left the tree (a daemon whose parent has gone) still has the session, which is the
