@@ -171,6 +171,10 @@ class UnsupportedState(CheckpointError, TypeError):
     """The state dict contains an object that cannot be serialized. The message includes its key path."""
 
 
+class ReplicasDiverged(ProcGuardError):
+    """Replicas hold different weights, and healing does not resolve it. The message names the keys."""
+
+
 class ReplicaGroupLost(ProcGuardError):
     """Another rank of this replica group failed. All ranks of the group must be restarted."""
 

@@ -15,6 +15,7 @@ from procguard.errors import (
     RendezvousTimeout,
     ReplicaGroupLost,
     ReplicaQuarantined,
+    ReplicasDiverged,
     UsageError,
 )
 
@@ -41,7 +42,7 @@ def code_for(error: BaseException) -> int:
     """Return the exit code for a program that terminates with ``error``."""
     if isinstance(error, UsageError):
         return USAGE
-    if isinstance(error, JobFinished):
+    if isinstance(error, (JobFinished, ReplicasDiverged)):
         return DO_NOT_RETRY
     if isinstance(error, (NodeUnfit, ReplicaQuarantined)):
         return UNFIT_NODE

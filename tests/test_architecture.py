@@ -50,6 +50,8 @@ PURE = {
     "adapters.torchft.results",
     "client.checkpoint.shards",
     "client.group.core",
+    "client.step.catch_up",
+    "client.step.heal_check",
     "client.membership.requests",
     "client.membership.session",
     "client.rendezvous.rounds",

@@ -35,6 +35,7 @@ from procguard.client.step.stop import scope_of
 from procguard.client.stop_signals import StopSignals
 from procguard.client.stop_timer import stop_timer
 from procguard.client.uncaught import exit_by_error
+from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
 __all__ = ["Manager", "WorldSizeMode"]
@@ -205,11 +206,18 @@ class Manager(Replica):
         except BaseException:
             transport.shutdown(wait=False)
             raise
+        self._expected_replicas = TrainerSettings.read().num_replica_groups or 0
         where = f"at replica {options.replica_id}"
         self._stop_signals.install(lambda name: self._request_stop(scope, f"{name} {where}"))
         self._stop_timer = stop_timer(
             options.stop_at, partial(self._request_stop, scope, "the job is approaching its time limit")
         )
+
+    @property
+    def expected_replicas(self) -> int:
+        """The contributing replicas if none is missing: ``NUM_REPLICA_GROUPS``, or ``min_replica_size``."""
+        has_spares = self._options.world_size_mode is WorldSizeMode.FIXED_WITH_SPARES
+        return max(self._options.min_replica_size, 0 if has_spares else self._expected_replicas)
 
     def _join(self, options: ManagerOptions, host: str, observer: FailureObserver) -> Membership:
         return join(options, host, observer)

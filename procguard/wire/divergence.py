@@ -6,6 +6,7 @@ that says none is not compared, and one that does not know of sums sees a line m
 Compared are those that are as far as the furthest: the others heal in any case. The lighthouse and every
 replica of a quorum come to the same conclusion, for they see the same participants, so nobody has to be told
 who heals from whom. Right is what more than half of those compared have. With two replicas nobody is.
+A comparison that verifies a heal always has a reference: the replicas that have gone longest without healing.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import NamedTuple
 from procguard.wire.messages import Divergence, Participant
 
 MARK = b"\n\x01state "
-_SAID = re.compile(rb"(heal|tell)((?: [0-9a-f]{16})+)")
+_SAID = re.compile(rb"(heal|tell)((?: [0-9a-f]{16})+)(?: after ([0-9]{1,19}))?")
 
 
 class StateSum(NamedTuple):
@@ -28,6 +29,8 @@ class StateSum(NamedTuple):
     """Should it be the odd one, it takes over another's state."""
     sums: tuple[int, ...]
     """64 bits for each rank of the group."""
+    healed_at: int | None = None
+    """Set if the comparison verifies a heal: the step at which this replica healed or resumed, or 0."""
 
 
 def with_sum(text: bytes, said: StateSum | None) -> bytes:
@@ -35,7 +38,8 @@ def with_sum(text: bytes, said: StateSum | None) -> bytes:
     if said is None:
         return text
     sums = " ".join([f"{each:016x}" for each in said.sums])
-    return text + MARK + f"{'heal' if said.heals else 'tell'} {sums}".encode()
+    after = "" if said.healed_at is None else f" after {said.healed_at}"
+    return text + MARK + f"{'heal' if said.heals else 'tell'} {sums}{after}".encode()
 
 
 def parted(data: bytes) -> tuple[bytes, StateSum | None]:
@@ -44,7 +48,8 @@ def parted(data: bytes) -> tuple[bytes, StateSum | None]:
     match = _SAID.fullmatch(last) if mark else None
     if match is None:
         return data, None
-    return text, StateSum(match[1] == b"heal", tuple([int(each, 16) for each in match[2].split()]))
+    sums = tuple([int(each, 16) for each in match[2].split()])
+    return text, StateSum(match[1] == b"heal", sums, None if match[3] is None else int(match[3]))
 
 
 def of_group(ranks: Iterable[Participant]) -> StateSum | None:
@@ -53,7 +58,9 @@ def of_group(ranks: Iterable[Participant]) -> StateSum | None:
     known = [each for each in said if each is not None]
     if len(known) < len(said):
         return None
-    return StateSum(all(each.heals for each in known), tuple([one for each in known for one in each.sums]))
+    sums = tuple([one for each in known for one in each.sums])
+    healed_at = max([each.healed_at for each in known if each.healed_at is not None], default=None)
+    return StateSum(all(each.heals for each in known), sums, healed_at)
 
 
 def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
@@ -66,9 +73,10 @@ def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
     counted = Counter([state.sums for state in compared.values()])
     if len(counted) < 2:
         return None
-    ((sums, count),) = counted.most_common(1)
+    verifies = any(state.healed_at is not None for state in compared.values())
+    sums = min(compared.values(), key=lambda state: (state.healed_at or 0, -counted[state.sums])).sums
     alike = tuple([name for name, state in compared.items() if state.sums == sums])
-    majority = alike if 2 * count > len(compared) else ()
+    majority = alike if verifies or 2 * len(alike) > len(compared) else ()
     odd = tuple([name for name in compared if name not in majority])
     healing = tuple([name for name in odd if majority and compared[name].heals])
     return Divergence(furthest[0], odd, majority, healing)

@@ -27,6 +27,7 @@ from procguard.adapters.torch.micro_batches import MicroBatches
 from procguard.adapters.torch.optimizer import Optimizer
 from procguard.adapters.torch.preparation import prepare
 from procguard.adapters.torch.prepared import PreparedModel
+from procguard.adapters.torch.ranks import job_rank
 from procguard.adapters.torch.sampler import DistributedSampler
 from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.client.manager import Manager, WorldSizeMode
@@ -47,6 +48,7 @@ __all__ = [
     "ProcessGroupNCCL",
     "TrainingManager",
     "WorldSizeMode",
+    "job_rank",
     "prepare",
 ]
 

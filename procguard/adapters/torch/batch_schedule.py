@@ -57,6 +57,8 @@ class BatchSchedule:
         step_shares: the shares of all replicas in the latest step.
         own_shares: those of this replica.
         skips_bad_batches: leave out batches on which steps keep failing, instead of raising an error.
+        is_abandoned: the step in progress is to be replaced when the next batch is taken.
+        requested_epoch: the argument of ``set_epoch``, until the next pass begins.
         contributes: False if the batches of the latest step are placeholders whose gradients do not count.
     """
 
@@ -75,6 +77,8 @@ class BatchSchedule:
         self.step_shares = self.own_shares = range(0)
         self.skips_bad_batches = False
         self.contributes = False
+        self.requested_epoch: int | None = None
+        self.is_abandoned = False
         self._step = 0
         """The value of ``steps_begun`` in the latest step."""
         self._taken = 0
@@ -120,10 +124,23 @@ class BatchSchedule:
         that epoch twice.
         """
         epoch = self.epoch
-        while self._is_serving_step() or self.epoch == epoch:
+        while self.is_serving_step() or self.epoch == epoch:
             place = self.take()
             epoch = self.epoch  # the peers' epoch, if this replica has healed
             yield place
+
+    def set_epoch(self, epoch: int) -> None:
+        """Accept the call that ``DistributedSampler`` needs. The order follows the job's epoch regardless."""
+        self.requested_epoch = epoch
+
+    def end_updates(self) -> None:
+        """Commit a step that has had its batches, and in which only some of several optimizers stepped."""
+        if self.has_all_batches:
+            loop_of(self.manager).end_updates()
+
+    def give_back(self) -> None:
+        """Serve this step's batches again."""
+        self._taken = 0
 
     def begin(self) -> None:
         """Start a step if none is in progress, and assign its batches.
@@ -133,16 +150,21 @@ class BatchSchedule:
             QuorumTimeout: no quorum formed in time.
         """
         manager = self.manager
+        self.end_updates()
         if not manager.is_in_step():
             self._check_last_step()
             begin_step_for_batch(manager)
+        elif self.is_abandoned:
+            begin_step_for_batch(manager)
+        self.is_abandoned = False
         if manager.steps_begun() != self._step:
             self._enter_step()
         elif self.has_all_batches:
             raise UsageError(
                 f"this step has had its {self.batches_in_step} batches ({self._option}) and has not ended. "
-                "If a DataLoader with workers reads ahead, wrap it in ElasticLoader; if the step was "
-                "abandoned, start another with manager.start_quorum()"
+                "Call optimizer.step() for each batch. To read the data without training, loop over "
+                "loader.original; if a DataLoader with workers reads ahead, wrap it in ElasticLoader; if the "
+                "step was abandoned, start another with manager.start_quorum()"
             )
 
     def take(self) -> Place:
@@ -161,9 +183,9 @@ class BatchSchedule:
     def _option(self) -> str:
         return "batches_per_step" if self.global_batch is None else "its part of global_batch_size"
 
-    def _is_serving_step(self) -> bool:
-        """A step that a trailing ``zero_grad`` started has no batch yet, and may belong to the next epoch."""
-        return self.manager.is_in_step() and self.manager.steps_begun() == self._step
+    def is_serving_step(self) -> bool:
+        """Return whether the step in progress has taken a batch. If not, it may belong to the next epoch."""
+        return self._taken > 0 and self.manager.is_in_step() and self.manager.steps_begun() == self._step
 
     def _enter_step(self) -> None:
         manager = self.manager

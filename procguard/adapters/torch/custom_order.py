@@ -46,7 +46,7 @@ class CustomOrder:
         self._name = type(sampler).__name__
         if not isinstance(sampler, Sized):
             raise UsageError(f"{self._name} has no __len__; define it as the length of one epoch")
-        for each in _nested(sampler):
+        for each in nested(sampler):
             if (ranks := getattr(each, "num_replicas", getattr(each, "num_processes", 1))) != 1:
                 raise UsageError(
                     f"{type(each).__name__} divides the data among {ranks} ranks, which ElasticLoader does "
@@ -69,6 +69,10 @@ class CustomOrder:
     def __str__(self) -> str:
         return f"{self._name} (first epoch {self._checksum:08x})"
 
+    def reseed(self, seed: int) -> None:
+        """Draw all epochs from another seed."""
+        self._seed, self._epochs = seed, {}
+
     def samples(self, order: BatchOrder, place: Place) -> list[int]:
         """Return the dataset indices of a batch."""
         if not self._yields_batches:
@@ -90,7 +94,7 @@ class CustomOrder:
     def _draw(self, epoch: int) -> _Epoch:
         seed = derived_seed(self._seed, epoch)
         with seeded(seed):
-            for each in _nested(self._sampler):
+            for each in nested(self._sampler):
                 if isinstance(getattr(each, "generator", None), torch.Generator):
                     each.generator.manual_seed(seed)
                 if hasattr(each, "set_epoch"):
@@ -113,7 +117,7 @@ class CustomOrder:
         return drawn
 
 
-def _nested(sampler: Any) -> Iterator[Any]:
+def nested(sampler: Any) -> Iterator[Any]:
     """Yield a sampler and those that it wraps."""
     while sampler is not None:
         yield sampler

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import dis
+import sys
 from collections.abc import Iterator
+from contextlib import closing
+from types import FrameType
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset
 
 from procguard.adapters.torch.batch_order import Place
 from procguard.adapters.torch.batch_schedule import Steps
+from procguard.adapters.torch.epoch_passes import EpochPasses
+from procguard.adapters.torch.generator_order import generator_seed
 from procguard.adapters.torch.indexed_source import IndexedSource
+from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.micro_batches import MicroBatches
 from procguard.adapters.torch.seeding import batch_seed, seed_all
 from procguard.adapters.torch.stream_source import StreamSource
@@ -22,25 +29,29 @@ class ElasticLoader:
     ::
 
         loader = ElasticLoader(manager, DataLoader(dataset, 32, shuffle=True, num_workers=2))
-        while loader.epoch < EPOCHS:
+        for epoch in loader.epochs(EPOCHS):
             for images, labels in loader:
                 optimizer.zero_grad()
                 ...
 
     Taking a batch starts a step if none is in progress. The samples of a failed step are redistributed.
-    Workers persist across epochs and restart after an error.
+    Workers restart after an error, and in each epoch unless the loader has ``persistent_workers=True``.
 
     Args:
         manager: this rank's ``Manager``.
         loader: supplies the dataset, batch size, sampler and worker settings. ``drop_last`` is ignored: the
             last batch of an epoch is filled with samples from the next.
-        seed, batches_per_step, group_rank, group_world_size, global_batch_size: see ``ElasticSampler``.
+        seed: seed of the sample order. None takes it from the loader's ``generator``, if there is one.
+        batches_per_step, group_rank, group_world_size, global_batch_size: see ``ElasticSampler``.
         seed_micro_batches: seed Python, NumPy and PyTorch for each batch, from ``seed`` and the batch's
             position in the job.
         shuffle_buffer: for a stream, shuffle the shard order, and the samples in blocks of this size.
         open_shards: for a stream, the number of shards that the job reads in each step. Default: one for each
             batch of the step.
         skip_bad_batches: leave out a batch on which steps keep failing, instead of raising ``UsageError``.
+
+    Attributes:
+        original: the wrapped ``DataLoader``, for passes over the data that do not train.
 
     Raises:
         UsageError: replicas could not agree on the order of the data, or an argument is invalid.
@@ -51,7 +62,7 @@ class ElasticLoader:
         manager: Steps,
         loader: DataLoader[Any],
         *,
-        seed: int = 0,
+        seed: int | None = 0,
         batches_per_step: int = 1,
         group_rank: int | None = None,
         group_world_size: int | None = None,
@@ -64,7 +75,7 @@ class ElasticLoader:
         if not isinstance(loader, DataLoader):
             raise UsageError(f"the training data loader is a {type(loader).__name__}; use a DataLoader")
         options: dict[str, Any] = {
-            "seed": seed,
+            "seed": seed or 0,
             "batches_per_step": batches_per_step,
             "group_rank": group_rank,
             "group_world_size": group_world_size,
@@ -80,10 +91,17 @@ class ElasticLoader:
                 f"{type(loader.dataset).__name__}; use DataLoader(..., shuffle=True) instead"
             )
         else:
+            drawn = generator_seed(loader) if seed is None else None
             self._source = IndexedSource(manager, loader, seed_micro_batches, **options)
+            if drawn is not None:
+                self._source.sampler.follow_generator(loader)
+                if not manager.current_step():  # a job that has begun keeps its order
+                    manager.order_seed = drawn  # type: ignore[attr-defined]
         self.sampler = self._source.sampler
         self.sampler.skips_bad_batches = skip_bad_batches
-        self._dataset = loader.dataset
+        self.original = loader
+        self._passes = EpochPasses(self.sampler)
+        self._loop = loop_of(manager)
         self._seeds = seed_micro_batches
         self._peeked: dict[Place, Any] = {}
         self._peeked_in = 0
@@ -91,12 +109,41 @@ class ElasticLoader:
     @property
     def dataset(self) -> Any:
         """The dataset of the wrapped loader."""
-        return self._dataset
+        return self.original.dataset
+
+    @property
+    def batch_size(self) -> int | None:
+        """Samples per batch on one rank."""
+        size: int | None = self.original.batch_size
+        return size
 
     @property
     def epoch(self) -> int:
         """The number of epochs whose samples have all been committed."""
+        self._loop.has_asked_position = True
         return self.sampler.epoch
+
+    def epochs(self, count: int) -> Iterator[int]:
+        """Like ``range(count)``, but yields the job's epoch, so none is empty or repeated after a restart.
+
+        It ends early after a graceful stop. With ``prepare``, it compares the replicas' weights at its end.
+        """
+        return self._passes.epochs(count)
+
+    def set_epoch(self, epoch: int) -> None:
+        """Name the epoch of the next pass, which is empty if this process missed that epoch."""
+        self.sampler.set_epoch(epoch)
+
+    def __len__(self) -> int:
+        """Return the batches per epoch if no replica is missing, or the steps with a fixed global batch."""
+        if self.is_streaming:
+            raise TypeError("a stream has no length")
+        order, fixed = self.sampler.order, self.sampler.global_batch
+        shares = getattr(self.sampler.manager, "expected_replicas", 1) if fixed is None else fixed.shares
+        return -(-order.dataset_size // (order.share_size * shares)) * order.batches_per_step
+
+    def __bool__(self) -> bool:
+        return True
 
     @property
     def is_streaming(self) -> bool:
@@ -115,16 +162,30 @@ class ElasticLoader:
         self._source.load_state_dict(state_dict)
 
     def __iter__(self) -> Iterator[Any]:
-        """Yield this rank's batches until the end of the epoch."""
-        for place in self.sampler.places():
-            yield self._deliver(place)
+        """Yield this rank's batches until the end of the epoch. ``next(iter(loader))`` consumes no batch."""
+        passes, is_explicit = self._passes, _is_calling(sys._getframe().f_back)
+        is_peek = is_explicit and passes.is_counted and passes.has_looped
+        if is_peek or getattr(self.sampler.manager, "is_shut_down", False):
+            yield from self.original
+            return
+        has_asked = self._loop.has_asked_position
+        with closing(passes.places(is_explicit=is_explicit)) as places:
+            for number, place in enumerate(places):
+                if not (number or is_explicit):
+                    self._source.begin_pass()
+                batch = self._deliver(place)
+                if is_explicit and not number:  # serving a peek says nothing about the script's loop
+                    self._loop.has_asked_position = has_asked
+                yield batch
 
     def take(self) -> Any:
         """Return this rank's next batch, continuing into the next epoch if necessary."""
+        self._passes.take_back(is_loop=False)
         return self._deliver(self.sampler.take())
 
     def micro_batches(self) -> MicroBatches:
         """Start a step if none is in progress, and return this rank's batches for it."""
+        self._passes.take_back(is_loop=True)
         self.sampler.begin()
         return MicroBatches(self.sampler, self.take, self._peek)
 
@@ -138,10 +199,12 @@ class ElasticLoader:
     def _read(self, place: Place) -> Any:
         if self._peeked_in != (step := self.sampler.manager.steps_begun()):
             self._peeked, self._peeked_in = {}, step
+        is_reread = self._loop.updates() is not None  # each optimizer may loop over the step's batches
         if place in self._peeked:
-            return self._peeked.pop(place)
+            return self._peeked[place] if is_reread else self._peeked.pop(place)
         try:
-            return self._source.read(place)
+            batch = self._source.read(place)
+            return self._peeked.setdefault(place, batch) if is_reread else batch
         finally:
             if report := getattr(self.sampler.manager, "report_samples", None):
                 report(self._source.identify(place))
@@ -151,3 +214,8 @@ class ElasticLoader:
         if self._seeds:
             seed_all(batch_seed(self.sampler.order.seed, self.sampler.order.number(place)))
         return batch
+
+
+def _is_calling(frame: FrameType | None) -> bool:
+    """Return whether a frame advances an iterator by a call such as ``next()``, rather than by a loop."""
+    return frame is not None and "CALL" in dis.opname[frame.f_code.co_code[frame.f_lasti]]

@@ -38,6 +38,9 @@ class IndexedSource:
 
     def __init__(self, manager: Steps, loader: DataLoader[Any], seeds: bool, **options: Any) -> None:
         self.sampler = _sampler_for(manager, loader, **options)
+        self._restarts_workers = loader.num_workers > 0 and not loader.persistent_workers
+        self._has_generator, self._root_seed = loader.generator is not None, torch.initial_seed()
+        self._started_for: tuple[int, int | None] = 0, None
         self._seeds = seeds
         self._ahead = ReadAhead(self._request, self.sampler.after)
         copied = {name: getattr(loader, name) for name in COPIED}
@@ -48,11 +51,17 @@ class IndexedSource:
 
     def read(self, wanted: Place) -> Any:
         """Return a batch of the current step."""
+        epoch, step = self.sampler.epoch if self._restarts_workers else 0, self.sampler.manager.current_step()
+        if self._started_for != (epoch, self.sampler.order_seed):
+            self._started_for = epoch, self.sampler.order_seed
+            self._stop()
         self._kept = {place: batch for place, batch in self._kept.items() if place >= wanted}
         self._ahead.aim(wanted, max(1, self.sampler.manager.num_participants()), self._kept)
         if self._batches is None:
             # The iterator draws a seed. A job that was not interrupted draws it only before its first step.
-            with torch.random.fork_rng([], enabled=self.sampler.manager.current_step() > 0):
+            if step and not self._has_generator:
+                self._loader.generator = torch.Generator().manual_seed(derived_seed(self._root_seed, step))
+            with torch.random.fork_rng([], enabled=step > 0):
                 self._batches = iter(self._loader)
         while wanted not in self._kept:
             try:
@@ -64,6 +73,15 @@ class IndexedSource:
             if (place := self._ahead.arrived()) >= wanted:
                 self._kept[place] = batch
         return self._kept.pop(wanted)
+
+    def begin_pass(self) -> None:
+        """Let new workers see the dataset as it is now, unless they are persistent."""
+        if self._restarts_workers:
+            self._stop()
+
+    def _stop(self) -> None:
+        self._batches, self._kept = None, {}
+        self._ahead.forget()
 
     def identify(self, place: Place) -> list[int]:
         """Return the dataset indices of a batch."""

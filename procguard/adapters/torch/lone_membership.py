@@ -26,7 +26,7 @@ class LoneMembership:
     """Stands in for ``Membership``. Every quorum forms immediately, and the ranks vote over Gloo."""
 
     incarnation = Incarnation(0, 1)
-    can_stand = lighthouse_is_away = False
+    can_stand = can_observe = lighthouse_is_away = False
 
     def __init__(self, job_id: str, replica_id: str, ranks: RankGroup) -> None:
         self.replica_id, self.group_rank, self.group_world_size = replica_id, ranks.rank, ranks.size

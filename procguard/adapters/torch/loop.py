@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+from procguard.adapters.torch.turns import Turns
 from procguard.errors import ProcGuardError
 
 
@@ -38,6 +40,22 @@ class Loop:
     """Whether a ``GradScaler`` is in use, so that non-finite gradients are expected."""
     device: Any = "cpu"
     """Where the operands of collectives must be."""
+    commits: int = 0
+    """Steps that this process has committed itself. Only ``TrainingManager`` counts them."""
+    has_asked_position: bool = False
+    """Whether the script has read the job's step or epoch, or has set them."""
+    turns: Turns = field(default_factory=Turns)
+    updates: Callable[[], Any] = field(default_factory=lambda: lambda: None)
+    """Returns the ``PreparedStep`` if it has several optimizers, and otherwise None."""
+
+    def has_updates(self) -> bool:
+        """Return whether some of several optimizers have stepped, and the step has not ended."""
+        return (step := self.updates()) is not None and step.has_updates
+
+    def end_updates(self) -> None:
+        """The loop's iteration is over, so commit such a step."""
+        if (step := self.updates()) is not None:
+            step.end()
 
 
 _loops: WeakKeyDictionary[Any, Loop] = WeakKeyDictionary()

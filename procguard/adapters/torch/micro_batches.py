@@ -16,8 +16,9 @@ from procguard.errors import UsageError
 class MicroBatches:
     """This rank's batches in one step, as returned by ``ElasticLoader.micro_batches()``.
 
-    Iterate over it once, and run the backward pass of each batch before you take the next. Divide each mean
-    loss by ``len(batches)``, or each summed loss by ``loss_divisor(...)``. ProcGuard weights the replicas.
+    Iterate over it once per optimizer, and run the backward pass of each batch before you take the next.
+    Divide each mean loss by ``len(batches)``, or each summed loss by ``loss_divisor(...)``. ProcGuard weights
+    the replicas.
     """
 
     def __init__(
@@ -32,6 +33,8 @@ class MicroBatches:
 
     def __iter__(self) -> Iterator[Any]:
         self._check_step()
+        if self._schedule.has_all_batches and loop_of(self._manager).has_updates():
+            self._schedule.give_back()  # for the next optimizer
         if self._schedule.has_all_batches:
             raise UsageError("this step's batches were already taken; use peek() to inspect them beforehand")
         while self._schedule.batches_left:

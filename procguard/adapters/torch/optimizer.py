@@ -76,9 +76,10 @@ class Optimizer(torch.optim.Optimizer):
         self.scheduler = scheduler
         self._is_initializing = False
         loop_of(manager).has_optimizer = True
+        loop_of(manager).turns.add(self)
         if scheduler is not None:
             _check_schedule(scheduler)
-            _let_heal(manager, scheduler)
+            let_heal(manager, scheduler)
 
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Clear the gradients and start a step, unless ``ElasticLoader`` has just started one."""
@@ -106,19 +107,28 @@ class Optimizer(torch.optim.Optimizer):
             self.optim.step()
             return False
         if not self.manager.is_in_step():
-            raise UsageError(
-                "no step is in progress; zero_grad() starts one. To use two torch optimizers, wrap "
-                "only one, and step the other one yourself when optimizer.step() returns True"
-            )
+            raise UsageError(self._why_no_step())
         if (problem := self._problem()) and self.manager.errored() is None:
             self.manager.report_error(UsageError(problem))
             raise UsageError(problem)
+        return self._commit()
+
+    def _why_no_step(self) -> str:
+        return (
+            "no step is in progress; zero_grad() starts one. To use two torch optimizers, wrap "
+            "only one, and step the other one yourself when optimizer.step() returns True"
+        )
+
+    def _commit(self) -> bool:
+        loop = loop_of(self.manager)
+        loop.turns.check(self.manager, self, loop.device)
         commits = self.manager.should_commit()
         if commits:
             step_counted(self.manager)
             self._apply()
             if self.scheduler is not None:
                 self.scheduler.step()
+        loop.turns.stepped(self.manager, self.manager.errored())
         return commits
 
     def _wrappers(self) -> set[DistributedDataParallel]:
@@ -204,14 +214,23 @@ def _check_schedule(scheduler: Any) -> None:
             raise UsageError(
                 f"scheduler is a {kind} without {name}(); use a scheduler from torch.optim.lr_scheduler"
             )
-    wanted = [p.name for p in inspect.signature(scheduler.step).parameters.values() if _is_required(p)]
-    if wanted:
+    if wanted := required_arguments(scheduler):
         raise UsageError(
             f"{kind}.step requires {wanted[0]!r}, which Optimizer cannot supply. Omit scheduler and "
             "include it in the Manager's state_dict. Step it yourself when optimizer.step() "
             "returns True, with a value that all replicas share, such as a loss that "
             "manager.allreduce has averaged before"
         )
+
+
+def required_arguments(scheduler: Any) -> list[str]:
+    """Return the names of the arguments that a scheduler's ``step`` needs, such as a metric."""
+    step = getattr(scheduler, "step", None)
+    return (
+        [p.name for p in inspect.signature(step).parameters.values() if _is_required(p)]
+        if callable(step)
+        else []
+    )
 
 
 def _is_required(parameter: inspect.Parameter) -> bool:
@@ -223,7 +242,7 @@ _schedules: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
 """How many each Manager has: a replica that heals finds its own by their order."""
 
 
-def _let_heal(manager: Any, scheduler: Schedule) -> None:
+def let_heal(manager: Any, scheduler: Schedule) -> None:
     """Make it a part of the state that others fetch."""
     number = _schedules[manager] = _schedules.get(manager, 0) + 1
     manager.register_state_dict_fn(f"schedule {number}", scheduler.load_state_dict, scheduler.state_dict)

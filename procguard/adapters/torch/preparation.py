@@ -2,30 +2,42 @@
 
 from __future__ import annotations
 
+import logging
 import os
+from collections.abc import Sequence
 from datetime import timedelta
 from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Any, Literal
 
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
+from procguard.adapters.torch.batch_schedule import BatchSchedule
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.ddp import wrapper_of
+from procguard.adapters.torch.discovered_state import DiscoveredState
 from procguard.adapters.torch.elastic_loader import ElasticLoader
+from procguard.adapters.torch.generator_order import generator_seed
+from procguard.adapters.torch.healed_parts import register_parts
 from procguard.adapters.torch.indexed_source import COPIED
-from procguard.adapters.torch.optimizer import Optimizer, Schedule
+from procguard.adapters.torch.loop import loop_of
+from procguard.adapters.torch.optimizer import Optimizer, Schedule, let_heal, required_arguments
 from procguard.adapters.torch.parallelism import Parallelism, fsdp_modules, parallelism_of
 from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, foreign_parameter
+from procguard.adapters.torch.prepared_step import PreparedStep
+from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.adapters.torch.trainer_manager import PATIENCE, join_for_trainer, process_group_for
 from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.adapters.torch.worker_signals import surviving_sigterm
 from procguard.client.checkpoint.shards import is_dtensor, local
+from procguard.client.step.train_state import DEFAULT_PART
 from procguard.errors import UsageError
+
+_log = logging.getLogger(__name__)
 
 DEFAULTS: dict[str, Any] = {
     "min_replica_size": 1,
@@ -37,11 +49,12 @@ DEFAULTS: dict[str, Any] = {
 
 
 def prepare(
-    model: nn.Module,
-    optimizer: torch.optim.Optimizer,
+    model: nn.Module | Sequence[nn.Module],
+    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
     loader: DataLoader[Any] | None,
-    scheduler: Schedule | None = None,
+    scheduler: Schedule | Sequence[Schedule] | None = None,
     *,
+    scheduler_interval: Literal["step", "epoch", "manual"] = "step",
     batches_per_step: int = 1,
     seed: int | None = None,
     global_batch_size: int | None = None,
@@ -55,13 +68,13 @@ def prepare(
     snapshot_every: int | None = None,
     snapshot_buffers: int | None = None,
     **manager_arguments: Any,
-) -> tuple[TrainingManager, PreparedModel, Optimizer, Any]:
+) -> tuple[TrainingManager, Any, Any, Any]:
     """Join a fault-tolerant job. Call on every rank, from the main thread.
 
     ::
 
         manager, model, optimizer, loader = prepare(model, optimizer, loader, checkpoint_dir="checkpoints")
-        while loader.epoch < 10:
+        for epoch in loader.epochs(10):
             for inputs, labels in loader:
                 optimizer.zero_grad()
                 cross_entropy(model(inputs), labels).backward()
@@ -69,19 +82,25 @@ def prepare(
         manager.shutdown()
 
     Each replica is a separate ``torch.distributed`` world. Gradients are averaged over all ranks of all
-    replicas, and a replica that joins loads the model, optimizer and scheduler from a peer. A job with
-    one replica needs no lighthouse.
+    replicas. If the job is running, this call loads its state from a peer, including the schedulers and
+    gradient scalers that act on the optimizer. A job with one replica needs no lighthouse.
 
     Args:
         model: a plain module, a module in torch's DDP, or a module under ``fully_shard``, tensor parallelism,
-            or both. It must be on its device already, which selects Gloo or NCCL.
-        optimizer: an optimizer over parameters of ``model``.
+            or both. It must be on its device already, which selects Gloo or NCCL. In a list of
+            modules, those that no optimizer trains are healed and saved, and are returned as they are.
+        optimizer: an optimizer over parameters of ``model``, or a list of them. The updates of one iteration
+            commit together.
         loader: a ``DataLoader`` over the whole dataset, or None to load data yourself. Tensor-parallel ranks
             receive the same batch.
-        scheduler: advanced by ``optimizer.step()`` once per committed step. Do not step it yourself.
+        scheduler: one scheduler, or one per optimizer, for ``optimizer.step()`` to advance. Omit those that
+            the loop steps itself.
+        scheduler_interval: whether they advance after each committed step, after each epoch, or only when
+            the loop calls their ``step``. One that needs a metric is always "manual".
         batches_per_step: number of batches accumulated per step. Gradients are averaged across replicas after
             the last one.
-        seed: seed of the sample order. Default: that of the loader's ``DistributedSampler``, or 0.
+        seed: seed of the sample order. Default: that of the loader's ``DistributedSampler`` or
+            ``generator``, or 0.
         global_batch_size: samples per step over all replicas. Each step then trains on the same samples,
             however many replicas are alive. Loop over ``loader.micro_batches()`` in each step.
         seed_micro_batches: seed the random number generators for each batch, so that dropout and data
@@ -100,10 +119,11 @@ def prepare(
         manager_arguments: passed to ``Manager``. The defaults are ``min_replica_size=1``,
             ``use_async_quorum=False``, ``check_state_every=1000``, ``on_nonfinite="exclude"`` and a
             ``timeout`` of 10 minutes. Use ``state_dict`` and ``load_state_dict`` for additional state, such
-            as a ``GradScaler``.
+            as counters.
 
     Returns:
-        The ``Manager``, the wrapped model, the wrapped optimizer, and an ``ElasticLoader`` or None.
+        The ``Manager``, the ``PreparedModel``, the ``Optimizer``, and an ``ElasticLoader`` or None. A list
+        yields a list.
 
     Raises:
         UsageError: the arguments would not train the same model as a single process, or
@@ -122,13 +142,19 @@ def prepare(
     given = [name for name, value in options.items() if value != prepare.__kwdefaults__[name]]  # type: ignore[index]
     if loader is None and given:
         raise UsageError(f"{given[0]} requires a loader; pass one, or accumulate with model.no_sync()")
-    device = _validate(model, optimizer)
+    models, optimizers = _listed(model), _listed(optimizer)
+    device = _validate(models, optimizers)
+    schedulers = _schedulers_for(optimizers, scheduler, scheduler_interval, has_loader=loader is not None)
     if device.type == "cuda":
         torch.cuda.set_device(device)
     rank, ranks = join_replica(device, manager_arguments)
-    parallelism = parallelism_of(model, rank, ranks)
-    if ranks > 1:
-        broadcast_unsharded(model)
+    optimized = {id(each) for one in optimizers for group in one.param_groups for each in group["params"]}
+    trained = [each for each in models if len(models) == 1 or optimized & set(map(id, each.parameters()))]
+    layouts = [parallelism_of(each, rank, ranks) for each in trained]
+    if len({layout[:2] for layout in layouts}) > 1:
+        raise UsageError("the models need different batches on the same rank; give them the same parallelism")
+    for each in models if ranks > 1 else ():
+        broadcast_unsharded(each)
     arguments: dict[str, Any] = DEFAULTS | manager_arguments | {"rank": rank, "world_size": ranks}
     arguments |= {
         "checkpoint_dir": checkpoint_dir,
@@ -137,42 +163,116 @@ def prepare(
         "snapshot_every": snapshot_every,
         "snapshot_buffers": snapshot_buffers,
     }
+    if len(optimizers) > 1 and arguments.get("use_async_quorum"):
+        raise UsageError("several optimizers update weights before the commit; remove use_async_quorum=True")
     group = arguments["pg"] = arguments.get("pg") or process_group_for(device)
     group.confirms_steps = True  # no replica commits while another has gradients left to send
     manager = join_for_trainer(device=device, each_its_own=["model.buffers"], **arguments)
     try:
-        manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
-        manager.register_state_dict_fn("optimizer", optimizer.load_state_dict, optimizer.state_dict)
-        elastic = None if loader is None else loader_for(manager, loader, parallelism, **options)
-        wrapped = PreparedModel(manager, model, parallelism.local_group, elastic.sampler if elastic else None)
-        committing = PreparedOptimizer(manager, optimizer, scheduler, wrapped)
+        whole = models[0] if len(models) == 1 else nn.ModuleList(models)
+        saved_optimizer, covered = register_parts(manager, whole, optimizers)
+        elastic = None if loader is None else loader_for(manager, loader, layouts[0], **options)
+        sampler = None if elastic is None else elastic.sampler
+        wrapped = {
+            id(each): PreparedModel(manager, each, layout.local_group, sampler)
+            for each, layout in zip(trained, layouts, strict=True)
+        }
+        for each in wrapped.values() if len(wrapped) > 1 else ():
+            each._overlaps = False  # so that the models of one backward pass are reduced in a fixed order
+        committing, discovered = _wrap_optimizers(
+            manager, [*wrapped.values()], optimizers, schedulers, sampler
+        )
+        manager.own_parts = set(manager.registered_keys()) - {DEFAULT_PART}
+        epoch = None if sampler is None else partial(getattr, sampler, "epoch")
+        manager.verify_heals(whole, optimizers, sorted(manager.own_parts), epoch)
         if manager.has_checkpoints:
-            trained, sampler = (
-                ModelState(model, optimizer, tuple(range(ranks))),
-                elastic.sampler if elastic else None,
-            )
-            manager.start_checkpoints(ManagerState(trained, sampler, {"model": None, "optimizer": None}))
-        return manager, wrapped, committing, elastic
+            state = ModelState(whole, saved_optimizer, tuple(range(ranks)))
+            manager.start_checkpoints(ManagerState(state, sampler, dict.fromkeys(covered)))
+        manager.catch_up()
+        if manager.current_step():
+            discovered.resumed()
+        loop_of(manager).has_asked_position = False
+        results = [wrapped.get(id(each), each) for each in models]
+        return manager, _like(model, results), _like(optimizer, committing), elastic
     except BaseException:
         manager.shutdown(wait=False)
         raise
 
 
-def _validate(model: nn.Module, optimizer: torch.optim.Optimizer) -> torch.device:
-    """Check the model and optimizer, and return the model's device."""
-    if not isinstance(model, nn.Module) or not isinstance(optimizer, torch.optim.Optimizer):
+def _listed(value: Any) -> list[Any]:
+    return list(value) if isinstance(value, (list, tuple)) else [value]
+
+
+def _like(given: Any, results: list[Any]) -> Any:
+    return results if isinstance(given, list) else tuple(results) if isinstance(given, tuple) else results[0]
+
+
+def _schedulers_for(
+    optimizers: list[Any], given: Any, interval: str, *, has_loader: bool
+) -> list[tuple[Schedule | None, str]]:
+    """Return each optimizer's scheduler, with its interval."""
+    if interval not in ("step", "epoch", "manual"):
+        raise UsageError(f"scheduler_interval is {interval!r}; use 'step', 'epoch' or 'manual'")
+    if interval == "epoch" and not has_loader:
         raise UsageError(
-            f"prepare() expects a module and an optimizer, got {type(model).__name__} and "
-            f"{type(optimizer).__name__}; call prepare(model, optimizer, loader)"
+            "scheduler_interval='epoch' requires a loader; pass one, or step the scheduler yourself"
         )
+    found: list[tuple[Schedule | None, str]] = [(None, interval)] * len(optimizers)
+    for scheduler in [each for each in _listed(given) if each is not None]:
+        own = [i for i, each in enumerate(optimizers) if each is getattr(scheduler, "optimizer", None)]
+        index = own[0] if own else 0 if len(optimizers) == 1 else None
+        if index is None or found[index][0] is not None:
+            raise UsageError(
+                f"the scheduler {type(scheduler).__name__} needs an optimizer of its own among those "
+                "passed to prepare(); do not pass it, and keep calling its step()"
+            )
+        found[index] = scheduler, "manual" if required_arguments(scheduler) else interval
+    return found
+
+
+def _wrap_optimizers(
+    manager: TrainingManager,
+    models: list[PreparedModel],
+    optimizers: list[Any],
+    schedulers: list[tuple[Schedule | None, str]],
+    sampler: BatchSchedule | None,
+) -> tuple[list[PreparedOptimizer], DiscoveredState]:
+    given = [each for each, interval in schedulers if each is not None and interval != "manual"]
+    discovered = DiscoveredState(manager, optimizers, given)
+    shared = PreparedStep(manager, models, optimizers, sampler, discovered)
+    wrapped = []
+    for optimizer, (scheduler, interval) in zip(optimizers, schedulers, strict=True):
+        wrapped.append(PreparedOptimizer(manager, optimizer, scheduler, interval, shared))
+        if scheduler is not None and interval == "manual" and not discovered.acts_on_optimizer(scheduler):
+            let_heal(manager, scheduler)
+    return wrapped, discovered
+
+
+def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
+    """Check the models and optimizers, and return the device."""
+    are_modules = models and all(isinstance(each, nn.Module) for each in models)
+    if not (
+        are_modules and optimizers and all(isinstance(each, torch.optim.Optimizer) for each in optimizers)
+    ):
+        kinds = [
+            ", ".join(type(each).__name__ for each in given) or "nothing" for given in (models, optimizers)
+        ]
+        raise UsageError(
+            f"prepare() expects a module and an optimizer, or lists of them, got {kinds[0]} and {kinds[1]}; "
+            "call prepare(model, optimizer, loader)"
+        )
+    if len(set(map(id, models + optimizers))) < len(models + optimizers):
+        raise UsageError("a model or optimizer was passed to prepare() twice; list each one once")
+    model = nn.ModuleList(models)
     if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
         raise UsageError("FullyShardedDataParallel (FSDP1) is not supported; use fully_shard")
     for module in fsdp_modules(model):
         module.reshard()  # after a forward pass, parameters() would return the unsharded copies
-    if isinstance(optimizer, Optimizer) or any(wrapper_of(each) is not None for each in model.parameters()):
+    is_wrapped = any(isinstance(each, Optimizer) for each in optimizers)
+    if is_wrapped or any(wrapper_of(each) is not None for each in model.parameters()):
         raise UsageError("the model or optimizer is already wrapped by ProcGuard; call prepare() only once")
     known = {id(parameter) for parameter in model.parameters()}
-    for group in optimizer.param_groups:
+    for group in chain.from_iterable(each.param_groups for each in optimizers):
         for parameter in group["params"]:
             if id(parameter) not in known:
                 raise foreign_parameter(parameter)
@@ -232,30 +332,20 @@ def loader_for(
         seed = sampler.seed if seed is None else seed
         copied = {name: getattr(loader, name) for name in COPIED}
         loader = DataLoader(loader.dataset, loader.batch_size, sampler.shuffle, **copied)
-    return ElasticLoader(
+    if seed is None and not manager.syncs_at_start and isinstance(loader, DataLoader):
+        if generator_seed(loader) is not None:
+            _log.warning(
+                "With init_sync=False, replicas cannot share the loader's generator; pass seed instead"
+            )
+        seed = 0
+    elastic = ElasticLoader(
         manager,
         surviving_sigterm(loader) if manager.stops_on_sigterm else loader,
-        seed=seed or 0,
+        seed=seed,
         group_rank=ranks.data_rank,
         group_world_size=ranks.data_ranks,
         **options,
     )
-
-
-def _model_state(model: nn.Module) -> dict[str, Any]:
-    """Buffers are copied, because the forward pass may update them while a peer is still reading."""
-    buffers = {id(buffer) for buffer in model.buffers()}
-    state: dict[str, Any] = {"parameters": {}, "buffers": {}}
-    for name, value in model.state_dict(keep_vars=True).items():
-        if id(value) in buffers:
-            state["buffers"][name] = value.detach().clone()
-        else:
-            state["parameters"][name] = value
-    return state
-
-
-def _load_model(model: nn.Module, state: dict[str, Any]) -> None:
-    values = model.state_dict()  # carries the module versions that load_state_dict consults
-    values.clear()
-    values.update(state["parameters"] | state["buffers"])
-    model.load_state_dict(values)
+    if seed is None and manager.order_seed is not None and dist.is_initialized():
+        manager.order_seed = all_gather_values(manager.order_seed)[0]
+    return elastic

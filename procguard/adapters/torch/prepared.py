@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Collection
 from typing import Any
 
 import torch
 from torch import nn
+from torch.amp.grad_scaler import GradScaler
 
 from procguard.adapters.torch.batch_schedule import BatchSchedule
-from procguard.adapters.torch.ddp import DistributedDataParallel
+from procguard.adapters.torch.ddp import DistributedDataParallel, wrapper_of
+from procguard.adapters.torch.duplicate_data import DuplicateData
 from procguard.adapters.torch.optimizer import Optimizer, Schedule
+from procguard.adapters.torch.prepared_step import PreparedStep
 from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.client.checkpoint.shards import is_dtensor, local
 from procguard.client.manager import Manager
@@ -25,6 +30,7 @@ class PreparedModel(DistributedDataParallel):
 
     _tracks_use = _spans_replica = True
     _manager: Manager
+    _duplicates: DuplicateData | None = None
 
     def __init__(
         self, manager: Manager, module: nn.Module, local_group: Any, sampler: BatchSchedule | None
@@ -36,6 +42,13 @@ class PreparedModel(DistributedDataParallel):
         self._ranks_verified = True
         # These buckets differ in size from those of the base class.
         manager.require_alike("a model from prepare()")
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the wrapped module."""
+        output = super().forward(*args, **kwargs)
+        if not torch.compiler.is_compiling() and self._duplicates is not None and torch.is_grad_enabled():
+            self._duplicates.saw_inputs((args, kwargs))
+        return output
 
     def clip_grad_norm_(self, max_norm: float, norm_type: float = 2.0) -> torch.Tensor:
         """Clip the norm of all gradients and return it. Call on all ranks, after the last ``backward``.
@@ -62,12 +75,15 @@ class PreparedModel(DistributedDataParallel):
         return total
 
     def __getattr__(self, name: str) -> Any:
-        try:
-            return super().__getattr__(name)
-        except AttributeError:
-            if name == "module" or name.startswith("_"):
-                raise
-            return getattr(self.module, name)
+        return _attribute(self, name)
+
+    def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
+        return ModelCopy, (self.module,)
+
+    def _ready(self, parameter: torch.Tensor) -> None:
+        if self._duplicates is not None:
+            self._duplicates.saw_gradient(parameter.grad)
+        super()._ready(parameter)
 
     def _before_forward(self) -> None:
         super()._before_forward()
@@ -81,60 +97,139 @@ class PreparedModel(DistributedDataParallel):
         return super()._is_accumulating()
 
 
+class ModelCopy(nn.Module):
+    """What ``deepcopy`` and ``pickle`` make of a prepared model: a wrapper with the same ``state_dict`` keys,
+    which does not take part in the job."""
+
+    def __init__(self, module: nn.Module) -> None:
+        super().__init__()
+        self.module, self.training = module, module.training
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the wrapped module."""
+        return self.module(*args, **kwargs)
+
+    def __getattr__(self, name: str) -> Any:
+        return _attribute(self, name)
+
+
+def _attribute(wrapper: nn.Module, name: str) -> Any:
+    """Look up an attribute on a wrapper, and then on its module."""
+    try:
+        return nn.Module.__getattr__(wrapper, name)
+    except AttributeError:
+        if name == "module" or name.startswith("_"):
+            raise
+        return getattr(wrapper.module, name)
+
+
 class PreparedOptimizer(Optimizer):
     """An ``Optimizer`` whose ``zero_grad`` may be called anywhere in the loop, any number of times."""
 
-    manager: Manager
+    manager: TrainingManager
 
     def __init__(
-        self, manager: Manager, optim: torch.optim.Optimizer, scheduler: Schedule | None, model: PreparedModel
+        self,
+        manager: TrainingManager,
+        optim: torch.optim.Optimizer,
+        scheduler: Schedule | None,
+        scheduler_interval: str,
+        shared: PreparedStep,
     ) -> None:
-        super().__init__(manager, optim, scheduler)
-        self._model = model  # keeps the gradient hooks alive if the loop only uses the original model
+        super().__init__(manager, optim, None if scheduler_interval == "manual" else scheduler)
+        self.scheduler, self.scheduler_interval = scheduler, scheduler_interval
+        self._shared = shared  # keeps the gradient hooks alive if the loop only uses the original model
         self._last_position = (-1, 0)
+        shared.optimizers.append(self)
 
     def step(self, closure: Any = None) -> bool:
-        """Apply the optimizer and the scheduler if the step commits. Returns whether it did."""
+        """Update the weights if the step commits, and return whether it did.
+
+        With several optimizers, the last call of an iteration commits them all. The earlier ones return
+        whether their update was applied, and it is rolled back if the step fails afterward.
+        """
+        if "found_inf" in self.__dict__ and (scaler := _calling_scaler()) is not None:
+            self._shared.discovered.use_scaler(scaler)
         if self.manager.is_in_step():
-            self._model.end_failed_step()
-        committed = super().step(closure)
-        if committed:
+            for model in self._averaging():
+                model.end_failed_step()
+        return super().step(closure)
+
+    def _averaging(self) -> Collection[Any]:
+        models = self._shared.models
+        return models if len(models) == 1 else [each for each in models if each in self._wrappers()]
+
+    def _commit(self) -> bool:
+        return self._shared.step(self)
+
+    def _advance(self, steps: int, epochs: int) -> None:
+        """Step the scheduler after a commit."""
+        if self.scheduler is not None and self.scheduler_interval != "manual":
+            for _ in range(steps if self.scheduler_interval == "step" else epochs):
+                self.scheduler.step()
             self._last_position = self._position()
-        return committed
 
     def _position(self) -> tuple[int, int]:
         return self.manager.current_step(), getattr(self.scheduler, "last_epoch", 0)
 
     def _begin_step(self) -> None:
-        if self._model._sampler is None and not self.manager.is_in_step():
-            if isinstance(self.manager, TrainingManager):
-                self.manager.exit_if_stopped()  # before the loop draws the next step's batch
+        if self._shared.sampler is None and not self.manager.is_in_step():
+            self.manager.exit_if_stopped()  # before the loop draws the next step's batch
             super()._begin_step()
 
+    def _why_no_step(self) -> str:
+        return (
+            "no step is in progress; a batch of the loader starts one, or zero_grad() if there is no loader. "
+            "Pass all optimizers to prepare() in a list. The step ends once each of them has stepped, so an "
+            "optimizer that steps several times on one batch must come first"
+        )
+
     def _problem(self) -> str | None:
-        position, sampler = self._position(), self._model._sampler
+        position, sampler, models = self._position(), self._shared.sampler, self._shared.models
         if position[0] == self._last_position[0] and position != self._last_position:
             return (
                 "scheduler.step() was called by the training loop, but optimizer.step() already advances the "
-                "scheduler passed to prepare(); remove that call"
+                "scheduler passed to prepare(); remove that call, or keep it and do not pass the scheduler"
             )
         if sampler is not None and not sampler.has_all_batches:
             return (
                 f"optimizer.step() was called before the step had its {sampler.batches_in_step} "
                 "batches; call it once after each loop over loader.micro_batches()"
             )
-        if self._model.has_reduced():
-            for group in self.param_groups:
-                for each in group["params"]:
-                    if each.grad is not None and not self._model.averages(each) and each.requires_grad:
-                        return str(foreign_parameter(each))
+        if len(models) > 1:  # a step need not use every model
+            used = {wrapper_of(each) for each in self._with_gradients()}
+            models = [each for each in models if each in used and each.has_reduced()]
+        if any(model.has_reduced() for model in models):
+            for each in self._with_gradients():
+                if not any(model.averages(each) for model in self._shared.models):
+                    return str(foreign_parameter(each))
+            return None
         return super()._problem()
+
+    def _with_gradients(self) -> list[torch.Tensor]:
+        groups = self.param_groups
+        return [
+            each
+            for group in groups
+            for each in group["params"]
+            if each.grad is not None and each.requires_grad
+        ]
+
+
+def _calling_scaler() -> GradScaler | None:
+    """Return the ``GradScaler`` whose ``step`` is running. It does not identify itself to an optimizer."""
+    frame = sys._getframe().f_back
+    while frame is not None:
+        if frame.f_code.co_name == "step" and isinstance(caller := frame.f_locals.get("self"), GradScaler):
+            return caller
+        frame = frame.f_back
+    return None
 
 
 def foreign_parameter(parameter: torch.Tensor) -> UsageError:
     """Return the error for an optimized parameter whose gradient would not be averaged."""
     return UsageError(
         f"the optimizer has a parameter of shape {list(parameter.shape)} that is not in the model passed to "
-        "prepare(); put all trained parameters in one module, and create the optimizer after fully_shard or "
-        "parallelize_module"
+        "prepare(); pass all trained modules in a list, with single parameters in an nn.ParameterList, and "
+        "create the optimizer after fully_shard or parallelize_module"
     )

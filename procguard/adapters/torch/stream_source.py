@@ -104,7 +104,7 @@ class StreamSource:
         self._readers = ShardReaders(self._shards, loader)
         self._samples: dict[int, tuple[int, Any]] = {}
         """This rank's samples with their identifiers, by their number in the step."""
-        self._filled_in = 0
+        self._filled_in = self._epoch = 0
         loop = loop_of(manager)
         loop.streams += 1
         manager.register_state_dict_fn(f"stream {loop.streams}", self.load_state_dict, self.state_dict)
@@ -114,7 +114,9 @@ class StreamSource:
         step = self._manager.steps_begun()
         if self._filled_in != step:
             self._filled_in, self._samples = step, {}
-            self._fill()
+            self.begin_pass()
+            if not self._is_rehearsal():
+                self._fill()
         samples = [sample for _, sample in self._assigned(place)]
         order = self.sampler.order
         if len(samples) < order.batch_size:  # these gradients will not count
@@ -125,6 +127,19 @@ class StreamSource:
         with seeded(derived_seed(order.seed, 0, order.number(place))) if self._seeds else nullcontext():
             batch = self._loader.collate_fn(samples if self._loader.batch_size else samples[0])
         return pin_memory(batch) if self._loader.pin_memory and torch.cuda.is_available() else batch
+
+    def begin_pass(self) -> None:
+        """Let new workers see the dataset as it is now, unless they are persistent."""
+        if (
+            self._epoch != self.sampler.epoch
+            and self._loader.num_workers
+            and not self._loader.persistent_workers
+        ):
+            self._readers.reset()
+        self._epoch = self.sampler.epoch
+
+    def _is_rehearsal(self) -> bool:
+        return not self.sampler.contributes and getattr(self._manager, "is_rehearsing", bool)()
 
     def identify(self, place: Place) -> list[int]:
         """Return the identifiers of the samples in a batch."""

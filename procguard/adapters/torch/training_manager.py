@@ -12,39 +12,65 @@ import logging
 import signal
 import socket
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
 from ipaddress import ip_address
-from typing import Any, cast
+from itertools import takewhile
+from typing import Any, Protocol, cast
 
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.options import STOP_SIGNALS, CheckpointOptions
 from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus, Snapshotter
 from procguard.adapters.torch.lone_membership import LoneMembership, is_alone
+from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.rank_group import RankGroup
+from procguard.adapters.torch.verifying_manager import VerifyingManager
+from procguard.client.checkpoint.state_tree import by_path
 from procguard.client.departure import leave_reason
-from procguard.client.manager import Manager
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
 from procguard.client.options import ManagerOptions
+from procguard.client.step.catch_up import peers_of
 from procguard.client.step.machine import Round
 from procguard.client.uncaught import exit_by_error
 from procguard.env import TrainerSettings
+from procguard.errors import ProcGuardError, UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.format import Job
-from procguard.wire.messages import LeaveReason
+from procguard.wire.messages import LeaveReason, Notice
 
 WATCH_S = 1.0
 LONE_RETRIES = 100
 """Without a lighthouse, nothing else would end a job whose steps keep failing."""
+FINAL_WAIT = timedelta(seconds=30)
+"""How long ``shutdown`` waits for the other replicas to compare the final weights."""
 
 _log = logging.getLogger(__name__)
 
 
-class TrainingManager(Manager):
-    """A ``Manager`` that also takes the checkpoint arguments of ``prepare``. All ranks must create it."""
+class LoopState(Protocol):
+    """State that the training loop advances itself, and that has to follow the commits."""
+
+    def before_step(self) -> None: ...
+
+    def step_began(self) -> None: ...
+
+    def step_ended(self, *, committed: bool) -> None: ...
+
+    def undo(self) -> None: ...
+
+    def state_replaced(self) -> None: ...
+
+
+class TrainingManager(VerifyingManager):
+    """A ``Manager`` that also takes the checkpoint arguments of ``prepare``. All ranks must create it.
+
+    Attributes:
+        own_parts: the keys of the state that ProcGuard has registered, rather than the script.
+    """
 
     def __init__(self, **arguments: Any) -> None:
         exit_by_error()
@@ -54,6 +80,12 @@ class TrainingManager(Manager):
         self._is_current = True
         """False from healing until the next commit, when the ranks may hold different steps."""
         self._leads = True
+        self._loop = loop_of(self)
+        self.loop_state: LoopState | None = None
+        self.own_parts: set[str] = set()
+        self._was_main = False
+        self._peer_finished_at: int | None = None
+        self._peer_finished = threading.Condition()
         if self._checkpoint_options is not None:
             arguments.setdefault("stop_signals", STOP_SIGNALS)
         settings = TrainerSettings.read()
@@ -67,6 +99,9 @@ class TrainingManager(Manager):
         super().__init__(**arguments)
         if self._checkpoint_options is not None:
             self._progress.restart_after_s = self._options.timeout.total_seconds()
+        self.has_peers = not self._is_lone
+        self._is_first_replica = not settings.replica_group_id
+        self.on_failure(self._note_departure)
 
     def _join(self, options: ManagerOptions, host: str, observer: FailureObserver) -> Membership:
         self._joined_with = options
@@ -76,6 +111,91 @@ class TrainingManager(Manager):
             _log.warning("progress_timeout needs a lighthouse; use procguard-run --progress-timeout instead")
         ranks = RankGroup(options.group_rank, options.group_world_size)
         return cast(Membership, LoneMembership(options.job_id, options.replica_id, ranks))
+
+    # --- the loop's position ------------------------------------------------------------------------
+
+    def current_step(self) -> int:
+        """See ``Manager.current_step``."""
+        self._loop.has_asked_position = True
+        return super().current_step()
+
+    def steps(self, count: int) -> Iterator[int]:
+        """Like ``range(count)``, but yields the job's step, and yields it again after a discarded step.
+
+        It ends early after a graceful stop, and compares the replicas' weights at its end.
+        """
+        self.exit_if_stopped()
+        while (step := self.current_step()) < count and not self.should_stop():
+            begun = self.steps_begun()
+            yield step
+            self._loop.end_updates()
+            self.exit_if_stopped()
+            is_idle = (begun, step) == (self.steps_begun(), self.current_step())
+            if is_idle and not (self.is_in_step() or self.should_stop()):
+                raise UsageError(
+                    f"iteration {step} did not train, so manager.steps() would repeat it indefinitely; "
+                    "call optimizer.step() in each iteration, and do any warm-up before the loop"
+                )
+        self.verify_final_weights()
+
+    @property
+    def is_main_process(self) -> bool:
+        """Whether this process should save files and log: rank 0 of the first replica that is alive.
+
+        It can change after any step, and stays valid after ``shutdown``.
+        """
+        if self._closed or self._joined_with.group_rank:
+            return self._was_main
+        if self._round is None:
+            return self._is_lone or (
+                self._is_first_replica and not (self._observed and peers_of(self._observed))
+            )
+        failed = {
+            (each.replica_id, each.incarnation) for each in self.failures() if not each.left_in_good_order
+        }
+        ahead = takewhile(lambda each: each.replica_id != self.replica_id(), self.members())
+        return not self._round.is_trial and all(
+            (each.replica_id, each.incarnation) in failed for each in ahead
+        )
+
+    @property
+    def is_shut_down(self) -> bool:
+        """Whether this replica has left the job."""
+        return self._closed
+
+    @property
+    def syncs_at_start(self) -> bool:
+        """The value of ``init_sync``."""
+        return self._options.init_sync
+
+    def registered_keys(self) -> list[str]:
+        """Return the keys of the state."""
+        return list(self._state.registered)
+
+    def may_have_counter(self, epoch: int) -> bool:
+        """Return whether the script's own state may tell it that the job is in this epoch."""
+        registered = self._state.registered if epoch else {}
+        values = by_path(
+            [each.save() for key, each in registered.items() if key not in self.own_parts]
+        ).values()
+        return any(type(each) is int and abs(each - epoch) <= 1 for each in values)
+
+    def peer_has_finished(self, wait_s: float = 0.0) -> bool:
+        """Return whether another replica has completed its training at this replica's step."""
+        with self._peer_finished:
+            return self._peer_finished.wait_for(
+                lambda: self._peer_finished_at == self._committed_step(), wait_s
+            )
+
+    def _note_departure(self, notice: Notice) -> None:
+        quorum = self._round.quorum if self._round else None
+        stopping = [each.replica_id for each in quorum.participants if each.stops] if quorum else []
+        if notice.left_in_good_order and not notice.cause.text and notice.replica_id not in stopping:
+            with self._peer_finished:
+                self._peer_finished_at = notice.step
+                self._peer_finished.notify_all()
+
+    # --- checkpoints and steps ----------------------------------------------------------------------
 
     @property
     def has_checkpoints(self) -> bool:
@@ -108,8 +228,7 @@ class TrainingManager(Manager):
                 snapshots.close()
                 raise
         self._snapshots, self._saved = snapshots, state
-        self._machine.state_replaced()
-        self._phases.progressed()
+        self._state_replaced()
         atexit.register(self._at_exit)
         if not self._is_lone:
             self._watch_lighthouse(was_away=False)
@@ -135,26 +254,57 @@ class TrainingManager(Manager):
         self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
     ) -> None:
         """Register additional state for healing and checkpoints. After a resume, it is loaded immediately."""
-        super().register_state_dict_fn(key, load_state_dict, state_dict)
+        self._state.register(key, load_state_dict, state_dict)
         if self._saved is not None:
             self._saved.load_registered(key)
+        self._state.load_registered()  # a peer's state is newer
+
+    def load_state_dict(self, state_dict: dict[str, int]) -> None:
+        """See ``Manager.load_state_dict``."""
+        super().load_state_dict(state_dict)
+        self._loop.has_asked_position = True
+        if self.loop_state is not None:
+            self.loop_state.state_replaced()
+
+    def await_snapshot(self) -> None:
+        """Wait until the weights may change ahead of the commit."""
+        if self._snapshots is not None:
+            self._snapshots.wait()
 
     def start_quorum(
         self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
     ) -> None:
         """See ``Manager.start_quorum``. With ``checkpoint_dir``, it exits after a requested stop."""
+        self._check_owner()
+        self._roll_back()
+        if self.loop_state is not None:
+            self.loop_state.before_step()
         if self._snapshots is not None and self._saved is not None:
-            self._check_owner()
             self.exit_if_stopped()
             if not self.steps_begun():
                 self._saved.training_begins()
                 self._snapshots.files.close()
             self._snapshots.step_ended(self._committed_step())
         super().start_quorum(allow_heal, shrink_only, timeout)
+        if self.loop_state is not None:
+            self.loop_state.step_began()
+
+    def _roll_back(self) -> None:
+        if (step := self._loop.updates()) is not None:
+            step.roll_back()
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """See ``Manager.should_commit``. It also waits until the last snapshot has been copied."""
         commits = super().should_commit(timeout)
+        self._loop.commits += commits
+        if self.loop_state is not None:
+            self.loop_state.step_ended(committed=commits)
+        if commits and self._peer_finished_at == self._committed_step() - 1 > self._loop.commits - 1:
+            _log.warning(
+                "Another replica finished at step %d, and this one trains on. If its loop counts steps with "
+                "range(n), the count began again at the restart; use manager.steps(n)",
+                self._peer_finished_at,
+            )
         if self._snapshots is None or self._saved is None:
             return commits
         if commits:
@@ -177,11 +327,20 @@ class TrainingManager(Manager):
         Raises:
             SystemExit: with code 143, if there is a ``checkpoint_dir`` and a stop was requested.
             CheckpointError: the final checkpoint could not be written. The replica then counts as failed.
+            ReplicasDiverged: the replicas end with different weights.
         """
-        if self._snapshots is None or self._closed or self._is_inherited():
+        if self._closed or self._is_inherited():
             super().shutdown(wait, finished=finished)
             return
         reason = leave_reason(finished, self._machine.stop.scope)
+        try:
+            self._end_training(is_complete=wait and reason is LeaveReason.FINISHED)
+        except ProcGuardError:
+            self.shutdown(wait=False)  # it leaves as failed, because an exception is being handled
+            raise
+        if self._snapshots is None:
+            super().shutdown(wait, finished=finished)
+            return
         stops = self.should_stop() and reason not in (LeaveReason.FINISHED, LeaveReason.FAILED)
         if stops:
             self._snapshots.announce_stop()
@@ -189,6 +348,17 @@ class TrainingManager(Manager):
         super().shutdown(wait, finished=finished)
         if stops:
             raise SystemExit(STOPPED)
+
+    def _end_training(self, *, is_complete: bool) -> None:
+        if is_complete:
+            self._loop.end_updates()
+            self.verify_final_weights(min(FINAL_WAIT, self._options.timeout))
+        self._roll_back()
+        if self.loop_state is not None:
+            self.loop_state.undo()
+        self._stop_verifying()
+        with suppress(ProcGuardError):
+            self._was_main = (self._round is None or self._round.formed.done()) and self.is_main_process
 
     def finish_checkpoints(self) -> None:
         """Write the final checkpoint before ``shutdown``, for example to load other weights in between."""
@@ -217,6 +387,10 @@ class TrainingManager(Manager):
             self._snapshots.wait()
             self._is_current = False
         super()._load(this)
+
+    def _load_early(self, state: dict[str, Any]) -> None:
+        self._is_current = False
+        super()._load_early(state)
 
 
 def _job_of(options: ManagerOptions) -> Job:

@@ -25,7 +25,9 @@ from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
 from procguard.client.progress import ManagerProgress
 from procguard.client.step.abort import FencedAbort
+from procguard.client.step.catch_up import peers_of, plan_rehearsal
 from procguard.client.step.formation import Formation
+from procguard.client.step.heal_check import HealCheck
 from procguard.client.step.heal_plan import RecoveryPlan
 from procguard.client.step.machine import Round, StepMachine, StepOptions, Terms
 from procguard.client.step.process_group import ProcessGroup
@@ -44,6 +46,7 @@ from procguard.errors import (
     without_frames,
 )
 from procguard.system.threads import JobThread, RunsJobs
+from procguard.wire.divergence import StateSum
 from procguard.wire.messages import Failure, Phase, Quorum, StopScope
 
 _log = logging.getLogger(__name__)
@@ -87,9 +90,14 @@ class StepDriver:
         self._state = TrainState(options.may_differ)
         self.set_state_dict_fns(load_state_dict, state_dict)
         self._state_check = state_check or StateCheck()
+        self._heal_check: HealCheck | None = None
+        self._observed: Quorum | None = None
+        """The transfer quorum of ``catch_up``, until the first step."""
+        self._rehearses_for: Quorum | None = None
+        """If set, the next step is a rehearsal that names this quorum's members as the contributors."""
         self._commit_checks: list[Callable[[], None]] = []
         self._alike: list[str] = []
-        self._closed = False
+        self._closed = self._has_voted = False
         pg.advertise(getattr(pg, "given_host", None) or host)
         transport.advertise(host)
         abort = FencedAbort(replica_id, pg, transport, self._committed_step, self._call_later, self._reopen)
@@ -123,6 +131,33 @@ class StepDriver:
         if load_state_dict is not None and state_dict is not None:
             self._state.register(DEFAULT_PART, load_state_dict, state_dict)
 
+    def catch_up(self) -> bool:
+        """Load the state of a running job before the first step, and return whether there was one to load.
+
+        The other replicas wait only for the transfer. If they can train without this replica, its first step
+        is a rehearsal: they do not wait for it, and it does not commit. Changes to the registered state
+        before the first real step are discarded. Call it once, on all ranks; ``prepare`` does.
+        """
+        self._check_owner()
+        machine, member = self._machine, self._membership
+        is_first = not machine.steps_begun and self._observed is None
+        if not (is_first and self._formation.supports_observers and member.can_observe):
+            return False
+        this = Round(Terms(settings=tuple(self._alike)), self._options.quorum_timeout)
+        with self._phases.during(Phase.QUORUM):
+            self._quorum_thread.submit(partial(self._formation.observe, this)).result()
+            quorum = self._observed = this.quorum
+            if quorum is None or not peers_of(quorum):
+                return False
+            has_state = member.vote(this.number, this.state is not None, this.timeout.total_seconds())
+        if not has_state or len(peers_of(quorum)) >= self._options.min_replica_size:
+            self._rehearses_for = quorum
+        if has_state:
+            with self._phases.during(Phase.HEAL):
+                self._load_early(this.state)
+            _log.info("Caught up with the job at step %d", self._committed_step())
+        return has_state
+
     def start_quorum(
         self, allow_heal: bool = True, shrink_only: bool = False, timeout: timedelta | None = None
     ) -> None:
@@ -140,17 +175,35 @@ class StepDriver:
         """
         self._check_owner()
         limit = positive_or(self._options.quorum_timeout, "timeout", timeout)
-        machine, step = self._machine, self._committed_step()
-        if machine.round is not None and not machine.round.concluded:
-            self._discard(machine.round)
+        machine, last = self._machine, self._machine.round
+        terms = Terms(allow_heal, shrink_only, tuple(self._alike))
+        if last is not None and last.is_held:
+            last.is_held = False
+            self._reload(last)
+            self._state.keep(None)
+            return
+        if last is not None and not last.concluded:
+            self._discard(last)
+        if self._rehearses_for is None:
+            self._begin(terms, limit)
+            self._state.keep(None)
+            return
+        stand_in = plan_rehearsal(self._rehearses_for, self._replica_id, self._committed_step())
+        self._recorder.begin()
+        machine.begin(machine.rehearsal(terms, limit, *stand_in), self._clock())
+        self._phases.progressed()
+
+    def _begin(self, terms: Terms, limit: timedelta, *, holds: bool = False) -> None:
+        self._observed = None
+        self._reload(None)
+        machine, step, allow_heal = self._machine, self._committed_step(), terms.allow_heal
         if machine.steps_begun == 1 and (check := getattr(self._transport, "check", None)):
             # The optimizer has a state by now. One that cannot be sent must fail here, not when a peer heals.
             check({"user": self._state.parts()})
-        compares = self._state_check.is_due(step) and not self._is_alone()
-        state_sum = self._state_check.sum_at(step, self._state.parts) if compares else None
-        terms = Terms(allow_heal, shrink_only, tuple(self._alike))
+        state_sum = self._state_sum(step)
         is_valid = self._membership.may_go_on() and self._abort.goes_on(step)
         this = machine.next_round(terms, limit, is_valid=is_valid, state_sum=state_sum)
+        this.blocks = this.blocks or holds
         this.may_read_state = this.blocks or self._state.is_guarded
         if allow_heal and not (this.may_read_state or this.reuses) and self._expects_healing(this):
             this.snapshot = self._state.snapshot()
@@ -164,8 +217,23 @@ class StepDriver:
             self._reopen()
         self._phases.expect_steps(True)
         self._phases.progressed()
+        if holds:
+            self.wait_quorum()
+            if this.behind:
+                self._state.keep(this.state)
         if this.blocks:
             self.finish_healing()
+        this.is_held = holds
+
+    def _state_sum(self, step: int) -> StateSum | None:
+        """Return the digest to send with this step's request, if the replicas compare their states."""
+        stance = None if self._heal_check is None else self._heal_check.stance(step)
+        if (stance is None and not self._state_check.is_due(step)) or self._is_alone():
+            return None
+        last = self._machine.round
+        if stance is None or (last and last.has_committed and self._plan().replica_world_size == 1):
+            return self._state_check.sum_at(step, self._state.parts)
+        return StateSum(stance.heals, (self._state_check.digest(self._state.parts()),), stance.healed_at)
 
     def finish_healing(self) -> None:
         """Wait for the quorum and, if this replica is behind, load a peer's state now.
@@ -213,15 +281,22 @@ class StepDriver:
             ReplicaGroupLost: another rank of this replica exited or did not vote. Exit this process too.
             ReplicaQuarantined: this replica kept failing in quarantine. Exit, and replace its node.
         """
-        this = self._this_round("should_commit")
+        this, self._has_voted = self._this_round("should_commit"), True
         limit = positive_or(self._options.timeout, "timeout", timeout)
         for work in tuple(this.pending):
             work.wait(timeout)
         if not this.is_known:
             self.wait_quorum()
+        if this.is_rehearsal:
+            this.conclude()
+            self._rehearses_for = None
+            self._record(this)
+            self._begin(this.terms, this.timeout, holds=True)
+            return False
         self._verify(this)
         if not this.standing:  # no replica heals in a standing quorum
             self._load(this)
+            self._note_heals(this)
             with self._phases.during(Phase.HEAL):
                 self._transport.disallow_checkpoint()
         assert this.quorum is not None
@@ -404,8 +479,38 @@ class StepDriver:
             self._machine.loaded(this, succeeded=True)
             _log.info("Healed: this replica is at step %d", self._committed_step())
 
+    def _load_early(self, state: dict[str, Any]) -> None:
+        self._state.load_early(state)
+        self._state_replaced()
+
+    def _reload(self, held: Round | None) -> None:
+        """Undo what the script did to a state that was loaded ahead of the step."""
+        try:
+            self._state.reload()
+        except CheckpointError as error:
+            _log.warning("%s; healing in the next quorum", error)
+            self._state.keep(None)
+            if held is not None:
+                held.behind = True
+                self._fail(held, without_frames(error))
+
+    def _state_replaced(self) -> None:
+        """The state came from outside a quorum."""
+        self._machine.state_replaced()
+        self._phases.progressed()
+        if self._heal_check is not None:
+            self._heal_check.state_loaded()
+
+    def _note_heals(self, this: Round) -> None:
+        check, quorum = self._heal_check, this.quorum
+        if check and quorum and this.plan and not (quorum.formation or quorum.is_trial):
+            check.observe(quorum, this.plan, has_healed=this.has_healed)
+
     def _discard(self, last: Round) -> None:
         """End a step that never reached ``should_commit``."""
+        if last.is_rehearsal:
+            last.conclude()
+            return
         with self._phases.during(Phase.QUORUM):
             error = last.formed.exception()
         if error is None and last.error is None:
@@ -417,6 +522,7 @@ class StepDriver:
                     work.wait()
         if error is None:
             self._transport.disallow_checkpoint()
+            self._note_heals(last)
         last.conclude()
         self._state.fail()
         if last.quorum is not None:
@@ -477,7 +583,7 @@ class StepDriver:
 
     def _this_round(self, what: str) -> Round:
         this = self._last_round(what)
-        if this.concluded:
+        if this.concluded or this.is_held:
             raise UsageError(f"{what} was called outside a step: call start_quorum first")
         return this
 

@@ -5,11 +5,14 @@ from __future__ import annotations
 import logging
 import secrets
 from collections.abc import Callable, Sequence
+from datetime import timedelta
 from functools import partial
+from typing import Any
 
 from procguard.client.checkpoint.transport import CheckpointTransport
 from procguard.client.membership.membership import Membership
 from procguard.client.step.abort import FencedAbort
+from procguard.client.step.catch_up import observers_of, plan_transfer
 from procguard.client.step.description import Description, all_check_steps, difference, secret_of
 from procguard.client.step.heal_plan import DEFERRED, RecoveryPlan
 from procguard.client.step.heal_transfer import fetch_state
@@ -45,6 +48,8 @@ _log = logging.getLogger(__name__)
 STALL_SHARE = 0.5
 """Of the timeout: so long one side of a transfer may be silent. Peers wait for who heals in a collective that
 lasts one timeout, so the rest of it is theirs, to finish the step without the newcomer."""
+OBSERVER_STALL = timedelta(seconds=10)
+"""How long a source waits for an observer's transfer to begin or continue. The job is paused meanwhile."""
 
 
 class Formation:
@@ -92,6 +97,10 @@ class Formation:
         self._checked: Quorum | None = None
         self._configured = 0
         self._rank = membership.group_rank
+        self.supports_observers = hasattr(transport, "await_transfers")
+        self._is_in_transfer = False
+        if self.supports_observers:  # a transfer quorum is not fenced
+            abort.on_failure(lambda notice: transport.abort() if self._is_in_transfer else None)
 
     def description(self, lines: Sequence[str]) -> bytes:
         """Return what this replica tells its peers about its model, data and process group."""
@@ -103,7 +112,7 @@ class Formation:
             this.broken = 1  # an aborted process group needs a new quorum ID
         while True:
             try:
-                quorum = self._request(this)
+                quorum = self._request_for_step(this)
             except QuorumForgone as error:
                 self._forgo(this, error)
                 return
@@ -134,6 +143,42 @@ class Formation:
                 raise
         if not this.behind:
             this.snapshot = None  # it may hold copies
+
+    def observe(self, this: Round) -> None:
+        """Fetch the job's state into ``this`` without joining a quorum. A stop request cuts it short."""
+        asks = self._participant(this)
+        asks = asks._replace(report=self._recorder.report._replace(observes=True))
+        try:
+            this.quorum = self._membership.quorum(asks, this.timeout.total_seconds())
+        except QuorumForgone as error:
+            self._machine.stop.want(StopScope(error.stops), error.reason)
+        else:
+            self._transfer(this, this.quorum)
+
+    def _request_for_step(self, this: Round) -> Quorum:
+        """Request a quorum, and serve any observers that the lighthouse puts first."""
+        while observers_of(quorum := self._request(this)):
+            this.reuses = False
+            self._transfer(this, quorum)
+        return quorum
+
+    def _transfer(self, this: Round, quorum: Quorum) -> None:
+        """Do this replica's part in a transfer quorum. After a failure, the observer heals later."""
+        transfer = plan_transfer(quorum, self._membership.replica_id, self._rank)
+        if transfer is None:
+            return
+        transport: Any = self._transport
+        plan, stall = transfer.plan, min(OBSERVER_STALL, self._options.timeout * STALL_SHARE)
+        self._is_in_transfer = True
+        try:
+            with self._phases.during(Phase.HEAL):
+                if plan.healers and this.terms.allow_heal:
+                    self._let_heal(this, plan)
+                    transport.await_transfers(len(plan.healers), stall)
+                self._heal(this, transfer.quorum, plan)
+        finally:
+            self._is_in_transfer = False
+            transport.abort()
 
     def _is_quarantined(self, quorum: Quorum) -> bool:
         reason = quorum.directive.quarantine if quorum.directive else ""
@@ -178,6 +223,8 @@ class Formation:
     def _participant(self, this: Round) -> Participant:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.wanted
         metadata = self._transport.metadata()
+        # An earlier lighthouse cannot read such a digest, and would let a quorum stand in which one heals.
+        verifies = this.state_sum is not None and this.state_sum.healed_at is not None
         return Participant(
             replica_id=self._membership.replica_id,
             incarnation=self._membership.incarnation,
@@ -190,10 +237,10 @@ class Formation:
             commit_failures=progress.commit_failures + this.broken * BROKEN_QUORUM,
             data=with_sum(self.description(this.terms.settings), this.state_sum),
             ranks=(Rank(self._pg.handle(), DEFERRED if this.defers_healing else metadata),),
-            can_stand=self._membership.can_stand and this.may_stand,
+            can_stand=self._membership.can_stand and this.may_stand and not verifies,
             stops=stops,
             stop_reason=stop_reason,
-            report=self._recorder.report,
+            report=self._recorder.report._replace(serves_observers=self.supports_observers),
         )
 
     def _configure(self, this: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:

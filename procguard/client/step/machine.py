@@ -91,6 +91,10 @@ class Round:
     expects_healing: bool = False
     """The last quorum had a replica that was behind, or this replica's state is new or under comparison."""
     began_at: float = 0.0
+    is_rehearsal: bool = False
+    """The step runs outside any quorum, and does not commit."""
+    is_held: bool = False
+    """The round began ahead of the training loop, whose next ``start_quorum`` adopts it."""
     queued: Any = None
     """The ``QueuedWork`` that must finish before the state is read."""
 
@@ -129,7 +133,7 @@ class Round:
 
     @property
     def is_trial(self) -> bool:
-        """This replica is quarantined, and runs the step on its own without committing it."""
+        """This replica is quarantined or rehearses, and runs the step on its own without committing it."""
         return self.quorum is not None and self.quorum.is_trial
 
     @property
@@ -231,11 +235,17 @@ class StepMachine:
         self._has_new_state = False
         self.steps_begun += 1
 
+    def rehearsal(self, terms: Terms, timeout: timedelta, quorum: Quorum, plan: RecoveryPlan) -> Round:
+        """Plan a step that involves no other replica. See ``catch_up``."""
+        this = Round(terms, timeout, is_rehearsal=True, quorum=quorum, plan=plan, behind=True)
+        this.contributors, this.is_known = plan.contributors, True
+        return this
+
     def state_replaced(self) -> None:
         """The state came from elsewhere, so the next step must request a quorum and heal if necessary."""
         self._has_new_state = True
         if self.round is not None:
-            self.round.has_committed = False
+            self.round.has_committed = self.round.is_held = False
 
     # --- requests, on the quorum thread -------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from functools import cached_property, partial
 from typing import Any
 
 from procguard.client.checkpoint.device import finish_writes
+from procguard.client.step.catch_up import peers_of
 from procguard.client.step.driver import StepDriver
 from procguard.client.step.machine import Round, StepOptions, WorldSizeMode
 from procguard.client.step.nonfinite import counter_like, floating, is_finite
@@ -31,7 +32,7 @@ from procguard.client.step.work import (
     zeroed,
 )
 from procguard.env import OnNonfinite
-from procguard.errors import ProcGuardError, UsageError, without_frames
+from procguard.errors import CollectiveError, ProcGuardError, UsageError, without_frames
 from procguard.wire.messages import Divergence, Notice, Participant, Phase
 
 __all__ = ["Replica", "StepOptions", "WorldSizeMode"]
@@ -60,7 +61,7 @@ class Replica(StepDriver):
             UsageError: the buffers or ``op`` are unsupported. The step does not commit.
         """
         this = self._this_round("allreduce")
-        if this.error is not None:
+        if this.error is not None or this.is_rehearsal:
             return CompletedWork(buffers, self._convert_future)
         if not this.is_known:
             self.wait_quorum()
@@ -106,6 +107,46 @@ class Replica(StepDriver):
         this.pending.append(managed)
         this.has_reduced = this.has_reduced or bool(many)
         return managed
+
+    def reduce_between_steps(self, buffer: Any, op: str, timeout: timedelta | None = None) -> bool:
+        """Reduce in place among the replicas of the last step, and return whether that succeeded.
+
+        It begins no step and never raises. Inside a step, that step's quorum is used. All replicas must make
+        the call at the same point of the loop; one that has joined since the last step takes no part.
+        """
+        this, limit = self._round, timeout or self._options.timeout
+        if this is None or self._closed or this.is_held or this.is_trial or this.error is not None:
+            return False
+        if not (this.has_committed if this.concluded else this.formed.exception() is None):
+            return False
+        assert this.quorum is not None
+        if self._abort.has_ended(this.quorum.quorum_id.packed):
+            return False
+        this.use()
+        extra: dict[str, Any] = {"step": self.current_step()} if self._formation.checks_steps else {}
+        try:
+            with self._phases.during(Phase.COLLECTIVE):
+                self._pg.allreduce([buffer], op, **extra).wait(limit)
+        except CollectiveError as error:
+            _log.info("An exchange between steps failed: %s", error)
+            self._abort.end(this.quorum.quorum_id, "an exchange between steps failed")
+            return False
+        return True
+
+    def heal_again(self, reason: str) -> None:
+        """Discard this step without blame, and load a peer's state again when the next one starts."""
+        self._fail(self._this_round("heal_again"), ProcGuardError(reason))
+        self._state.progress = self._state.progress._replace(committed_in=0)
+
+    def abandon_step(self) -> None:
+        """Let the next ``start_quorum`` discard this step without blame, because it was not meant as one."""
+        self._this_round("abandon_step").fail(ProcGuardError("the step was abandoned"))
+
+    def sit_out(self) -> None:
+        """Make the next step a rehearsal. The other replicas wait for the one after it."""
+        quorum = self._last_round("sit_out").quorum
+        if quorum is not None and len(quorum.participants) > 1:
+            self._rehearses_for = quorum
 
     def _screen(self, buffers: Sequence[Any]) -> Any:
         """Apply ``on_nonfinite``. With "exclude", returns a buffer whose sum counts the included replicas."""
@@ -196,6 +237,10 @@ class Replica(StepDriver):
         """Return whether this replica loaded a peer's state in the current or most recent step."""
         return self._round is not None and self._round.has_healed
 
+    def is_rehearsing(self) -> bool:
+        """Return whether this step only warms up a replica that is about to join. See ``catch_up``."""
+        return self._round is not None and self._round.is_rehearsal
+
     def batches_committed(self) -> int:
         """Return the number of batches in all committed steps, summed over replicas."""
         return self._state.progress.batches
@@ -256,11 +301,17 @@ class Replica(StepDriver):
 
     def is_in_step(self) -> bool:
         """Return whether ``start_quorum`` was called and ``should_commit`` has not finished."""
-        return self._round is not None and not self._round.concluded
+        this = self._machine.round
+        return this is not None and not (this.concluded or this.is_held)
+
+    def has_voted(self) -> bool:
+        """Return whether any step of this process has reached ``should_commit``."""
+        return self._has_voted
 
     def steps_begun(self) -> int:
         """Return the number of steps started, including those that did not commit."""
-        return self._machine.steps_begun
+        machine = self._machine
+        return machine.steps_begun - (machine.round is not None and machine.round.is_held)
 
     @property
     def use_async_quorum(self) -> bool:
@@ -310,8 +361,18 @@ class Replica(StepDriver):
     def register_state_dict_fn(
         self, key: str, load_state_dict: Callable[[Any], None], state_dict: Callable[[], Any]
     ) -> None:
-        """Register additional state for healing under ``key``."""
+        """Register additional state for healing under ``key``. After ``catch_up``, it is loaded now."""
         self._state.register(key, load_state_dict, state_dict)
+        self._state.load_registered()
+
+    @property
+    def order_seed(self) -> int | None:
+        """The seed of the sample order, if a loader took it from a generator. It is part of the state."""
+        return self._state.order_seed
+
+    @order_seed.setter
+    def order_seed(self, seed: int) -> None:
+        self._state.order_seed = seed
 
     def exclude_from_state_check(self, keys: Sequence[str]) -> None:
         """Exclude keys from ``check_state_every``. Unlike ``may_differ``, healing still copies them."""
@@ -331,13 +392,15 @@ class Replica(StepDriver):
 
     def state_dict(self) -> dict[str, int]:
         """Return the step and batch counters. Save them in checkpoints along with the model."""
-        return self._state.save_progress()
+        return self._state.export_progress()
 
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """Restore the counters returned by ``state_dict``."""
         self._state.load_progress(state_dict)
-        self._machine.state_replaced()
-        self._phases.progressed()
+        self._state.keep(None)
+        self._state_replaced()
+        if self._observed is not None and peers_of(self._observed):
+            self._rehearses_for = self._observed  # which ends with the job's step, not this one
 
     def require_alike(self, description: str) -> Callable[[], None]:
         """Require all replicas to pass the same ``description``, such as a model's shapes.

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from procguard.client.checkpoint.state_checksum import DeviceSums, state_sum
+from procguard.client.checkpoint.state_tree import is_under
 from procguard.wire.divergence import StateSum
 from procguard.wire.messages import Divergence
 
@@ -68,7 +69,15 @@ class StateCheck:
         """What to say as the step after this one begins; None when no check is due."""
         if not self.is_due(step):
             return None
-        return StateSum(self._heals, (state_sum(state(), self._left_out, self._device_sums),))
+        return StateSum(self._heals, (self.digest(state()),))
+
+    def digest(self, state: Any) -> int:
+        """Return the checksum of the compared keys of a state."""
+        return state_sum(state, self._left_out, self._device_sums)
+
+    def compares(self, path: str) -> bool:
+        """Return whether the value at a path of ``state_tree`` is compared."""
+        return not is_under(path, self._left_out)
 
     def on_divergence(self, callback: Callable[[Divergence], None]) -> None:
         self._callbacks.append(callback)

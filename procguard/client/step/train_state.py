@@ -6,6 +6,7 @@ backward pass: the training loop either waits for the quorum thread or takes a s
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator, Mapping
@@ -16,6 +17,8 @@ from procguard.client.checkpoint.shards import Unpacker, is_packed, pack
 from procguard.client.checkpoint.state_tree import assigned_scalar, by_path, is_under, transform
 from procguard.errors import CheckpointError, UsageError, without_frames
 from procguard.wire.messages import Phase
+
+_log = logging.getLogger(__name__)
 
 DEFAULT_PART = "default"
 Snapshot = dict[str, Any] | Exception
@@ -51,6 +54,11 @@ class TrainState:
         self._reading = threading.Lock()
         self._is_disallowed = False
         self._parts: dict[str, StateFns] = {}
+        self.order_seed: int | None = None
+        """The seed of the sample order, if it came from a generator and so is part of the job's state."""
+        self._kept: dict[str, Any] | None = None
+        """A peer's state that was loaded ahead of the step, while the script could still modify it."""
+        self._unloaded: set[str] = set()
 
     def register(self, key: str, load: Callable[[Any], None], save: Callable[[], Any]) -> None:
         """Add or replace a part. Raises ``UsageError`` for what cannot be called."""
@@ -76,22 +84,34 @@ class TrainState:
     def save_progress(self) -> dict[str, int]:
         """The Manager's own part, as users keep it in their checkpoints."""
         progress = self.progress
-        return {
+        saved = {
             "step": progress.step,
             "batches_committed": progress.batches,
             "committed_in": progress.committed_in,
         }
+        return saved if self.order_seed is None else saved | {"order_seed": self.order_seed}
+
+    def export_progress(self) -> dict[str, int]:
+        """Like ``save_progress``, but always with the same keys, as ``torch.distributed.checkpoint`` needs.
+
+        The seed takes the place of ``committed_in``. Without that, a resumed replica merely heals from a peer
+        that is still running at the same step.
+        """
+        saved = self.save_progress()
+        return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved
 
     def load_progress(self, saved: dict[str, int]) -> None:
         """Go on from there. Raises ``UsageError`` when it is not what ``save_progress`` gave."""
         try:
             step, batches = int(saved["step"]), int(saved["batches_committed"])
-            committed_in = int(saved.get("committed_in", 0))
-            if min(step, batches, committed_in) < 0:
+            committed_in, seed = int(saved.get("committed_in", 0)), saved.get("order_seed")
+            if committed_in < 0:
+                committed_in, seed = 0, ~committed_in
+            if min(step, batches) < 0:
                 raise ValueError("negative")
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             raise UsageError(f"not a state dict of a Manager: {error!r} in {saved!r:.200}") from None
-        self.progress = Progress(step, committed_in, batches)
+        self.progress, self.order_seed = Progress(step, committed_in, batches), seed
 
     def parts(self) -> dict[str, Any]:
         """What the train loop gives out now, on its own thread."""
@@ -156,6 +176,35 @@ class TrainState:
             self.progress = Progress(commit_failures=self.progress.commit_failures)
             raise CheckpointError(f"the fetched state could not be loaded: {error!r}") from error
 
+    def keep(self, state: dict[str, Any] | None) -> None:
+        """Keep a peer's state for ``reload``, or drop the one that was kept."""
+        self._kept, self._unloaded = _copied(state), set()
+
+    def load_early(self, state: dict[str, Any]) -> None:
+        """Keep a peer's state, and load its parts as they are registered."""
+        self.keep(state)
+        self._unloaded = set(state["user"])
+        self.load_registered()
+        self.load_progress(state["procguard"])
+
+    def load_registered(self) -> None:
+        """Load the parts of the state from ``load_early`` that were registered since."""
+        for key in [key for key in self._parts if key in self._unloaded]:
+            assert self._kept is not None
+            self._unloaded.remove(key)
+            try:
+                state = self._localized({"user": {key: _copied(self._kept["user"][key])}})
+                self._parts[key].load(state["user"][key])
+            except Exception as error:  # noqa: BLE001  # the script may not have created its objects yet
+                _log.info("The state %r will be loaded before the first step: %r", key, error)
+
+    def reload(self) -> bool:
+        """Load the kept state again, and return whether there is one. Raises the errors of ``load``."""
+        if self._kept is not None:
+            self._unloaded = set()
+            self.load(_copied(self._kept))
+        return self._kept is not None
+
     def _localized(self, state: Any) -> Any:
         """Rebuild a peer's DTensors on this rank's meshes, and keep this replica's ``may_differ`` values."""
         if not self._may_differ and not any(map(is_packed, by_path(state).values())):
@@ -183,6 +232,11 @@ class TrainState:
         if self._is_disallowed:
             self._is_disallowed = False
             self._reading.release()
+
+
+def _copied(state: Any) -> Any:
+    """Copy the containers, which a load function may keep and modify, but not the arrays."""
+    return transform(state, lambda path, value: value)
 
 
 class Phases:

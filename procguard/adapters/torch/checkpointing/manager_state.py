@@ -16,6 +16,8 @@ from procguard.client.step.train_state import DEFAULT_PART, StateFns, TrainState
 
 NAMES = {DEFAULT_PART: "user", "schedule 1": "scheduler", "stream 1": "loader"}
 """The names of parts in a checkpoint. Other parts keep the key under which they were registered."""
+OPTIONAL = "discovered"
+"""This part is left out while it is empty."""
 
 _log = logging.getLogger(__name__)
 
@@ -48,6 +50,7 @@ class ManagerState:
     def read(self) -> dict[str, Any]:
         """Return references to the current values."""
         parts = {name: functions.save() for name, functions in self._parts().items()}
+        parts = {name: part for name, part in parts.items() if name != OPTIONAL or part}
         return {"progress": self._state.save_progress() | {"samples": self._samples()}, "state": parts}
 
     def read_saved(self, reader: Reader) -> dict[str, Any]:
@@ -71,7 +74,7 @@ class ManagerState:
         for name, functions in self._parts().items():
             if name in values:
                 functions.load(values[name])
-            else:
+            elif name != OPTIONAL:
                 _log.warning("The checkpoint has no state %r, which keeps its initial value", name)
         self._load_progress(resumed.reader.skeleton["progress"])
 

@@ -1,0 +1,298 @@
+"""Finds the schedulers and gradient scalers that act on the prepared optimizers, and heals them.
+
+An optimizer does not know its schedulers, so they are looked up among the objects of the process. The loop
+keeps stepping them itself. What it does to them for a step that was discarded is undone.
+"""
+
+from __future__ import annotations
+
+import gc
+import logging
+import weakref
+from collections import Counter
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch.amp.grad_scaler import GradScaler
+from torch.optim.lr_scheduler import ReduceLROnPlateau
+
+from procguard.adapters.torch.loop import loop_of
+from procguard.adapters.torch.training_manager import TrainingManager
+from procguard.client.checkpoint.state_tree import transform
+from procguard.client.checkpoint.stream import encode
+from procguard.errors import UnsupportedState, UsageError
+
+KEY = "discovered"
+METHODS = ("step", "state_dict", "load_state_dict")
+PLATEAU_FIELDS = ("best", "num_bad_epochs", "cooldown_counter")
+SEARCH_BACKOFF = 16
+"""A loop that sets learning rates by hand causes a search only after 1, 16, 256, ... changes."""
+
+_log = logging.getLogger(__name__)
+
+
+class _Mark(NamedTuple):
+    """The schedulers and hyperparameters at one moment."""
+
+    schedulers: dict[str, Any]
+    groups: list[dict[str, Any]]
+    given_positions: list[Any]
+
+
+class DiscoveredState:
+    """One rank's schedulers and scalers.
+
+    Args:
+        given: the schedulers that ``optimizer.step()`` advances, which are registered already.
+    """
+
+    def __init__(self, manager: TrainingManager, optimizers: Sequence[Any], given: Sequence[Any]) -> None:
+        self._manager, self._optimizers, self._given = manager, optimizers, given
+        self._loop = loop_of(manager)
+        self._schedulers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+        self._scalers: list[Any] = []
+        self._unclaimed: dict[str, Any] = {}
+        """Loaded states of objects that were not found yet."""
+        self._mark: _Mark | None = None
+        self._scaler_marks: list[Any] = []
+        self._undoes = self._has_stepped = False
+        self._agreed: dict[str, int] = {}
+        self._changes, self._search_at = 0, 1
+        manager.register_state_dict_fn(KEY, self._load, self._state)
+        manager.loop_state = self
+
+    def resumed(self) -> None:
+        """Undo the scheduler steps that the script makes until its first step, which the state includes."""
+        self._undoes, self._mark = True, self._marked()
+
+    def state_replaced(self) -> None:
+        """The script has loaded a checkpoint itself, so nothing is left to undo or to load."""
+        self._mark, self._undoes, self._scaler_marks = None, False, []
+        self._unclaimed.clear()
+
+    # --- the step -----------------------------------------------------------------------------------
+
+    def before_step(self) -> None:
+        """Bring the state into the form that peers heal from and checkpoints save."""
+        if not self._has_stepped or self._may_have_new_scheduler():
+            self._search()
+        self.undo()
+        self.agree()
+
+    def step_began(self) -> None:
+        """Record what a discarded step goes back to."""
+        self._mark = self._marked()
+
+    def step_ended(self, *, committed: bool) -> None:
+        """Call this before the loop updates its scaler."""
+        self._has_stepped, self._undoes = True, not committed
+        self._scaler_marks = [] if committed else [each.state_dict() for each in self._scalers]
+        if committed and self._unclaimed:
+            self._search()
+            for name in [name for name in self._unclaimed if not name.startswith("scaler")]:
+                _log.warning("The script has no %s any more; its state is dropped", name)
+                del self._unclaimed[name]
+
+    def undo(self) -> None:
+        """After a discarded step or a resume, revert what the loop has done to schedulers and scalers."""
+        marks, self._scaler_marks = self._scaler_marks, []
+        for scaler, state in zip(self._scalers, marks, strict=False):
+            scaler.load_state_dict(state)
+        if not self._undoes or self._mark is None:
+            return
+        for name, state in self._mark.schedulers.items():
+            scheduler = self._schedulers.get(name)
+            if scheduler is not None and _position(scheduler) != state.get("last_epoch"):
+                scheduler.load_state_dict(_copied(state))
+                self._restore_groups(self._mark)
+
+    def use_scaler(self, scaler: Any) -> None:
+        """Record the scaler that calls ``optimizer.step``. Fails the step if its scale was outdated."""
+        if not any(each is scaler for each in self._scalers):
+            scale = scaler.get_scale()
+            self._add_scaler(scaler)
+            if scaler.get_scale() != scale and self._manager.is_in_step():
+                self._manager.heal_again("its GradScaler had not been restored yet")
+
+    def agree(self) -> None:
+        """Give all replicas the first one's ``ReduceLROnPlateau``, because their metrics may differ."""
+        for name, each in sorted(self._schedulers.items()):
+            if not isinstance(each, ReduceLROnPlateau) or self._agreed.get(name, 0) == each.last_epoch:
+                continue
+            self._agreed[name] = each.last_epoch
+            groups = each.optimizer.param_groups
+            own = [float(getattr(each, field)) for field in PLATEAU_FIELDS] + [float(g["lr"]) for g in groups]
+            values = (self._manager.gather_between_steps(own) or [own])[0]
+            if dist.is_initialized() and dist.get_world_size() > 1:
+                shared = torch.tensor(values, dtype=torch.float64, device=self._loop.device)
+                dist.broadcast(shared, 0)
+                values = shared.tolist()
+            best, bad_epochs, cooldown, *rates = values
+            each.best, each.num_bad_epochs, each.cooldown_counter = best, int(bad_epochs), int(cooldown)
+            for group, rate in zip(groups, rates, strict=True):
+                _assign(group, "lr", rate)
+            each._last_lr = [_copied(group["lr"]) for group in groups]
+
+    # --- the state ----------------------------------------------------------------------------------
+
+    def _objects(self) -> dict[str, Any]:
+        return dict(self._schedulers) | {f"scaler {i}": each for i, each in enumerate(self._scalers, 1)}
+
+    def _state(self) -> dict[str, Any]:
+        return self._unclaimed | {name: each.state_dict() for name, each in self._objects().items()}
+
+    def _load(self, state: dict[str, Any]) -> None:
+        self.state_replaced()
+        self._unclaimed = dict(state)
+        if not state.keys() <= self._objects().keys():
+            self._search()
+        for name, each in self._objects().items():
+            self._claim(name, each)
+
+    def _claim(self, name: str, each: Any) -> bool:
+        if name not in self._unclaimed:
+            return False
+        each.load_state_dict(self._unclaimed.pop(name))
+        self._agreed[name] = _position(each)
+        return True
+
+    def _add_scaler(self, scaler: Any) -> None:
+        self._scalers.append(scaler)
+        self._loop.has_scaler = True
+        self._claim(f"scaler {len(self._scalers)}", scaler)
+
+    def _groups(self) -> list[dict[str, Any]]:
+        return [group for each in self._optimizers for group in each.param_groups]
+
+    def _marked(self) -> _Mark:
+        keeps_all = self._schedulers or self._unclaimed
+        groups = [
+            {
+                key: _copied(value)
+                for key, value in group.items()
+                if key == "lr" or (keeps_all and key != "params")
+            }
+            for group in self._groups()
+        ]
+        states = {name: _copied(each.state_dict()) for name, each in self._schedulers.items()}
+        return _Mark(states, groups, [_position(each) for each in self._given])
+
+    def _restore_groups(self, mark: _Mark) -> None:
+        for group, values in zip(self._groups(), mark.groups, strict=False):
+            for key, value in values.items():
+                _assign(group, key, value)
+
+    # --- the search ---------------------------------------------------------------------------------
+
+    def _may_have_new_scheduler(self) -> bool:
+        """Return whether to search again, because a learning rate changed and no known scheduler did that."""
+        mark = self._mark
+        if mark is None or mark.given_positions != [_position(each) for each in self._given]:
+            return False
+        if mark.schedulers.keys() != self._schedulers.keys():
+            return True
+        if any(
+            _position(each) != mark.schedulers[name].get("last_epoch")
+            for name, each in self._schedulers.items()
+        ):
+            return False
+        pairs = zip(self._groups(), mark.groups, strict=False)
+        if all(not isinstance(rate := group.get("lr"), float) or rate == old["lr"] for group, old in pairs):
+            return False
+        self._changes += 1
+        if self._changes < self._search_at:
+            return False
+        self._search_at *= SEARCH_BACKOFF
+        return True
+
+    def _search(self) -> None:
+        objects = _steppable_objects()
+        for name, each in self._named([each for each in objects if self._index_of(each) is not None]).items():
+            if self._schedulers.get(name) is not each and self._can_send(each):
+                self._schedulers[name] = each
+                self._changes, self._search_at = 0, 1
+                if self._claim(name, each) and self._mark is not None:
+                    self._mark.schedulers[name] = _copied(each.state_dict())
+                    self._restore_groups(self._mark)  # its constructor has set the learning rates
+        scalers = [each for each in objects if isinstance(each, GradScaler) and each.is_enabled()]
+        if len(scalers) == 1 and not self._scalers and "scaler 1" in self._unclaimed:
+            self._add_scaler(scalers[0])  # one of several is recognized when it calls optimizer.step()
+
+    def acts_on_optimizer(self, scheduler: Any) -> bool:
+        """Return whether the search can find this scheduler."""
+        return self._index_of(scheduler) is not None
+
+    def _index_of(self, candidate: Any) -> int | None:
+        """Return the index of the optimizer that a scheduler acts on."""
+        target = getattr(candidate, "__dict__", {}).get("optimizer")
+        target = getattr(target, "__dict__", {}).get("optim", target)  # it may have got the wrapper
+        return next((index for index, each in enumerate(self._optimizers) if each is target), None)
+
+    def _named(self, schedulers: list[Any]) -> dict[str, Any]:
+        """Name the outermost schedulers identically in every process."""
+        inner = {
+            id(part) for each in (*schedulers, *self._given) for part in vars(each).get("_schedulers", ())
+        }
+        covered = inner | set(map(id, self._given))
+        named, counts = {}, Counter[str]()
+        for each in sorted((each for each in schedulers if id(each) not in covered), key=_settings):
+            kind = f"{type(each).__name__} scheduler of optimizer {self._index_of(each)}"
+            counts[kind] += 1
+            named[kind if counts[kind] == 1 else f"{kind} ({counts[kind]})"] = each
+        return named
+
+    def _can_send(self, scheduler: Any) -> bool:
+        try:
+            encode(scheduler.state_dict())
+        except UnsupportedState as error:
+            problem = f"the state of the scheduler {type(scheduler).__name__} cannot be healed: {error}"
+            if self._manager.own_parts.issuperset(self._manager.registered_keys()):
+                raise UsageError(
+                    f"{problem}. Make its state_dict() return plain values, or convert it in the state_dict "
+                    "and load_state_dict arguments of prepare()"
+                ) from None
+            _log.warning("Unless your state_dict covers it, %s", problem)
+            return False
+        return True
+
+
+def _steppable_objects() -> list[Any]:
+    """Return the objects with the methods of a scheduler. No code of any other object runs."""
+    objects = gc.get_objects()
+    kinds = {
+        id(kind)
+        for kind in {id(type(each)): type(each) for each in objects}.values()
+        if all(any(name in vars(base) for base in type.mro(kind)) for name in METHODS)
+        and not issubclass(kind, (torch.optim.Optimizer, torch.nn.Module))
+    }
+    return [each for each in objects if id(type(each)) in kinds]
+
+
+def _settings(scheduler: Any) -> str:
+    """Order schedulers of one class by what they were created with."""
+    values = vars(scheduler)
+    code = [
+        getattr(getattr(each, "__code__", None), "co_firstlineno", 0) for each in values.get("lr_lambdas", ())
+    ]
+    ignored = ("last_epoch", *PLATEAU_FIELDS)
+    plain = {
+        k: v for k, v in values.items() if isinstance(v, (int, float, str, Counter)) and k not in ignored
+    }
+    return repr([code, sorted((key, repr(value)) for key, value in plain.items() if key[0] != "_")])
+
+
+def _position(scheduler: Any) -> Any:
+    return getattr(scheduler, "last_epoch", None)
+
+
+def _copied(state: Any) -> Any:
+    return transform(state, lambda path, value: value.clone() if isinstance(value, torch.Tensor) else value)
+
+
+def _assign(group: dict[str, Any], key: str, value: Any) -> None:
+    if isinstance(group.get(key), torch.Tensor):  # a captured graph keeps reading this tensor
+        group[key].copy_(torch.as_tensor(value))
+    else:
+        group[key] = value

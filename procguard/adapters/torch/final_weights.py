@@ -1,0 +1,110 @@
+"""Compares the replicas' trained weights at the end of training, in one small collective.
+
+Each tensor is reduced to its norm and two fixed projections. The projections of two tensors differ by about
+the distance between them, so unlike a checksum they tell rounding from errors.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch.state_difference import tolerance
+from procguard.client.checkpoint.shards import local
+
+BLOCK = 1 << 18
+SAMPLE = 8
+NONFINITE = 1e30
+
+
+class FinalWeights:
+    """The parameters that ``optimizers`` train.
+
+    A script may load its best or averaged weights on one replica after training. That replica is left out of
+    the comparison, which is why a few values are recorded after each update.
+    """
+
+    def __init__(self, model: nn.Module, optimizers: Sequence[Any]) -> None:
+        self._names = {id(each): name for name, each in model.named_parameters()}
+        self._optimizers = [getattr(each, "optimizer", each) for each in optimizers]  # Accelerate wraps them
+        self._updated: tuple[int, list[torch.Tensor]] | None = None
+        self._hooks = [each.register_step_post_hook(self._record) for each in self._optimizers]
+
+    def close(self) -> None:
+        """Stop following the optimizers."""
+        for hook in self._hooks:
+            hook.remove()
+
+    def compare(
+        self,
+        maximize: Callable[[torch.Tensor], torch.Tensor | None],
+        compares: Callable[[str], bool],
+        steps: int,
+    ) -> tuple[list[str], list[str]] | None:
+        """Return the names that differ by more than rounding and those that differ by less.
+
+        Args:
+            maximize: returns the elementwise maximum over all replicas, or None if that failed.
+            compares: whether a parameter counts, by its name.
+        """
+        named = {
+            self._names.get(id(each), f"parameter {i}"): each for i, each in enumerate(self._parameters())
+        }
+        named = {name: each for name, each in named.items() if compares(name)}
+        sketches = torch.full((2, len(named), 3), -math.inf, dtype=torch.float64, device="cpu")
+        if named and self._is_unchanged():
+            index = torch.arange(BLOCK, dtype=torch.float64, device="cpu")
+            phases = torch.stack([index * index * factor % 1 for factor in (0.6180339887, 0.4142135623)])
+            basis = (math.sqrt(2) * torch.cos(2 * math.pi * phases)).float()
+            own = torch.stack([_sketch(each, basis) for each in named.values()])
+            sketches = torch.stack([own, -own])
+        if (extremes := maximize(sketches)) is None:
+            return None
+        spreads, norms = extremes.sum(0).amax(1).tolist(), extremes[0, :, 2].tolist()
+        errors, rounding = list[str](), list[str]()
+        for (name, each), spread, norm in zip(named.items(), spreads, norms, strict=True):
+            if spread > 0:
+                (errors if spread > tolerance(each.dtype, steps) * norm else rounding).append(name)
+        return errors, rounding
+
+    def _parameters(self) -> list[torch.Tensor]:
+        return [p for each in self._optimizers for group in each.param_groups for p in group["params"]]
+
+    def _sample(self) -> tuple[int, list[torch.Tensor]]:
+        """Return the number of in-place changes, and values that also show changes through ``.data``."""
+        parameters = self._parameters()
+        trained = [each for each in parameters if each.requires_grad]
+        ends = [local(each).detach() for each in (*trained[:1], *trained[-1:])]
+        values = [each.as_strided((min(SAMPLE, each.numel()),), (1,)).clone() for each in ends]
+        return sum(each._version for each in parameters), values
+
+    def _record(self, *arguments: object) -> None:
+        self._updated = None if torch.compiler.is_compiling() else self._sample()
+
+    def _is_unchanged(self) -> bool:
+        if self._updated is None:
+            return False
+        (changes, before), (present, now) = self._updated, self._sample()
+        return (changes, len(before)) == (present, len(now)) and all(
+            (one.dtype, one.device) == (other.dtype, other.device) and torch.allclose(one, other, 0, 0, True)
+            for one, other in zip(before, now, strict=True)
+        )
+
+
+def _sketch(parameter: torch.Tensor, basis: torch.Tensor) -> torch.Tensor:
+    values = local(parameter).detach()
+    values = (torch.view_as_real(values) if values.is_complex() else values).flatten()
+    basis = basis[:, : len(values)].to(values.device)
+    total = torch.zeros(3, dtype=torch.float64, device=values.device)
+    for number, narrow in enumerate(values.split(BLOCK)):
+        block = narrow.float()
+        # No matrix product, which autocast or TF32 would compute with less precision.
+        total[:2] += (basis[:, : len(block)] * block).sum(1) * (-1) ** number.bit_count()
+        total[2] += block.square().sum()
+    total[2] = total[2].sqrt()
+    total = total.cpu()
+    return total if total.isfinite().all() else total.new_tensor([NONFINITE, NONFINITE, 0.0])

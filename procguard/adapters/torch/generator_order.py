@@ -1,0 +1,55 @@
+"""Draws the sample order from a loader's ``generator``, as ``DataLoader`` does."""
+
+from __future__ import annotations
+
+import zlib
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader
+
+from procguard.adapters.torch.batch_order import ORDERS_KEPT
+from procguard.adapters.torch.custom_order import nested
+from procguard.adapters.torch.seeding import SEEDS
+
+
+def generator_seed(loader: DataLoader[Any]) -> int | None:
+    """Return a seed that stands for the generator of a loader's sampler, if it has one."""
+    found = (getattr(each, "generator", None) for each in nested(loader.batch_sampler))
+    generator = next((each for each in found if isinstance(each, torch.Generator)), None)
+    if generator is None:
+        return None
+    seed, state = generator.initial_seed(), generator.get_state()
+    is_unused = torch.equal(state, torch.Generator(generator.device).manual_seed(seed).get_state())
+    return seed % SEEDS if is_unused else zlib.crc32(state.numpy())
+
+
+class GeneratorOrder:
+    """The permutations of a shuffling ``DataLoader`` whose generator was seeded with ``seed``."""
+
+    def __init__(self, loader: DataLoader[Any], size: int, seed: int) -> None:
+        self._size, self._seed = size, seed
+        self._seeds_workers = loader.generator is not None
+        self._is_persistent = loader.persistent_workers
+        self._generator, self._next_epoch = torch.Generator().manual_seed(seed), 0
+        self._epochs: dict[int, torch.Tensor] = {}
+
+    def of_epoch(self, epoch: int, first: int, end: int) -> list[int]:
+        """Return a slice of an epoch's permutation."""
+        if epoch not in self._epochs and epoch < self._next_epoch:
+            self._generator.manual_seed(self._seed)
+            self._next_epoch, self._epochs = 0, {}
+        while epoch not in self._epochs:
+            self._epochs[self._next_epoch] = self._draw()
+            self._epochs.pop(self._next_epoch - ORDERS_KEPT - 1, None)  # prefetching is ahead of the step
+            self._next_epoch += 1
+        indices: list[int] = self._epochs[epoch][first:end].tolist()
+        return indices
+
+    def _draw(self) -> torch.Tensor:
+        generator = self._generator
+        if self._seeds_workers and not (self._is_persistent and self._next_epoch):
+            torch.empty((), dtype=torch.int64, device="cpu").random_(generator=generator)
+        order = torch.randperm(self._size, generator=generator, device="cpu")
+        torch.randperm(self._size, generator=generator, device="cpu")  # RandomSampler's empty remainder
+        return order

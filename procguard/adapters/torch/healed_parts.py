@@ -1,0 +1,80 @@
+"""Registers the models and optimizers of ``prepare`` for healing and checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch.parameter_groups import restore_groups
+from procguard.adapters.torch.training_manager import TrainingManager
+from procguard.adapters.torch.updates import OptimizerList
+from procguard.client.checkpoint.shards import is_dtensor
+from procguard.errors import UsageError
+
+ADDED = "added_groups"
+
+
+def register_parts(
+    manager: TrainingManager, model: nn.Module, optimizers: Sequence[torch.optim.Optimizer]
+) -> tuple[Any, list[str]]:
+    """Return the optimizer that checkpoints save by parameter name, and the keys that it and ``model`` cover.
+
+    An optimizer that shares parameters with an earlier one is saved as additional state.
+    """
+    manager.register_state_dict_fn("model", partial(_load_model, model), partial(_model_state, model))
+    parameters, covered, named, seen = list(model.parameters()), ["model"], [], set[int]()
+    for number, optimizer in enumerate(optimizers, 1):
+        key = "optimizer" if number == 1 else f"optimizer {number}"
+        save = partial(_optimizer_state, optimizer, parameters, len(optimizer.param_groups))
+        manager.register_state_dict_fn(key, partial(_load_optimizer, optimizer, parameters), save)
+        own = {id(each): each for group in optimizer.param_groups for each in group["params"]}
+        if seen.isdisjoint(own):
+            covered.append(key)
+            named.append(optimizer)
+            seen.update(own)
+        elif manager.has_checkpoints and any(map(is_dtensor, own.values())):
+            raise UsageError(
+                f"optimizer {number - 1} shares sharded parameters with an earlier one, which checkpoint_dir "
+                "cannot save; give each parameter to one optimizer"
+            )
+    return named[0] if len(named) == 1 else OptimizerList(named), covered
+
+
+def _model_state(model: nn.Module) -> dict[str, Any]:
+    """Buffers are copied, because the forward pass may update them while a peer is still reading."""
+    buffers = {id(buffer) for buffer in model.buffers()}
+    state: dict[str, Any] = {"parameters": {}, "buffers": {}}
+    for name, value in model.state_dict(keep_vars=True).items():
+        if id(value) in buffers:
+            state["buffers"][name] = value.detach().clone()
+        else:
+            state["parameters"][name] = value
+    return state
+
+
+def _load_model(model: nn.Module, state: dict[str, Any]) -> None:
+    values = model.state_dict()  # carries the module versions that load_state_dict consults
+    values.clear()
+    values.update(state["parameters"] | state["buffers"])
+    model.load_state_dict(values)
+
+
+def _optimizer_state(optimizer: Any, parameters: Sequence[torch.Tensor], first_groups: int) -> dict[str, Any]:
+    """Also list the parameters of groups that were added since ``prepare``, by their index in the model."""
+    state: dict[str, Any] = optimizer.state_dict()
+    if added := optimizer.param_groups[first_groups:]:
+        indices = {id(each): index for index, each in enumerate(parameters)}
+        state[ADDED] = [[indices.get(id(each)) for each in group["params"]] for group in added]
+    return state
+
+
+def _load_optimizer(optimizer: Any, parameters: Sequence[torch.Tensor], state: dict[str, Any]) -> None:
+    state = dict(state)
+    added, missing = state.pop(ADDED, []), len(state.get("param_groups", ())) - len(optimizer.param_groups)
+    if 0 < missing <= len(added):
+        restore_groups(optimizer, [[parameters[index] for index in group] for group in added[-missing:]])
+    optimizer.load_state_dict(state)

@@ -1,0 +1,119 @@
+"""``PreparedStep``: commits the steps of everything that was passed to one ``prepare`` call."""
+
+from __future__ import annotations
+
+import logging
+import weakref
+from collections.abc import Sequence
+from typing import Any
+
+from torch.optim.lr_scheduler import ExponentialLR, StepLR
+
+from procguard.adapters.torch.batch_schedule import BatchSchedule
+from procguard.adapters.torch.ddp import step_counted
+from procguard.adapters.torch.discovered_state import DiscoveredState
+from procguard.adapters.torch.duplicate_data import DuplicateData
+from procguard.adapters.torch.loop import loop_of
+from procguard.adapters.torch.training_manager import TrainingManager
+from procguard.adapters.torch.updates import Updates
+from procguard.errors import UsageError
+
+UPDATES_MAX = 1000
+DECAYED = 1e-3
+"""A decay by this factor within the first epoch suggests a per-epoch scheduler that advances per step."""
+
+_log = logging.getLogger(__name__)
+
+
+class PreparedStep:
+    """Shared by the wrapped optimizers.
+
+    Attributes:
+        optimizers: the ``PreparedOptimizer`` objects, which add themselves.
+    """
+
+    def __init__(
+        self,
+        manager: TrainingManager,
+        models: Sequence[Any],
+        optimizers: Sequence[Any],
+        sampler: BatchSchedule | None,
+        discovered: DiscoveredState,
+    ) -> None:
+        self._manager, self.models, self.sampler, self.discovered = manager, models, sampler, discovered
+        self.optimizers: list[Any] = []
+        self._updates = Updates(optimizers)
+        self._duplicates = DuplicateData(manager) if sampler is None and manager.has_peers else None
+        self._watches_decay = sampler is not None
+        for model in models:
+            model._duplicates = self._duplicates
+        if len(optimizers) > 1:
+            loop_of(manager).updates = weakref.ref(self)
+
+    @property
+    def has_updates(self) -> bool:
+        """Whether an optimizer has stepped, and the step has not ended."""
+        return bool(self._updates.counts)
+
+    def step(self, optimizer: Any) -> bool:
+        """Commit the step if this is its last optimizer. Otherwise apply the update tentatively."""
+        manager, index = self._manager, self.optimizers.index(optimizer)
+        if self._updates.add(index):
+            return self._commit(optimizer)
+        if self._updates.counts[index] > UPDATES_MAX:
+            raise UsageError(
+                f"optimizer {index} has stepped {UPDATES_MAX} times while another has not, so the step never "
+                "ends; mark the iterations with: for step in manager.steps(n)"
+            )
+        if manager.errored() is not None or manager.is_rehearsing():
+            return False
+        manager.await_snapshot()
+        self._updates.back_up(index)
+        optimizer._apply()
+        return True
+
+    def end(self) -> None:
+        """Commit a step in which only some of the optimizers took part."""
+        if self.has_updates and self._manager.is_in_step():
+            self._commit(None)
+
+    def roll_back(self) -> None:
+        """Undo the updates of a step that the loop has abandoned."""
+        self._updates.end(committed=False)
+
+    def _commit(self, last: Any) -> bool:
+        manager, sampler, stepped = self._manager, self.sampler, list(self._updates.counts)
+        epoch, committed = 0 if sampler is None else sampler.epoch, False
+        try:
+            self.discovered.agree()
+            if self._duplicates is not None:
+                self._duplicates.compare()
+            committed = manager.should_commit()
+        finally:
+            self._updates.end(committed=committed)
+        if not committed:
+            return False
+        step_counted(manager)
+        if last is not None:
+            last._apply()
+        epochs = 0 if sampler is None else sampler.epoch - epoch
+        for index, optimizer in enumerate(self.optimizers):
+            optimizer._advance(steps=int(index in stepped), epochs=epochs)
+        if self._watches_decay:
+            self._watches_decay = not (epoch or epochs or self._warn_of_decay())
+        return True
+
+    def _warn_of_decay(self) -> bool:
+        for each in self.optimizers:
+            scheduler = each.scheduler
+            if each.scheduler_interval == "step" and isinstance(scheduler, (StepLR, ExponentialLR)):
+                decays = scheduler.last_epoch // getattr(scheduler, "step_size", 1)
+                if scheduler.gamma < 1 and scheduler.gamma**decays < DECAYED:
+                    _log.warning(
+                        "%s has reduced the learning rate %g-fold within the first epoch, because prepare() "
+                        "advances it per step. For a per-epoch schedule, pass scheduler_interval='epoch'",
+                        type(scheduler).__name__,
+                        1 / DECAYED,
+                    )
+                    return True
+        return False

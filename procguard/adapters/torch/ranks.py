@@ -1,0 +1,23 @@
+"""``job_rank``: a number for each process of a job, where ``RANK`` only counts within a replica."""
+
+from __future__ import annotations
+
+import zlib
+
+from procguard.env import TrainerSettings
+
+NAMED_REPLICAS = 1 << 16
+
+
+def job_rank() -> int:
+    """Return a rank that is unique across replicas and stays the same after a restart. Use it in seeds.
+
+    It is ``REPLICA_GROUP_ID * WORLD_SIZE + RANK``, and is available before ``prepare``. If replicas are named
+    by ``REPLICA_ID`` instead, a hash of the name replaces their number. Rank 0 may be down at any time, so
+    use ``manager.is_main_process`` to choose the process that saves.
+    """
+    settings = TrainerSettings.read()
+    replica = settings.replica_group_id
+    if replica is None:
+        replica = zlib.crc32((settings.replica_id or "").encode()) % NAMED_REPLICAS
+    return replica * (settings.group_world_size or 1) + (settings.group_rank or 0)

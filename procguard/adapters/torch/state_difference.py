@@ -1,0 +1,113 @@
+"""Compares a replica's state with a peer's key by key, and tells rounding from errors."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from procguard.client.checkpoint.state_tree import by_path
+
+NAMED_MAX = 4
+TOLERANCE_MIN, TOLERANCE_MAX = 1e-4, 2e-2
+_MISSING = object()
+
+
+class Difference(NamedTuple):
+    """The dotted keys whose values differ."""
+
+    errors: list[str]
+    rounding: list[str]
+    additional: list[str]
+    """Outside the essential state."""
+    peer_nonfinite: list[str]
+    """Essential values that are NaN or infinite on the peer only."""
+
+    def likely_cause(self) -> str:
+        """Explain ``errors``."""
+        if any("param_groups" in key or "sched" in key for key in self.errors):
+            return (
+                "the loop sets the learning rate or steps a scheduler by a counter or metric of its own. "
+                "Count with loader.epochs(n) or manager.steps(n), and use a metric that all replicas share"
+            )
+        return (
+            "the update depends on state that is not healed, or the loop changes weights differently on each "
+            "replica. Register that state with manager.register_state_dict_fn(), or list keys that are meant "
+            "to differ in may_differ"
+        )
+
+
+def tolerance(dtype: torch.dtype, steps: int) -> float:
+    """Return the relative distance that rounding explains after this many updates.
+
+    All replicas apply the same gradients, so rounding errors add up as a random walk and are not amplified.
+    """
+    return min(TOLERANCE_MAX, max(TOLERANCE_MIN, 4 * torch.finfo(dtype).eps * math.sqrt(steps)))
+
+
+def listed(keys: Sequence[str]) -> str:
+    """Name the first few keys."""
+    more = f" and {len(keys) - NAMED_MAX} more" if len(keys) > NAMED_MAX else ""
+    return ", ".join(map(repr, keys[:NAMED_MAX])) + more
+
+
+def compare(
+    own: Any, peers: Any, essential: Sequence[str], compares: Callable[[str], bool], steps: int
+) -> Difference:
+    """Compare two states that were equal ``steps`` updates ago. Scalars come first in the result.
+
+    Args:
+        essential: dotted paths from the root of the state.
+        compares: whether the value at a path counts at all.
+    """
+    ours, theirs = by_path(own), by_path(peers)
+    found, prefixes = Difference([], [], [], []), tuple(f".{name}." for name in essential)
+    for path in sorted(ours | theirs, key=lambda path: isinstance(ours.get(path), torch.Tensor)):
+        one, other = _comparable(ours.get(path, _MISSING)), _comparable(theirs.get(path, _MISSING))
+        if isinstance(one, (dict, list, tuple)) or isinstance(other, (dict, list, tuple)):
+            continue
+        if compares(path) and (distance := _distance(one, other, steps)):
+            key = path.strip(".")
+            if not path.startswith(prefixes):
+                found.additional.append(key)
+            elif _is_finite(one) and not _is_finite(other):
+                found.peer_nonfinite.append(key)
+            else:
+                (found.rounding if distance <= 1 else found.errors).append(key)
+    return found
+
+
+def _comparable(value: Any) -> Any:
+    if isinstance(value, (np.ndarray, np.generic)):
+        return torch.tensor(value) if value.dtype.kind == "f" and value.itemsize <= 8 else value.tobytes()
+    return value.detach() if isinstance(value, torch.Tensor) else value
+
+
+def _is_finite(value: Any) -> bool:
+    return not isinstance(value, torch.Tensor) or bool(value.isfinite().all())
+
+
+def _distance(one: Any, other: Any, steps: int) -> float:
+    """Return 0 for equal values, and at most 1 if rounding explains the difference."""
+    if isinstance(one, float) and isinstance(other, float):
+        if one == other or (math.isnan(one) and math.isnan(other)):
+            return 0.0
+        return 1.0 if math.isclose(one, other, rel_tol=1e-9) else math.inf
+    if not (isinstance(one, torch.Tensor) and isinstance(other, torch.Tensor)):
+        return 0.0 if type(one) is type(other) and one == other else math.inf
+    if (one.shape, one.dtype) != (other.shape, other.dtype):
+        return math.inf
+    other = other.to(one.device)
+    if torch.equal(one, other):
+        return 0.0
+    if not (one.is_floating_point() or one.is_complex()):
+        return math.inf
+    limit, wide = tolerance(one.dtype, steps), torch.promote_types(one.dtype, torch.float32)
+    if not torch.equal(one.isfinite(), other.isfinite()):
+        return math.inf
+    one, other = (each.to(wide).nan_to_num(0.0, 0.0, 0.0) for each in (one, other))
+    apart, size = float((one - other).norm()), float(other.norm())
+    return apart / (limit * size) if size else math.inf if apart else 0.0

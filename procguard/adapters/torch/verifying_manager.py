@@ -1,0 +1,144 @@
+"""``VerifyingManager``: checks that healing worked, and that all replicas end with the same weights."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch.final_weights import FinalWeights
+from procguard.adapters.torch.loop import loop_of
+from procguard.adapters.torch.state_difference import compare, listed
+from procguard.client.manager import Manager
+from procguard.client.step.heal_check import HealCheck
+from procguard.client.step.machine import Round
+from procguard.errors import ReplicasDiverged
+
+_log = logging.getLogger(__name__)
+
+
+class VerifyingManager(Manager):
+    """The part of ``TrainingManager`` that compares replicas."""
+
+    has_peers = True
+    """False if the job has one replica and no lighthouse."""
+    _final: FinalWeights | None = None
+    _essential: Sequence[str] = ()
+    _verified_at = 0
+
+    def verify_heals(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Any],
+        essential: Sequence[str],
+        epoch: Callable[[], int] | None,
+    ) -> None:
+        """Compare the replicas after each heal or resume, and at the end. ``prepare`` calls this.
+
+        A healed replica that differs heals again, and raises ``ReplicasDiverged`` if that recurs.
+
+        Args:
+            essential: dotted paths into the registered state. Differences elsewhere are only reported.
+            epoch: returns the number of completed epochs.
+        """
+        if not self.has_peers:
+            return
+        self._stop_verifying()
+        self._final, self._essential = FinalWeights(model, optimizers), essential
+        self._heal_check = HealCheck(epoch)
+        if self._committed_step():
+            self._heal_check.state_loaded()
+
+    def gather_between_steps(self, values: Sequence[float]) -> list[list[float]] | None:
+        """Return the values of all replicas of the last step, in the same order on each of them.
+
+        Each rank exchanges with its counterparts. Returns None if the last step did not commit, if there was
+        none, or if a peer fails. See ``reduce_between_steps``.
+        """
+        this = self._round
+        if this is None or this.formed.exception() is not None or this.plan is None:
+            return None
+        rows = torch.zeros(this.plan.replica_world_size, len(values), dtype=torch.float64, device="cpu")
+        rows[this.plan.replica_rank] = rows.new_tensor(values)
+        reduced = self._reduced("sum", None, rows)
+        return None if reduced is None else reduced.tolist()
+
+    def verify_final_weights(self, timeout: timedelta | None = None) -> None:
+        """Compare the trained parameters of all replicas, once per step at most.
+
+        ``loader.epochs``, ``steps`` and ``shutdown`` call this at their end.
+
+        Raises:
+            ReplicasDiverged: they differ by more than rounding. All replicas raise it.
+        """
+        final, step = self._final, self._committed_step()
+        if final is None or step == self._verified_at or self.should_stop() or not loop_of(self).commits:
+            return
+        self._verified_at, this = step, self._round
+        if this is None or (this.plan is not None and this.plan.replica_world_size == 1):
+            return
+        maximize = partial(self._reduced, "max", timeout)
+        found = final.compare(
+            maximize, lambda name: self._state_check.compares(f".model.parameters.{name}."), step
+        )
+        if found is None:
+            _log.info(
+                "The final weights were not compared, because a replica did not reach the end with this one"
+            )
+        elif found[0]:
+            raise ReplicasDiverged(
+                f"the replicas end with different weights after step {step}: {listed(found[0])}. The loop's "
+                "updates depend on a counter or metric of each replica's own. Count with loader.epochs(n) or "
+                "manager.steps(n), and register other state with manager.register_state_dict_fn(). List "
+                "parameters that are meant to differ in may_differ"
+            )
+        elif found[1]:
+            _log.warning("The replicas' final weights differ by rounding errors: %s", listed(found[1]))
+
+    def _stop_verifying(self) -> None:
+        if self._final is not None:
+            self._final.close()
+            self._final = None
+
+    def _reduced(self, op: str, timeout: timedelta | None, values: torch.Tensor) -> torch.Tensor | None:
+        if getattr(self._pg, "device_type", "cpu") != "cpu":
+            values = values.to(loop_of(self).device)
+        return values.cpu() if self.reduce_between_steps(values, op, timeout) else None
+
+    def _load(self, this: Round) -> None:
+        divergence = this.plan.divergence if this.plan else None
+        is_suspect = divergence is not None and self.replica_id() in divergence.healing
+        if this.state is not None and is_suspect and this.state_sum and this.state_sum.healed_at is not None:
+            self._examine(this, this.state_sum.healed_at)
+        super()._load(this)
+
+    def _examine(self, this: Round, healed_at: int) -> None:
+        """Compare with the fetched state, and keep this replica's own unless it is wrong."""
+        check, step = self._heal_check, self._committed_step()
+        assert check is not None
+        own, peers = self._state.parts(), this.state["user"]
+        found = compare(own, peers, self._essential, self._state_check.compares, max(1, step - healed_at))
+        text = f"Replica {self.replica_id()} differs from its peer after step {step}"
+        if found.peer_nonfinite:
+            _log.warning("%s, which has NaN or infinite values in %s", text, listed(found.peer_nonfinite))
+        elif found.errors:
+            text += f" in {listed(found.errors)}"
+            if check.found_error():
+                problem = f"{text}, although it has healed again. Likely cause: {found.likely_cause()}"
+                self._fail(this, ReplicasDiverged(problem))
+                raise ReplicasDiverged(problem)
+            _log.warning("%s, and heals again. Likely cause: %s", text, found.likely_cause())
+            return
+        if found.rounding:
+            _log.warning("%s by rounding errors in %s", text, listed(found.rounding))
+        if found.additional:
+            hint = "If that is intended, list these keys in may_differ"
+            _log.warning("%s in the additional state %s. %s", text, listed(found.additional), hint)
+        if any(found):
+            check.found_harmless()
+        this.state = this.state | {"user": {}}

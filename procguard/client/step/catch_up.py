@@ -1,0 +1,67 @@
+"""Plans how a starting replica gets the job's state and warms up while its peers keep training. Pure.
+
+::
+
+    transfer quorum     it fetches the state as an observer, and no quorum waits for it afterward
+    the script's setup  sees the job's state, step and epoch
+    rehearsal           one step that is not sent anywhere, in which it compiles and starts its data loader
+    first quorum        begins as the rehearsal ends, so the loop's next iteration sees the job's present step
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from procguard.client.step.description import difference
+from procguard.client.step.heal_plan import RecoveryPlan, recovery_plan
+from procguard.wire.messages import Directive, Participant, Quorum, QuorumId
+
+
+class Transfer(NamedTuple):
+    """The members of a transfer quorum between which state can move, and one replica's part in that."""
+
+    quorum: Quorum
+    plan: RecoveryPlan
+
+
+def observers_of(quorum: Quorum) -> tuple[str, ...]:
+    """Return the replicas that only fetch state. Empty unless this is a transfer quorum."""
+    return quorum.directive.observers if quorum.directive else ()
+
+
+def peers_of(quorum: Quorum) -> list[Participant]:
+    """Return the members of a transfer quorum that train the job."""
+    return [each for each in quorum.participants if each.replica_id not in observers_of(quorum)]
+
+
+def plan_transfer(quorum: Quorum, replica_id: str, group_rank: int) -> Transfer | None:
+    """Return None if this replica has nothing to send or fetch.
+
+    An observer with another model or layout is left out. Its first step reports the difference.
+    """
+    sources = [each for each in peers_of(quorum) if each.ranks]
+    if not sources:
+        return None
+    alike = [
+        each
+        for each in quorum.participants
+        if len(each.ranks) == len(sources[0].ranks) and not difference(each, sources[0])
+    ]
+    if all(each.replica_id != replica_id for each in alike):
+        return None
+    quorum = quorum._replace(participants=tuple(alike))
+    plan = recovery_plan(quorum, replica_id, group_rank, init_sync=False)
+    return Transfer(quorum, plan) if plan.healers or plan.source is not None else None
+
+
+def plan_rehearsal(quorum: Quorum, replica_id: str, step: int) -> tuple[Quorum, RecoveryPlan]:
+    """Return a stand-in for ``quorum``, in which this replica is behind and contributes nothing."""
+    absent = tuple({replica_id, *observers_of(quorum)})
+    names = [each.replica_id for each in quorum.participants]
+    peers = tuple([rank for rank, name in enumerate(names) if name not in absent])
+    waiting = tuple([rank for rank, name in enumerate(names) if name in absent])
+    plan = RecoveryPlan(names.index(replica_id), len(names), step, peers, None, (), waiting, peers, False)
+    stand_in = Quorum(
+        QuorumId(0, 0), quorum.job_id, quorum.participants, directive=Directive(observers=absent)
+    )
+    return stand_in, plan

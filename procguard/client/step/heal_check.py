@@ -1,0 +1,89 @@
+"""Decides when replicas compare their states to verify a heal or a resume. Pure.
+
+Healing copies only what is registered. State that the script keeps elsewhere shows as soon as it affects the
+training: within a step or two, or when the next epoch begins. Every member of a quorum sees who heals or has
+resumed in it, so all of them derive the same steps to compare.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from procguard.client.step.heal_plan import RecoveryPlan
+from procguard.wire.divergence import parted
+from procguard.wire.messages import Quorum
+
+STEPS = 2
+"""Comparisons after a heal, and again from the next epoch boundary."""
+
+
+class Stance(NamedTuple):
+    """What a replica sends along with its digest. See ``StateSum``."""
+
+    heals: bool
+    healed_at: int
+
+
+class HealCheck:
+    """One rank's schedule of comparisons.
+
+    Args:
+        epoch: returns the number of completed epochs, if the job has epochs.
+    """
+
+    def __init__(self, epoch: Callable[[], int] | None) -> None:
+        self._epoch = epoch
+        self._is_loaded = False
+        self._due = range(0)
+        self._awaited_epoch: int | None = None
+        """The epoch of the last heal in the job, until it ends."""
+        self._healed_at = 0
+        self._has_failed = self._is_harmless = False
+        self._has_rechecked = False
+        """A harmless difference was examined again at an epoch boundary."""
+
+    def state_loaded(self) -> None:
+        """The state came from outside a quorum. The next request tells the other replicas."""
+        self._is_loaded = True
+
+    def stance(self, step: int) -> Stance | None:
+        """Return None unless a comparison is due before the step that follows ``step``."""
+        if self._is_loaded and step:
+            self._suspect_from(step)
+            return Stance(True, step)
+        if self._epoch is not None and self._awaited_epoch not in (None, self._epoch()):
+            self._awaited_epoch, self._due = None, range(step, step + STEPS)
+            if not self._has_rechecked:
+                self._is_harmless, self._has_rechecked = False, self._is_harmless
+        if step in self._due:
+            return Stance(not self._is_harmless, self._healed_at)
+        if step >= self._due.stop and self._awaited_epoch is None:
+            self._suspect_from(0)
+        return None
+
+    def observe(self, quorum: Quorum, plan: RecoveryPlan, *, has_healed: bool) -> None:
+        """Record a new quorum, after this replica has healed in it if it had to."""
+        self._is_loaded = False
+        digests = [parted(each.data)[1] for each in quorum.participants]
+        if plan.step and (plan.has_healers or any(each and each.healed_at == plan.step for each in digests)):
+            self._due = range(plan.step + 1, plan.step + 1 + STEPS)
+            self._awaited_epoch = None if self._epoch is None else self._epoch()
+        name = quorum.participants[plan.replica_rank].replica_id
+        if has_healed and plan.divergence is not None and name in plan.divergence.healing:
+            self._healed_at = plan.step
+        elif has_healed:
+            self._suspect_from(plan.step)
+
+    def found_harmless(self) -> None:
+        """The state differs in a way that healing again would not prevent, and need not."""
+        self._is_harmless = True
+
+    def found_error(self) -> bool:
+        """Record a difference that affects the training. Returns whether there was one before."""
+        has_failed, self._has_failed = self._has_failed, True
+        return has_failed
+
+    def _suspect_from(self, step: int) -> None:
+        self._healed_at = step
+        self._has_failed = self._is_harmless = self._has_rechecked = False
