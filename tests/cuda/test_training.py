@@ -70,7 +70,7 @@ def test_a_killed_job_resumes_from_its_checkpoint(job, mode):
     assert "could not pin" not in job.logs()
 
 
-@pytest.mark.parametrize("mode", ["fsdp"])
+@pytest.mark.parametrize("mode", ["fsdp", "plain"])
 def test_healing_and_failed_steps_fit_where_training_fits(job, mode):
     native = job.run("peak_memory", 1, 2, mode=mode, is_native=True)[0]["peaks"]["steady"]
     results = job.run("peak_memory", 2, 2, mode=mode)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
-from procguard.client.checkpoint.shards import Unpacker, is_packed, pack
+from procguard.client.checkpoint.shards import Unpacker, needs_unpacking, pack
 from procguard.client.checkpoint.state_tree import assigned_scalar, by_path, is_under, transform
 from procguard.errors import CheckpointError, UsageError, without_frames
 from procguard.wire.messages import Phase
@@ -207,7 +207,7 @@ class TrainState:
 
     def _localized(self, state: Any) -> Any:
         """Rebuild a peer's DTensors on this rank's meshes, and keep this replica's ``may_differ`` values."""
-        if not self._may_differ and not any(map(is_packed, by_path(state).values())):
+        if not self._may_differ and not any(map(needs_unpacking, by_path(state).values())):
             return state
         own = by_path(self._read())
         unpacker = Unpacker(own)
