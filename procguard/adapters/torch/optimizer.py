@@ -128,7 +128,7 @@ class Optimizer(torch.optim.Optimizer):
             self._apply()
             if self.scheduler is not None:
                 self.scheduler.step()
-        loop.turns.stepped(self.manager, self.manager.errored())
+        loop.turns.stepped(self.manager)
         return commits
 
     def _wrappers(self) -> set[DistributedDataParallel]:

@@ -44,7 +44,7 @@ class Turns:
             text = "the replicas are in different turns: they stepped the optimizers of different models"
             manager.report_error(CollectiveMismatch(text, manager.quorum_id()))
 
-    def stepped(self, manager: Any, error: Exception | None) -> None:
+    def stepped(self, manager: Any) -> None:
         """After a step in the wrong turn, let the loop of a replica that has just healed move on by one."""
         if len(self._optimizers) < 2:
             return
@@ -52,7 +52,7 @@ class Turns:
         if manager.has_healed():
             self._healed_at = step
         is_new = self._healed_at is not None and step < self._healed_at + YIELDS_FOR_STEPS
-        if is_new and isinstance(error, CollectiveMismatch):
+        if is_new and isinstance(manager.errored(), CollectiveMismatch):
             manager.sit_out()
 
 

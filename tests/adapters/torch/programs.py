@@ -87,6 +87,13 @@ def await_file(name):
         time.sleep(0.01)
 
 
+def await_turn(dies):
+    """Start the victim after the first replica, and its successor after a step without it."""
+    await_file("first joined" if dies else "trained alone")
+    if not dies:
+        Path("victim rejoined").touch()
+
+
 def kill_and_rejoin(mode, asynchronous, order, accumulation, checkpointing, dies=False):
     """Train until six steps had two replicas. The victim is killed during backward after the third."""
     rank = dist.get_rank()
@@ -95,7 +102,7 @@ def kill_and_rejoin(mode, asynchronous, order, accumulation, checkpointing, dies
     sgd, scheduler = optimizer_of(model)
     state = {"shared": 0, "alone": 0}
     if replica():
-        await_file("first joined")
+        await_turn(dies)
     manager, model, optimizer, loader = prepare(
         model,
         sgd,
@@ -107,7 +114,7 @@ def kill_and_rejoin(mode, asynchronous, order, accumulation, checkpointing, dies
         state_dict=state.copy,
         load_state_dict=state.update,
     )
-    Path("first joined" if not replica() else "victim joined" if dies else "victim rejoined").touch()
+    Path("victim joined" if replica() else "first joined").touch()
     await_file("victim joined")
 
     def arm(module, inputs, output):
@@ -121,7 +128,8 @@ def kill_and_rejoin(mode, asynchronous, order, accumulation, checkpointing, dies
             if order == "zero_grad first" and not samples:
                 optimizer.zero_grad()
             samples += batch.tolist()
-            Path(f"samples-{manager.current_step()}-{replica()}-{rank}").write_text(json.dumps(samples))
+            if manager.is_participating():
+                Path(f"samples-{manager.current_step()}-{replica()}-{rank}").write_text(json.dumps(samples))
             (loss_of(model, batch) / accumulation).backward()
             if len(samples) < 3 * accumulation:
                 continue
@@ -148,18 +156,13 @@ def kill_and_rejoin(mode, asynchronous, order, accumulation, checkpointing, dies
     return result
 
 
-def rejoin(**arguments):
-    await_file("trained alone")
-    return kill_and_rejoin(**arguments)
-
-
 def fixed_batch(mode, shares, tokens, asynchronous, dies=False):
     """Train with a fixed global batch: two replicas, then one after a kill, then two for three more steps."""
     model = distribute(Net(replica()), mode)
     sgd, scheduler = optimizer_of(model)
     state = {"shared": 0}
     if replica():
-        await_file("first joined" if dies else "trained alone")
+        await_turn(dies)
     manager, model, optimizer, loader = prepare(
         model,
         sgd,
@@ -171,7 +174,7 @@ def fixed_batch(mode, shares, tokens, asynchronous, dies=False):
         state_dict=state.copy,
         load_state_dict=state.update,
     )
-    Path("first joined" if not replica() else "victim joined" if dies else "victim rejoined").touch()
+    Path("victim joined" if replica() else "first joined").touch()
     await_file("victim joined")
     losses = []
     while state["shared"] < 6:
@@ -259,7 +262,7 @@ def parquet_stream(mode, dies=False):
     sgd, scheduler = optimizer_of(model)
     state = {"shared": 0}
     if replica():
-        await_file("first joined" if dies else "trained alone")
+        await_turn(dies)
     manager, model, optimizer, loader = prepare(
         model,
         sgd,
@@ -270,7 +273,7 @@ def parquet_stream(mode, dies=False):
         state_dict=state.copy,
         load_state_dict=state.update,
     )
-    Path("first joined" if not replica() else "victim joined" if dies else "victim rejoined").touch()
+    Path("victim joined" if replica() else "first joined").touch()
     await_file("victim joined")
     while loader.epoch < 1 or state["shared"] < 5:
         optimizer.zero_grad()

@@ -59,7 +59,7 @@ def test_weights_after_a_kill_and_a_rejoin(
     job.wait(victim[-1:])
     assert victim[-1].code == -9, job.logs()
     job.kill(victim)
-    results = job.results(survivor + job.start("rejoin", 1, **options))
+    results = job.results(survivor + job.start("kill_and_rejoin", 1, **options))
 
     participants, norms = zip(*results[0]["commits"], strict=True)
     steps = []
