@@ -128,8 +128,8 @@ def kill_and_rejoin(mode, asynchronous, order, accumulation, checkpointing, dies
             if order == "zero_grad first" and not samples:
                 optimizer.zero_grad()
             samples += batch.tolist()
-            if manager.is_participating():
-                Path(f"samples-{manager.current_step()}-{replica()}-{rank}").write_text(json.dumps(samples))
+            name = "samples" if manager.is_participating() else "placeholders"
+            Path(f"{name}-{manager.current_step()}-{replica()}-{rank}").write_text(json.dumps(samples))
             (loss_of(model, batch) / accumulation).backward()
             if len(samples) < 3 * accumulation:
                 continue
