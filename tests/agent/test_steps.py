@@ -116,6 +116,13 @@ def test_progress_within_a_step_starts_the_timer_but_is_not_a_new_step():
     assert worker.watch.last_step is None
 
 
+def test_a_manager_that_hangs_in_its_first_step_is_worth_a_warning():
+    worker = Watched(None)
+    worker.watch.hear(Report(100, is_state=True, manager=0.0))
+    assert worker.after(50.0).is_early
+    assert worker.after(10.0).is_expected
+
+
 def test_first_startup_only_warns():
     worker = Watched(10.0)
     assert worker.after(100.0).is_early

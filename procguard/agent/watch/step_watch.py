@@ -176,7 +176,7 @@ class StepWatch:
             idle_s, timeout_s, not_restarting = self._idle_s(now), self._timeout_s(), self._not_restarting()
             if self._is_left_behind and not_restarting and self._restart_after_s:
                 timeout_s, not_restarting = self._restart_after_s, ""
-            is_expected = self._watchdog.is_armed or self._count > 0
+            is_expected = self._watchdog.is_armed or self._expects_reports or self._count > 0
             if self._is_left_behind and not self._has_warned and self.interval_s < idle_s < timeout_s:
                 self._has_warned, self._told = True, None
                 because = not_restarting or f"it has {timeout_s - idle_s:.0f} s left to return"

@@ -43,8 +43,8 @@ def abort_if_drained(job: Job, members: Sequence[Member], now: float, outbox: Ou
     A replica applies the same deadline to a stop that it has requested itself.
     """
     limit_s = STOP_DEADLINE_S + (job.health.progress.step_s or 0.0)
-    drained = [m for m in members if m.stop_to_tell and m.watchdog.waited_s(now) >= limit_s]
-    if drained and job.standing is not None and any(map(busy_ranks, members)):
+    drained = [m for m in members if m.stops and m.watchdog.waited_s(now) >= limit_s]
+    if drained and any(map(busy_ranks, members)):
         _abort(job, drained, "this replica is drained, and a peer has not reached the step", outbox)
 
 

@@ -28,16 +28,19 @@ def leave_behind(job: Job, members: Sequence[Member], member_list: MemberList, n
     idle_s = [member.watchdog.idle_s(now) for member in members]
     progress.shared_delay_s = max(progress.shared_delay_s, min(idle_s, default=0.0))
     late = [member for member, seconds in zip(members, idle_s, strict=True) if seconds >= FLOOR_S]
-    waiting = [member for member in members if member.watchdog.is_waiting] if late else []
+    live = [member for member in job.live() if member.health.quarantine is None] if late else []
     for member in late:
-        # A peer that is behind cannot replace this member's state.
-        peers = [peer for peer in waiting if peer.step >= max(member.step - 1, min(member.step, 1))]
+        # Only a peer with the same state can replace it. In one quorum, a heartbeat may lag by a step.
+        lowest = max(member.step - 1, min(member.step, 1))
+        peers = [
+            peer for peer in live if peer.step >= (lowest if peer.answer is member.answer else member.step)
+        ]
         waited_s = max((peer.watchdog.waited_s(now) for peer in peers), default=0.0)
         waited_s = min(waited_s, member.watchdog.idle_s(now))
         limit_s = max(progress.pace.limit_s(FLOOR_S), progress.shared_delay_s)
         if is_starting := progress.commits < member.health.first_commit + FIRST_STEPS:
             limit_s = max(limit_s, member.health.first_steps_s)
-        if len(members) - 1 < job.min_replicas:  # this only serves to restart it before its peers time out
+        if len(live) - 1 < job.min_replicas:  # this only serves to restart it before its peers time out
             limit_s = max(limit_s, member.slots[0].progress_timeout_s / 2)
         if member.has_auto_timeout and waited_s >= limit_s:
             member.health.first_steps_s *= 2 if is_starting else 1  # or it might never get past them

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from procguard.lighthouse.events import LoopStalled
-from procguard.wire.messages import CauseKind, Phase
+from procguard.wire.diagnosis_messages import Abort
+from procguard.wire.messages import CauseKind, Phase, StopScope
 from procguard.wire.snapshot_messages import MemberState
 from tests.lighthouse.health.training_job import TrainingJob
 
@@ -112,3 +113,20 @@ def test_without_auto_no_replica_is_left_behind():
     job.set_phase("a", Phase.COLLECTIVE)
     job.advance(100.0)
     job.expect_no_notice()
+
+
+@pytest.mark.parametrize(("names", "min_replicas"), [("ab", 2), ("b", 1)])
+def test_a_replica_that_waits_to_join_counts_as_a_peer(names, min_replicas):
+    job = AutoJob(names, min_replicas, steps=0)
+    job.join("c", phase=Phase.QUORUM)
+    job.request("c")
+    assert job.hang("b") == 60
+
+
+def test_a_drained_replica_stops_waiting_for_a_hung_peer_in_its_first_step():
+    job = AutoJob("ab", steps=0)
+    job.core.members.stop_wanted(job.core.members.jobs["train"].members["a"], StopScope.GROUP)
+    job.hang("b", 5)
+    assert not [message for message in job.trainer("a").inbox if isinstance(message, Abort)]
+    job.advance(2.0)
+    assert [message for message in job.trainer("a").inbox if isinstance(message, Abort)]
