@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import signal
@@ -17,10 +18,10 @@ from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 from torch.utils.data import DataLoader
 
-from procguard.adapters.torch import prepare
+from procguard.adapters.torch import ddp, prepare
 from tests.adapters.torch.programs import await_file, replica
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, WIDTH, Net, optimizer_of
-from tests.cuda.emulator import kernels
+from tests.cuda.emulator import kernels, variable
 from tests.nursery import serve
 
 BATCH, GLOBAL_BATCH = 3, 12
@@ -132,6 +133,8 @@ def kill_and_rejoin(role, mode, scaled=False, environ=None, **options):
             if manager.num_participants() == 1 and state["shared"] == 3:
                 Path("trained alone").touch()
                 await_file("restarted joined")
+        if manager.num_participants() == 1:
+            time.sleep(0.1)  # paces the job, which bounds the rounding error that accumulates
     result = {
         "weights": weights(model),
         "steps": manager.current_step(),
@@ -212,6 +215,42 @@ def stops_while_waiting():
     return manager.current_step()
 
 
+def costs(mode):
+    """Return each step's host synchronizations and collectives across replicas, and the number of buckets."""
+    manager, model, optimizer, loader = prepared(Net(), mode, min_replica_size=2)
+    counters, steps = [variable("host_synchronizations"), variable("nonblocking_collectives")], []
+    while manager.current_step() < 8:
+        before = [each.value for each in counters]
+        train_step(model, optimizer, loader)
+        steps.append([each.value - old for each, old in zip(counters, before, strict=True)])
+    manager.shutdown()
+    return {"steps": steps, "buckets": len(model._buckets)}
+
+
+def nonfinite(mode, poisoned):
+    """In the listed steps, a gradient on the last rank of replica 1 is NaN."""
+    net = Net()
+    model = distribute(net, mode)
+    sgd, scheduler = optimizer_of(model)
+    manager, model, optimizer, _ = prepare(model, sgd, None, scheduler, min_replica_size=2)
+
+    def poison(module, inputs, output):
+        if replica() and is_last_rank() and manager.current_step() in poisoned:
+            output.register_hook(lambda gradient: gradient * torch.nan)
+
+    net.blocks[0].up.register_forward_hook(poison)
+    commits = []
+    while manager.current_step() < 6:
+        optimizer.zero_grad()
+        first = GLOBAL_BATCH * manager.current_step() + BATCH * (2 * replica() + dist.get_rank())
+        loss_of(model, torch.arange(first, first + BATCH) % SAMPLES).backward()
+        clip(model)
+        commits.append(optimizer.step())
+    result = {"weights": weights(model), "commits": commits}
+    manager.shutdown()
+    return result
+
+
 def peak_memory(mode, is_native=False):
     """Return the peak bytes of device memory in each kind of step, with AdamW."""
     net = torch.nn.Sequential(*(torch.nn.Linear(128, 128, bias=False) for _ in range(16))).cuda()
@@ -223,6 +262,7 @@ def peak_memory(mode, is_native=False):
         manager, net, optimizer, _ = prepare(net, adamw, None, min_replica_size=2)
         kinds += ["failed", "retried", "healing", "steady again", "healing after a restart"]
     peaks = {}
+    gc.disable()  # it counts objects, so it may not run for many steps
     for kind in kinds:
         if kind.startswith("healing") and replica():
             manager.load_state_dict({"step": 0, "batches_committed": 0})
@@ -261,5 +301,6 @@ def run(programs, args):
 
 
 if __name__ == "__main__":
+    ddp.FIRST_BUCKET_MB = ddp.SMALL_BUCKET_MB = 1e-4  # many buckets, as in a large model
     kernels.install()
     serve(lambda args: run(globals(), args))

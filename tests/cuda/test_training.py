@@ -70,6 +70,20 @@ def test_a_killed_job_resumes_from_its_checkpoint(job, mode):
     assert "could not pin" not in job.logs()
 
 
+@pytest.mark.parametrize("mode", ["plain", "fsdp"])
+def test_a_steady_step_synchronizes_once_and_sends_only_its_buckets(job, mode):
+    for result in job.run("costs", 2, 2, mode=mode):
+        assert result["steps"][-3:] == [[1, result["buckets"]]] * 3
+
+
+@pytest.mark.parametrize("mode", ["plain", "fsdp"])
+def test_a_replica_with_nonfinite_gradients_is_left_out_of_the_average(job, mode):
+    steps = [each[: GLOBAL_BATCH // 2] if step in (2, 3) else each for step, each in enumerate(batches(6))]
+    results = job.run("nonfinite", 2, 2, mode=mode, poisoned=[2, 3])
+    assert_weights(results, 6, train=lambda _: reference.train(steps))
+    assert all(each["commits"].count(False) == 1 for each in results)
+
+
 @pytest.mark.parametrize("mode", ["fsdp", "plain"])
 def test_healing_and_failed_steps_fit_where_training_fits(job, mode):
     native = job.run("peak_memory", 1, 2, mode=mode, is_native=True)[0]["peaks"]["steady"]

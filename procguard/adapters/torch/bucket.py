@@ -11,7 +11,7 @@ What is whose is told by addresses: ``parameter.grad`` is the user's, who may re
 from __future__ import annotations
 
 import weakref
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
 
 import torch
@@ -21,6 +21,8 @@ from procguard.errors import UsageError
 
 LARGEST_BLOCK_BYTES = (32 << 20) - 8192
 """With malloc's own share less than 32 MiB."""
+ALIGNMENT = 8
+"""In elements, of each rank's part. Kernels are fastest at multiples of 16 bytes."""
 
 
 class Bucket:
@@ -28,11 +30,15 @@ class Bucket:
 
     Args:
         tracks_use: append one element per parameter, whose sum shows whether any rank had a gradient.
+        notes: append this many further elements for the caller.
     """
 
-    def __init__(self, parameters: Sequence[torch.Tensor], tracks_use: bool = False) -> None:
+    def __init__(self, parameters: Sequence[torch.Tensor], tracks_use: bool = False, notes: int = 0) -> None:
         self.parameters = parameters
-        self.tracks_use = tracks_use
+        self._uses_at = sum(local(parameter).numel() for parameter in parameters)
+        self._notes_at = self._uses_at + (len(parameters) if tracks_use else 0)
+        self.size = self._end = self._notes_at + notes
+        """In elements. It may be increased before the first use, to add padding."""
         self._is_sharded = any(map(is_dtensor, parameters))
         self._unused: list[int] = []
         self._version: int | None = None
@@ -80,16 +86,30 @@ class Bucket:
             parameter.grad = given = distributed_like(parameter, part.detach())
             self._given[index] = weakref.ref(given)
 
-    def operand(self) -> torch.Tensor:
-        """Return the memory to reduce, once all gradients are taken."""
+    def operand(self, notes: Mapping[int, float]) -> torch.Tensor:
+        """Return the memory to reduce, once all gradients are taken. Notes that are not given are zero."""
         assert self.flat is not None
         if self._version is None:
-            if self.tracks_use:
-                used = self.flat[-len(self.parameters) :].fill_(1)
+            if self.size > self._notes_at:
+                self.flat[self._notes_at :].zero_()
+            for index, value in notes.items():
+                self.notes()[index].fill_(value)
+            if self._notes_at > self._uses_at:
+                used = self.use_counts().fill_(1)
                 for index in self._unused:
-                    used[index] = 0
+                    used[index].zero_()
             self._version = self.flat._version
         return self.flat.data  # has its own version counter, so the reduction does not count as a write
+
+    def notes(self) -> torch.Tensor:
+        """Return the caller's elements."""
+        assert self.flat is not None
+        return self.flat[self._notes_at : self._end]
+
+    def use_counts(self) -> torch.Tensor:
+        """Return for each parameter how many ranks had a gradient, after the reduction."""
+        assert self.flat is not None
+        return self.flat[self._uses_at : self._notes_at]
 
     def was_overwritten(self) -> bool:
         """Return whether other code changed or replaced a gradient after the reduction started."""
@@ -101,13 +121,15 @@ class Bucket:
             if part.numel()
         )
 
-    def drop_unused(self, *, contributed: bool) -> None:
-        """After the reduction, remove the gradients of parameters that no rank used."""
-        if self.flat is not None and (self._unused or not contributed):  # otherwise avoid a device sync
-            used = self.flat[-len(self.parameters) :].tolist()
-            for parameter, count in zip(self.parameters, used, strict=True):
-                if not count:
-                    parameter.grad = None
+    def may_have_unused(self, *, contributed: bool) -> bool:
+        """Return whether only ``use_counts`` can show that all parameters were used."""
+        return self._notes_at > self._uses_at and (bool(self._unused) or not contributed)
+
+    def drop_unused(self, use_counts: Sequence[float]) -> None:
+        """Remove the gradients of parameters that no rank used."""
+        for parameter, count in zip(self.parameters, use_counts, strict=True):
+            if not count:
+                parameter.grad = None
 
     def end(self) -> None:
         """Let ``zero_grad`` free sharded gradients before the next forward pass, as it does under FSDP."""
@@ -117,7 +139,7 @@ class Bucket:
     def lose(self, flat: torch.Tensor) -> None:
         """A reduction of this memory was given up: gradients that lie in it become zeros elsewhere."""
         if self.flat is flat:
-            self.flat = None
+            self.flat = self._version = None
         lost = flat.untyped_storage().data_ptr()
         for index, parameter in enumerate(self.parameters):
             if parameter.grad is not None and local(parameter.grad).untyped_storage().data_ptr() == lost:
@@ -129,7 +151,7 @@ class Bucket:
         first = shards[0]
         if first.device.type == "cpu":
             keep_freed_memory()
-        sizes = [*(shard.numel() for shard in shards), len(shards) if self.tracks_use else 0]
+        sizes = [*(shard.numel() for shard in shards), self.size - self._uses_at]
         with torch.inference_mode(False):  # it outlives whatever mode this pass is in
             self.flat = torch.empty(sum(sizes), dtype=first.dtype, device=first.device)
             self._parts = [
@@ -153,7 +175,11 @@ def keep_freed_memory() -> None:
 
 
 def buckets_of(
-    parameters: Sequence[torch.Tensor], first_bytes: float, cap_bytes: float, tracks_use: bool = False
+    parameters: Sequence[torch.Tensor],
+    first_bytes: float,
+    cap_bytes: float,
+    tracks_use: bool = False,
+    notes: int = 0,
 ) -> list[Bucket]:
     """In the order in which gradients come: the last layer's first.
 
@@ -171,7 +197,22 @@ def buckets_of(
             buckets.append([])
         buckets[-1].append(parameter)
         free_bytes -= size_bytes
-    return [Bucket(bucket, tracks_use) for bucket in buckets]
+    return [Bucket(bucket, tracks_use, notes) for bucket in buckets]
+
+
+def pad(buckets: Sequence[Bucket], ranks: int) -> None:
+    """Let each bucket divide evenly among the ranks, and give it a size that no other has.
+
+    Process groups compare sizes, so replicas that disagreed about the order would then fail the step instead
+    of adding the gradients of different layers.
+    """
+    multiple = ranks * ALIGNMENT
+    taken: set[int] = set()
+    for bucket in buckets:
+        bucket.size += -bucket.size % multiple
+        while bucket.size in taken:
+            bucket.size += multiple
+        taken.add(bucket.size)
 
 
 def _kind(parameter: torch.Tensor) -> tuple[torch.dtype, torch.device]:

@@ -21,6 +21,8 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
+from procguard.errors import without_frames
+
 WAIT_S = 0.05
 """Inside torch, in one go. The interpreter's end may have to wait for it."""
 HURRY_S = 0.005
@@ -144,7 +146,7 @@ def _tell(operation: Operation) -> None:
         try:
             problem = operation.problem()
         except Exception as error:  # noqa: BLE001  # torch's own; the quorum ends with it
-            problem = error
+            problem = without_frames(error)
         operation.ended(problem)
 
 

@@ -3,7 +3,7 @@
 With hooks of our own on the gradients, not torch's DDP and its communication hook: that one wants a working
 process group for its first collectives, and changes its buckets after the first step, when a replica that
 heals later still has the first ones. Here the buckets follow from the parameters alone. They are reduced in
-one order on all replicas, whatever order the gradients come in: bucket 1 waits for bucket 0.
+one order on all replicas, whatever order the gradients come in; see ``launch_order``.
 
 Nothing is raised into autograd that a peer can cause: what fails is reported to the Manager, and
 ``should_commit`` says False. The gradients of a bucket whose reduction failed are zeros then.
@@ -23,18 +23,29 @@ from torch import nn
 from torch.utils.weak import WeakTensorKeyDictionary
 
 from procguard.adapters.torch.backward_end import NO_BACKWARD, after_backward, current_backward
-from procguard.adapters.torch.bucket import Bucket, buckets_of, layout_of
+from procguard.adapters.torch.bucket import Bucket, buckets_of, layout_of, pad
+from procguard.adapters.torch.launch_order import LaunchOrder
 from procguard.adapters.torch.loop import begin_step_after_backward, lacks_step, loop_of
 from procguard.adapters.torch.nonfinite import FiniteCheck
-from procguard.adapters.torch.parallelism import compute_device, ddp_modules, describe, ranks_share_gradients
-from procguard.adapters.torch.reduction import Reduces, Reduction
+from procguard.adapters.torch.parallelism import (
+    compute_device,
+    ddp_modules,
+    describe,
+    fsdp_units,
+    ranks_share_gradients,
+)
+from procguard.adapters.torch.reduction import Reduces, Reduction, notes_needed
 from procguard.adapters.torch.running_statistics import RunningStatistics
+from procguard.client.checkpoint.shards import local
 from procguard.errors import ProcGuardError, UsageError
 
 FIRST_BUCKET_MB = 1.0
 BUCKET_CAP_MB = 25.0
 """Both as in torch: large enough that a reduction's start does not count, small enough that the first one
 starts while most of the backward pass is still to come."""
+BUCKETS_WANTED, SMALL_BUCKET_MB = 8, 4.0
+"""Sending the last bucket never overlaps with the backward pass, so ``prepare`` uses smaller buckets for a
+model or shard that would otherwise have only a few."""
 MEBIBYTE = 1 << 20
 _owners: Any = WeakTensorKeyDictionary()
 """The wrapper that each parameter is in."""
@@ -89,7 +100,11 @@ class DistributedDataParallel(nn.Module):
         self._buckets: list[Bucket] = []
         self._places: dict[int, tuple[int, int]] = {}
         """The bucket of each parameter, and its index there, by ``id``."""
+        self._units = fsdp_units(module)
+        self._order = LaunchOrder() if self._spans_replica else None
         self._reduction: Reduction | None = None
+        self._finished: Reduction | None = None
+        """The last reduction, until it is concluded."""
         self._backward = NO_BACKWARD
         """The last backward pass that produced a gradient, until the gradients are reduced."""
         self._arrived: set[int] = set()
@@ -166,6 +181,8 @@ class DistributedDataParallel(nn.Module):
         """Apply the averaged batch norm statistics after a commit. ``Optimizer.step`` calls this."""
         if self.has_reduced():
             self._statistics.apply()
+            if self._order is not None:
+                self._order.commit()
         if self._gave_frozen:
             for parameter in self._reduced:
                 if not parameter.requires_grad:
@@ -225,9 +242,17 @@ class DistributedDataParallel(nn.Module):
             )
 
     def _new_reduction(self) -> Reduction:
+        self._conclude()
         self._arrange()
         self._begun_in = self._manager.steps_begun()
-        return Reduction(self._manager, self._buckets, self._statistics, self._local_group, self._finite)
+        return Reduction(
+            self._manager, self._buckets, self._statistics, self._local_group, self._finite, self._order
+        )
+
+    def _conclude(self) -> None:
+        finished, self._finished = self._finished, None
+        if finished is not None and finished.step == self._manager.steps_begun():
+            finished.conclude()
 
     def _check_parameters(self) -> None:
         """Reject a step whose gradients went to parameters that replaced the wrapped ones."""
@@ -302,9 +327,7 @@ class DistributedDataParallel(nn.Module):
         if layout != self._layout:
             self._layout = layout
             loop_of(self._manager).device = compute_device(self._reduced[0])
-            self._buckets = buckets_of(
-                self._reduced, FIRST_BUCKET_MB * MEBIBYTE, self._bucket_cap_bytes, self._tracks_use
-            )
+            self._buckets = self._new_buckets()
             self._places = {
                 id(parameter): (number, index)
                 for number, bucket in enumerate(self._buckets)
@@ -312,6 +335,19 @@ class DistributedDataParallel(nn.Module):
             }
         for bucket in self._buckets:
             bucket.begin()
+
+    def _new_buckets(self) -> list[Bucket]:
+        parameters = sorted(self._reduced, key=lambda each: self._units.get(id(each), -1))
+        ranks = 1 if self._local_group is None else self._local_group.size()
+        cap_bytes = self._bucket_cap_bytes
+        if self._spans_replica:
+            total_bytes = sum(local(each).nbytes for each in parameters)
+            cap_bytes = min(cap_bytes, max(SMALL_BUCKET_MB * MEBIBYTE, total_bytes / BUCKETS_WANTED))
+        notes = notes_needed(self._finite, self._order, ranks)
+        buckets = buckets_of(parameters, FIRST_BUCKET_MB * MEBIBYTE, cap_bytes, self._tracks_use, notes)
+        if self._spans_replica:
+            pad(buckets, ranks)
+        return buckets
 
     def _give_up_unfinished(self) -> None:
         self._backward = NO_BACKWARD
@@ -330,6 +366,7 @@ class DistributedDataParallel(nn.Module):
             begin_step_after_backward(self._manager)
         reduction, self._reduction = self._reduction or self._new_reduction(), None
         reduction.finish()
+        self._finished = reduction
         self._gave_frozen = reduction.gives_frozen
         self._reduced_in = self._manager.steps_begun()
 
@@ -361,6 +398,7 @@ def _wrappers_of(manager: Reduces) -> WeakValueDictionary[int, DistributedDataPa
 
 def _check(wrappers: WeakValueDictionary[int, DistributedDataParallel]) -> None:
     for wrapper in wrappers.values():
+        wrapper._conclude()
         wrapper._check_parameters()
         wrapper._check_ranks()
 

@@ -1,15 +1,17 @@
 """Keeps NaN and infinite gradients out of the average, according to ``Manager.on_nonfinite``.
 
 Buckets are normally sent during the backward pass, before all gradients are known. A replica that then finds
-a non-finite value fails the step before it sends the last bucket. The next attempt is deferred: buckets
-wait until the backward pass ends, so that the replica can send zeros instead, on all of its ranks. A small
-collective ahead of the buckets tells the other replicas how much of the batch remains.
+a non-finite value fails the step: before it sends the last bucket or, on a GPU, before it confirms the step.
+The next attempt is deferred: buckets wait until the backward pass ends, so that the replica can send zeros
+instead, on all of its ranks. A flag in the last bucket announces that, and only then does another collective
+determine how much of the batch remains.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -17,10 +19,13 @@ import torch.distributed as dist
 
 from procguard.adapters.torch.loop import loop_of, share_of
 from procguard.adapters.torch.rank_values import all_gather_values
+from procguard.errors import CollectiveError
 
 OVERFLOWS_MAX = 5
 """Consecutive ``GradScaler`` overflows, each while another replica had none, that count as a fault. The scale
 has been halved as often by then."""
+EXCLUDED, FINITE_BEFORE = 0, 1
+"""Indices of the flags. The second is followed by one more for each further rank that shares a bucket."""
 
 _log = logging.getLogger(__name__)
 
@@ -40,44 +45,46 @@ class FiniteCheck:
         self._can_defer = self.excludes and (spans_replica or ranks == 1)
         self.defers = False
         """Whether this reduction waits for the end of the backward pass. The same on all ranks."""
-        self._step = -1
+        self.expects_exclusion = False
+        """Whether any replica may defer, as far as this one can tell."""
+        self._step = -2
         self._sums: list[torch.Tensor] = []
-        self._is_excluded = False
+        self._is_excluded = self._saw_exclusion = False
         self._was_finite: bool | None = None
         """The result for the previous reduction, or None if this replica had no samples in it."""
+        self._finite_before = False
         self._overflows = 0
-        self._summary: torch.Tensor | None = None
         self._follows_overflow = False
 
     def begin(self) -> None:
         """Start a reduction."""
         step = self._manager.current_step()
         self.defers = self._can_defer and (step == self._step or self._is_excluded)
-        self._step, self._sums, self._is_excluded, self._summary = step, [], False, None
+        self.expects_exclusion = self.excludes and (step != self._step + 1 or self._saw_exclusion)
+        self._finite_before = self._was_finite is True
+        self._step, self._sums, self._is_excluded = step, [], False
 
     def add(self, gradients: torch.Tensor) -> None:
         """Include gradients in the check. A sum is non-finite if any element is, and takes only one pass."""
         is_narrow = gradients.dtype == torch.float16
         self._sums.append(gradients.sum(dtype=torch.float32 if is_narrow else None))
 
-    def summary(self) -> torch.Tensor:
-        """Return the operand of the collective that precedes the buckets."""
-        portion = 0.0 if self._is_excluded else share_of(self._manager).portion
-        values = [portion, float(self._is_excluded), float(self._was_finite is True)]
-        self._summary = torch.tensor(values, dtype=torch.float64, device=loop_of(self._manager).device)
-        return self._summary
+    def are_finite(self, contributes: bool) -> torch.Tensor | None:
+        """Return the result on the device, or None if this replica has no samples."""
+        if not contributes:
+            return None
+        return torch.stack(self._sums).isfinite().all() if self._sums else torch.tensor(True, device="cpu")
 
-    def judge(self, contributes: bool) -> bool:
-        """Once all gradients were added, return whether to send zeros instead. May fail the step."""
-        manager = self._manager
-        is_finite = not (contributes and self._sums) or bool(torch.stack(self._sums).isfinite().all())
+    def judge(self, are_finite: bool | None) -> bool:
+        """Take the result, and return whether to send zeros instead. May fail the step."""
+        manager, is_finite = self._manager, are_finite is not False
         self._follows_overflow = self._was_finite is False and not is_finite
-        self._was_finite = is_finite if contributes else None
+        self._was_finite = are_finite
         if is_finite:
             self._overflows = 0
         is_faulty = not is_finite and (not loop_of(manager).has_scaler or self._overflows >= OVERFLOWS_MAX)
         if self.defers and dist.is_initialized() and dist.get_world_size() > 1:
-            is_faulty = any(all_gather_values(is_faulty))  # offloaded gradients may not suit the backend
+            is_faulty = any(all_gather_values(is_faulty))
         self._is_excluded = is_faulty and self.defers and not share_of(manager).is_required
         if not is_faulty or manager.errored() is not None:
             return self._is_excluded
@@ -91,17 +98,34 @@ class FiniteCheck:
             manager.report_error(FloatingPointError(self._problem()))
         return self._is_excluded
 
-    def correction(self) -> float:
-        """After the reduction, return the factor that makes up for excluded replicas."""
-        if self._summary is None or self._manager.errored() is not None:
+    def flags(self, rank: int) -> list[int]:
+        """Return the flags that this rank sets. Their sums only count as zero or not, in any dtype."""
+        finite_before = self._was_finite is True if self.defers else self._finite_before
+        return [EXCLUDED] * self._is_excluded + [FINITE_BEFORE + rank] * finite_before
+
+    def correction(self, flags: Sequence[float], rank: int, *, is_late: bool) -> float:
+        """Given the summed flags, return the factor that makes up for excluded replicas.
+
+        Args:
+            is_late: the training loop has already used the gradients, so an exclusion fails the step.
+        """
+        manager, self._saw_exclusion = self._manager, bool(flags[EXCLUDED])
+        self._overflows = self._overflows + 1 if self._follows_overflow and flags[FINITE_BEFORE + rank] else 0
+        if not self._saw_exclusion:
             return 1.0
-        included, excluded, finite_before = self._summary.tolist()
-        self._overflows = self._overflows + 1 if self._follows_overflow and finite_before else 0
-        if excluded and not included:
-            self._manager.report_error(
+        if is_late:
+            reason = "another replica's gradients were excluded unexpectedly"
+            manager.report_error(CollectiveError(reason, manager.quorum_id()))
+            return 1.0
+        portion = 0.0 if self._is_excluded else share_of(manager).portion
+        total = torch.full((1,), portion, dtype=torch.float64, device=loop_of(manager).device)
+        manager.allreduce(total, "sum").wait()
+        included: float = total.item()
+        if not included and manager.errored() is None:
+            manager.report_error(
                 FloatingPointError(f"all replicas have non-finite gradients in step {self._step}")
             )
-        return 1 / included if excluded and included else 1.0
+        return 1 / included if included else 1.0
 
     def _problem(self) -> str:
         return f"Replica {self._manager.replica_id()} has non-finite gradients in step {self._step}"

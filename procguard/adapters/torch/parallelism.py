@@ -30,6 +30,14 @@ def fsdp_modules(model: nn.Module) -> list[Any]:
     return [module for module in model.modules() if hasattr(module, "_get_fsdp_state")]
 
 
+def fsdp_units(model: nn.Module) -> dict[int, int]:
+    """Number the FSDP module of each parameter, by ``id``. Those with higher numbers usually finish first.
+
+    FSDP delivers a module's gradients after those of all modules inside it, so the root's come last.
+    """
+    return {id(each): unit for unit, module in enumerate(fsdp_modules(model)) for each in module.parameters()}
+
+
 def ddp_modules(model: nn.Module) -> list[Any]:
     """Return the instances of torch's DDP in a model."""
     return [module for module in model.modules() if isinstance(module, TorchDDP)]

@@ -6,7 +6,7 @@ peer can cause are reported to the Manager instead of being raised into autograd
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any, Protocol
 
@@ -14,11 +14,17 @@ import torch
 import torch.distributed as dist
 
 from procguard.adapters.torch.bucket import Bucket
+from procguard.adapters.torch.launch_order import LaunchOrder
 from procguard.adapters.torch.loop import share_of
-from procguard.adapters.torch.nonfinite import FiniteCheck
+from procguard.adapters.torch.nonfinite import FINITE_BEFORE, FiniteCheck
+from procguard.adapters.torch.rank_exchange import RankExchange
+from procguard.adapters.torch.readback import Readback
 from procguard.adapters.torch.running_statistics import RunningStatistics
 from procguard.client.checkpoint.shards import local
 from procguard.errors import ProcGuardError, UsageError, without_frames
+
+POSITION, FLAGS = 0, 1
+"""Indices into a bucket's notes."""
 
 
 class Reduces(Protocol):
@@ -51,39 +57,56 @@ class Reduces(Protocol):
 class Reduction:
     """Averages buckets across replicas.
 
+    Each bucket ends with notes that are summed along with it: its position for ``order``, and then the flags
+    of ``check``. They are read at the end of the backward pass or, on a GPU, in ``conclude`` if possible.
+
     Args:
-        local_group: if given, each bucket is first summed over these ranks of the replica. That also happens
-            in a failed step, because the other ranks may not know of the failure yet.
+        local_group: if given, buckets are also summed over these ranks of the replica.
         check: detects non-finite gradients, if given.
+        order: learns in which order to reduce the buckets, if given.
     """
 
     def __init__(
         self,
-        manager: Reduces,
+        manager: Any,
         buckets: list[Bucket],
         statistics: RunningStatistics,
         local_group: Any,
         check: FiniteCheck | None,
+        order: LaunchOrder | None = None,
     ) -> None:
         self._manager = manager
         self._buckets = buckets
         self._local_group = local_group
+        self._rank: int = 0 if local_group is None else local_group.rank()
+        ranks = 1 if local_group is None else local_group.size()
+        device = local(buckets[0].parameters[0]).device
+        self._exchange = RankExchange(local_group, device, manager.waiting_for_peers) if ranks > 1 else None
         self._missing = [set(range(len(bucket.parameters))) for bucket in buckets]
+        self._positions: dict[int, int] = {}
+        """In which order the buckets became complete."""
         self._started = 0
-        self._local_sum: tuple[Bucket, Any] | None = None
         self._works: list[Any] = []
         self._stream: Any = None
         self._has_failed = False
         self.step = manager.steps_begun()
         self.gives_frozen = False
-        self._scale = self._share() / (1 if local_group is None else local_group.size())
+        self._quorum_id = 0
+        self._order = order
+        self._scale = self._share() / ranks
+        learned = None if order is None else order.begin(self._quorum_id, len(buckets))
+        self._sequence = learned or list(range(len(buckets)))
+        self._measures_order = order is not None and learned is None and len(buckets) > 1
         self._statistics = statistics
         self._check = check
         if self._check is not None:
             self._check.begin()
         self._defers = self._check is not None and self._check.defers
+        self._can_be_late = device.type == "cuda" and getattr(manager, "confirms_steps", False)
+        self._judges_late = self._can_be_late and not self._defers
+        self._unread: Readback | None = None
         if not self._defers:
-            self._reduce_preamble()
+            self._reduce_statistics()
 
     def awaits(self, bucket: int, index: int) -> bool:
         """Return whether this gradient has yet to arrive."""
@@ -91,9 +114,12 @@ class Reduction:
 
     def ready(self, bucket: int, index: int) -> None:
         """Take a gradient, and start reducing the buckets that are complete."""
-        self._missing[bucket].remove(index)
-        self._take(self._buckets[bucket], index)
-        while not self._defers and self._started < len(self._buckets) and not self._missing[self._started]:
+        self._take(bucket, index)
+        if self._exchange is not None:
+            self._exchange.poll()
+        while not self._defers and self._started < len(self._sequence):
+            if self._missing[self._sequence[self._started]]:
+                break
             self._start_next()
 
     def finish(self) -> None:
@@ -106,26 +132,27 @@ class Reduction:
             )
             self.fail(UsageError(str(error)))
             raise error
-        for bucket, missing in zip(self._buckets, self._missing, strict=True):
+        for number, missing in enumerate(self._missing):
             for index in sorted(missing):
-                self._take(bucket, index)
+                self._take(number, index)
         if self._defers:
             self._judge()
-            self._reduce_preamble()
-        while self._started < len(self._buckets):
+            self._reduce_statistics()
+        while self._started < len(self._sequence):
             self._start_next()
-        self._finish_local_sum()
-        for work in self._works:
-            work.synchronize()
-        correction = 1.0 if self._check is None else self._check.correction()
-        if correction != 1:
-            self._statistics.rescale(correction)
+        if self._exchange is not None:
+            self._exchange.finish()
+        while self._works:
+            self._works.pop(0).synchronize()
+        self._read_notes()
         for bucket in self._buckets:
-            if correction != 1:
-                bucket.operand().mul_(correction)
-            if bucket.tracks_use and self._manager.errored() is None:
-                bucket.drop_unused(contributed=not self.gives_frozen)
             bucket.end()
+
+    def conclude(self) -> None:
+        """Before the commit, act on what ``finish`` has left unread."""
+        unread, self._unread = self._unread, None
+        if unread is not None:
+            self._apply_notes(unread.values(), is_late=True)
 
     def give_up(self) -> None:
         """Fail the step after an interrupted backward pass: a retry would resend the first buckets."""
@@ -134,8 +161,8 @@ class Reduction:
             work.give_up(error)
         if self._started and self.step == self._manager.steps_begun():
             self.fail(error)
-        for bucket in self._buckets[: self._started]:
-            if bucket.flat is not None:
+        for number in self._sequence[: self._started]:
+            if (bucket := self._buckets[number]).flat is not None:
                 bucket.lose(bucket.flat)
 
     def fail(self, error: Exception) -> None:
@@ -147,6 +174,8 @@ class Reduction:
         """Return this replica's weight in the average, which is applied for free during the bucket copy."""
         try:
             self.gives_frozen = not self._manager.is_participating()
+            if self._order is not None:
+                self._quorum_id = self._manager.quorum_id()
             if self.gives_frozen and self._manager.batch_number() is not None:
                 raise ProcGuardError("this replica could not heal, so the average would lack its gradients")
             return share_of(self._manager).weight
@@ -156,7 +185,11 @@ class Reduction:
             self.fail(error)
             return 1.0
 
-    def _take(self, bucket: Bucket, index: int) -> None:
+    def _take(self, number: int, index: int) -> None:
+        bucket, missing = self._buckets[number], self._missing[number]
+        missing.remove(index)
+        if not missing:
+            self._positions[number] = len(self._positions)
         if bucket.parameters[index].is_cuda:  # FSDP delivers gradients on its own streams
             stream = torch.cuda.current_stream(bucket.parameters[index].device)
             if self._stream is not None and self._stream != stream:
@@ -166,49 +199,112 @@ class Reduction:
             self._check.add(local(gradient).detach())  # cheapest here, as the copy then reads from the cache
         bucket.take(index, self._scale, gives_frozen=self.gives_frozen)
 
+    def _are_finite(self, check: FiniteCheck) -> torch.Tensor | None:
+        return check.are_finite(bool(self._scale) and not self.gives_frozen)
+
     def _judge(self) -> None:
-        if self._check is not None and self._check.judge(bool(self._scale) and not self.gives_frozen):
+        if self._check is None:
+            return
+        are_finite = self._are_finite(self._check)
+        if self._check.judge(None if are_finite is None else bool(are_finite)):
             self._scale = 0.0
             for bucket in self._buckets:
                 for index in range(len(bucket.parameters)):
                     bucket.take(index, 0.0)
 
-    def _reduce_preamble(self) -> None:
+    def _reduce_statistics(self) -> None:
         excludes = self._check is not None and self._check.excludes
         if (values := self._statistics.gather(self._scale, repair=excludes)) is not None:
             if self._local_group is not None:
                 dist.all_reduce(values, group=self._local_group)
             self._reduce(values)
-        if self._check is not None and excludes and not self._has_failed:
-            self._reduce(self._check.summary())
 
     def _start_next(self) -> None:
-        bucket = self._buckets[self._started]
+        number = self._sequence[self._started]
         self._started += 1
-        if self._started == len(self._buckets) and not self._defers:
-            self._judge()  # no replica can commit without the last bucket
-        if self._local_group is None:
-            self._reduce_bucket(bucket)
-            return
-        work = dist.all_reduce(bucket.operand(), group=self._local_group, async_op=True)
-        self._finish_local_sum()
-        self._local_sum = bucket, work
+        notes = {POSITION: self._positions[number] / len(self._buckets)} if self._measures_order else {}
+        if self._started == len(self._sequence):
+            if not (self._defers or self._judges_late):
+                self._judge()  # no replica can commit without the last bucket
+            if self._check is not None and self._check.excludes:
+                notes |= {FLAGS + flag: 1.0 for flag in self._check.flags(self._rank)}
+        bucket = self._buckets[number]
+        flat = bucket.operand(notes)
+        average = partial(self._reduce, on_lost=partial(_lose, bucket, bucket.flat, self._stream))
+        if self._exchange is None:
+            average(flat)
+        else:
+            self._exchange.start(flat, average)
 
-    def _finish_local_sum(self) -> None:
-        if self._local_sum is not None:
-            (bucket, work), self._local_sum = self._local_sum, None
-            work.wait()
-            self._reduce_bucket(bucket)
-
-    def _reduce_bucket(self, bucket: Bucket) -> None:
-        self._reduce(bucket.operand(), partial(bucket.lose, bucket.flat))
-
-    def _reduce(self, values: torch.Tensor, on_lost: Callable[[], None] | None = None) -> None:
+    def _reduce(self, values: torch.Tensor, on_lost: Callable[[], None] | None = None) -> Any:
         if self._has_failed:
-            return
+            return None
         try:
-            self._works.append(self._manager.allreduce(values, "sum", on_lost=on_lost))
+            work = self._manager.allreduce(values, "sum", on_lost=on_lost)
         except UsageError:
             raise
         except Exception as error:  # noqa: BLE001  # as in _share
             self.fail(error)
+            return None
+        self._works.append(work)
+        return work
+
+    def _read_notes(self) -> None:
+        check = self._check
+        if any(bucket.flat is None for bucket in self._buckets):
+            return  # a reduction was lost, and with it the step
+        wanted: dict[Hashable, torch.Tensor] = {}
+        for number, bucket in enumerate(self._buckets):
+            if bucket.may_have_unused(contributed=not self.gives_frozen):
+                wanted["uses", number] = bucket.use_counts()
+        is_urgent = bool(wanted) or not self._can_be_late or (check is not None and check.expects_exclusion)
+        if self._measures_order:
+            wanted["positions"] = torch.stack([each.notes()[POSITION].float() for each in self._buckets])
+        if check is not None and check.excludes:
+            wanted["flags"] = self._buckets[self._sequence[-1]].notes()[FLAGS:]
+        if check is not None and self._judges_late:
+            if (are_finite := self._are_finite(check)) is None:
+                check.judge(None)
+            else:
+                wanted["finite"] = are_finite
+        if wanted and is_urgent:
+            self._apply_notes(Readback(wanted).values(), is_late=False)
+        elif wanted:
+            self._unread = Readback(wanted)
+
+    def _apply_notes(self, notes: dict[Hashable, list[float]], *, is_late: bool) -> None:
+        if self._check is not None and "finite" in notes:
+            self._check.judge(bool(notes["finite"][0]))
+        if self._has_failed or self._manager.errored() is not None:
+            return  # the notes were not summed
+        if self._order is not None and "positions" in notes:
+            self._order.propose(self._quorum_id, notes["positions"])
+        correction = 1.0
+        if self._check is not None and "flags" in notes:
+            correction = self._check.correction(notes["flags"], self._rank, is_late=is_late)
+        if correction != 1:
+            self._statistics.rescale(correction)
+        for number, bucket in enumerate(self._buckets):
+            if correction != 1:
+                bucket.operand({}).mul_(correction)
+            if ("uses", number) in notes:
+                bucket.drop_unused(notes["uses", number])
+
+
+def notes_needed(check: FiniteCheck | None, order: LaunchOrder | None, ranks: int) -> int:
+    """Return how many notes each bucket must have room for."""
+    if check is not None and check.excludes:
+        return FLAGS + FINITE_BEFORE + ranks
+    return 0 if order is None else FLAGS
+
+
+def _lose(bucket: Bucket, flat: torch.Tensor, stream: Any) -> None:
+    """Replace a bucket's memory, from the pool of the stream that allocated it."""
+    if stream is None:
+        bucket.lose(flat)
+        return
+    current = torch.cuda.current_stream(stream.device)
+    stream.wait_stream(current)
+    with torch.cuda.stream(stream):
+        bucket.lose(flat)
+    current.wait_stream(stream)

@@ -1,0 +1,137 @@
+"""Lets each rank of a replica average only its own part of a bucket with the other replicas.
+
+A bucket passes through three stages: a reduce-scatter within the replica, an all-reduce of this rank's part
+across replicas, and an all-gather within the replica. All ranks issue the local collectives in the same
+order, also in a failed step, because the others may not know of the failure yet.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+BUCKETS_IN_FLIGHT = 3
+"""A bucket is gathered once this many later ones have started, so that the link is not idle meanwhile."""
+
+
+@dataclass
+class _Transit:
+    flat: torch.Tensor
+    average: Callable[[torch.Tensor], Any]
+    scatter: Any
+    received: torch.Tensor | None = None
+    """This rank's part from each rank, if the backend does not sum them."""
+    work: Any = None
+
+
+class RankExchange:
+    """Moves the buckets of one backward pass through the stages.
+
+    On a GPU, all waits happen in a side stream, so that neither the host nor the backward pass blocks.
+
+    Args:
+        group: the ranks of this replica.
+        waiting: marks a wait that other replicas may be causing.
+    """
+
+    def __init__(
+        self, group: Any, device: torch.device, waiting: Callable[[], AbstractContextManager[None]]
+    ) -> None:
+        self._group, self._waiting = group, waiting
+        self._size, self._rank = group.size(), group.rank()
+        self._stream = _side_stream(device) if device.type == "cuda" else None
+        self._uses_nccl = device.type == "cuda" and "nccl" in dist.get_backend_config(group)
+        self._scattering: deque[_Transit] = deque()
+        self._averaging: deque[_Transit] = deque()
+        self._gathers: list[Any] = []
+
+    def start(self, flat: torch.Tensor, average: Callable[[torch.Tensor], Any]) -> None:
+        """Start on a bucket whose size is a multiple of the group's.
+
+        Args:
+            average: starts the all-reduce of a part across replicas, and returns its work or None.
+        """
+        with self._in_side_stream():
+            if self._uses_nccl:
+                scatter = getattr(dist, "reduce_scatter_single", None) or dist.reduce_scatter_tensor
+                work = scatter(self._part(flat), flat, group=self._group, async_op=True)
+                self._scattering.append(_Transit(flat, average, work))
+            else:  # Gloo's reduce-scatter is a full all-reduce
+                received = torch.empty_like(flat)
+                work = dist.all_to_all_single(received, flat, group=self._group, async_op=True)
+                self._scattering.append(_Transit(flat, average, work, received))
+            while len(self._scattering) > (0 if self._uses_nccl else 1):
+                self._average_next()
+            if len(self._scattering) + len(self._averaging) > BUCKETS_IN_FLIGHT:
+                self._gather_next()
+
+    def poll(self) -> None:
+        """Pass on a bucket whose first stage has finished, without waiting."""
+        if self._scattering and self._scattering[0].scatter.is_completed():
+            with self._in_side_stream():
+                self._average_next()
+
+    def finish(self) -> None:
+        """Run the remaining stages, and order later work after them."""
+        with self._in_side_stream():
+            while self._scattering:
+                self._average_next()
+            while self._averaging:
+                self._gather_next()
+            while self._gathers:
+                self._wait(self._gathers.pop())
+        if self._stream is not None:
+            torch.cuda.current_stream(self._stream.device).wait_stream(self._stream)
+
+    def _part(self, flat: torch.Tensor) -> torch.Tensor:
+        return flat.view(self._size, -1)[self._rank]
+
+    def _average_next(self) -> None:
+        transit = self._scattering.popleft()
+        self._wait(transit.scatter)
+        part = self._part(transit.flat)
+        if transit.received is not None:
+            first, second, *others = transit.received.view(self._size, -1)
+            torch.add(first, second, out=part)
+            for other in others:
+                part += other
+        transit.scatter = transit.received = None
+        self._averaging.append(transit)
+        transit.work = transit.average(part)
+
+    def _gather_next(self) -> None:
+        transit = self._averaging.popleft()
+        if transit.work is not None:
+            transit.work.synchronize()
+        if self._uses_nccl:
+            gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor
+            self._gathers.append(gather(transit.flat, self._part(transit.flat), self._group, async_op=True))
+            return
+        for rank, part in enumerate(transit.flat.view(self._size, -1)):  # Gloo's all-gather copies twice
+            source = dist.get_global_rank(self._group, rank)
+            self._gathers.append(dist.broadcast(part, source, self._group, async_op=True))
+
+    def _wait(self, work: Any) -> None:
+        with nullcontext() if self._uses_nccl or work.is_completed() else self._waiting():
+            work.wait()
+
+    @contextmanager
+    def _in_side_stream(self) -> Iterator[None]:
+        if self._stream is None:
+            yield
+            return
+        self._stream.wait_stream(torch.cuda.current_stream(self._stream.device))
+        with torch.cuda.stream(self._stream):
+            yield
+
+
+@cache
+def _side_stream(device: torch.device) -> torch.cuda.Stream:
+    return torch.cuda.Stream(device)

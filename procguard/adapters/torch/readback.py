@@ -1,0 +1,28 @@
+"""Brings several small tensors to the host with a single synchronization."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Mapping
+from itertools import islice
+
+import torch
+
+
+class Readback:
+    """Queues a copy of the tensors in the current stream. Only ``values`` waits for it."""
+
+    def __init__(self, tensors: Mapping[Hashable, torch.Tensor]) -> None:
+        self._sizes = {key: tensor.numel() for key, tensor in tensors.items()}
+        device = next(iter(tensors.values())).device
+        self._host = torch.cat([tensor.reshape(-1).to(device, torch.float32) for tensor in tensors.values()])
+        self._copied = None
+        if device.type == "cuda":
+            self._host = self._host.to("cpu", non_blocking=True)  # into pinned memory
+            self._copied = torch.cuda.current_stream(device).record_event()
+
+    def values(self) -> dict[Hashable, list[float]]:
+        """Return the elements of each tensor."""
+        if self._copied is not None:
+            self._copied.synchronize()
+        elements = iter(self._host.tolist())
+        return {key: list(islice(elements, size)) for key, size in self._sizes.items()}
