@@ -166,6 +166,16 @@ FAULTS = {
     "before-init": Fault(
         init=f'if rank == CULPRIT:\n    {SLEEP}\ndist.init_process_group("gloo")', may_only_warn=True
     ),
+    "own-timeout": Fault(
+        SLEEP,
+        """
+            work, deadline = dist.all_reduce(torch.ones(512), async_op=True), time.time() + 1.5
+            while not work.is_completed():
+                if time.time() > deadline and step == BAD_STEP:
+                    raise TimeoutError("the step took too long")
+                time.sleep(0.01)
+        """,
+    ),
     "subgroup": Fault(SLEEP, "dist.all_reduce(torch.ones(1), group=pair); dist.barrier()", PAIRS),
     "ddp-hang": DDP._replace(fault=SLEEP),
     "ddp-backward-hook": DDP._replace(fault="model.module.weight.register_hook(work)", top=_function(SLEEP)),
@@ -181,6 +191,16 @@ FAULTS = {
         SLEEP, 'store.set(f"{step}", "") if rank == CULPRIT else store.wait([f"{step}"])', STORE
     ),
     "store-get": Fault(SLEEP, 'store.set(f"{step}", "") if rank == CULPRIT else store.get(f"{step}")', STORE),
+    "store-poll": Fault(
+        SLEEP,
+        """
+            store.set(f"{step}", "") if rank == CULPRIT else None
+            while not store.check([f"{step}"]):
+                time.sleep(0.05)
+            dist.barrier()
+        """,
+        STORE,
+    ),
     # Threads and child processes
     "gil-main": Fault(HOLD_GIL),
     "gil-thread": _background(HOLD_GIL),
@@ -250,6 +270,12 @@ FAULTS = {
     "other-collective": Fault("dist.broadcast(torch.ones(4), 0)  # <-"),
     "smaller-tensor": Fault(step="dist.all_reduce(torch.ones(8 if is_faulty else 512))  # <-"),
     "larger-tensor": Fault(step="dist.all_reduce(torch.ones(4096 if is_faulty else 512))  # <-"),
+    "larger-gather": Fault(
+        step="""
+            data = torch.ones(5 if is_faulty else 4)
+            dist.all_gather([torch.empty_like(data) for _ in range(world)], data)  # <-
+        """
+    ),
     "wrong-group": Fault(
         "dist.all_reduce(torch.ones(512), group=other)  # <-",
         prepare="other = dist.new_group()",
@@ -270,6 +296,17 @@ FAULTS = {
     ),
     # Exits
     "exit-0": Fault("sys.exit(0)  # <-"),
+    "exit-0-replaced-error": Fault(
+        "sys.exit(0)  # <-",
+        """
+            try:
+                dist.all_reduce(torch.ones(512))
+                continue
+            except RuntimeError:
+                pass
+            raise ValueError("the step failed")
+        """,
+    ),
     "hard-exit-0": Fault("os._exit(0)  # <-"),
     "exit-0-in-finally": Fault("sys.exit(0)  # <-", body="try:\n    train()\nfinally:\n    dist.barrier()"),
     "fewer-batches": Fault("break"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import zlib
 from collections.abc import Sequence
@@ -56,6 +57,12 @@ class Call(msgspec.Struct, frozen=True):
     is_pending: bool = False
     is_unusual: bool = False
     stack: Stack = ()
+
+    @property
+    def size(self) -> int:
+        """The number of input elements."""
+        shapes = re.findall(r"\[(.*?)\]", self.tensors)
+        return sum(math.prod(map(int, re.findall(r"\d+", shape))) for shape in shapes)
 
 
 class Group(msgspec.Struct, frozen=True):
@@ -142,7 +149,11 @@ class RankState(msgspec.Struct, frozen=True):
 
     @property
     def timed_out(self) -> bool:
-        return self.lost_peer and bool(_TIMEOUT.search(self.error))
+        return self.lost_peer and self.mentions_timeout
+
+    @property
+    def mentions_timeout(self) -> bool:
+        return bool(_TIMEOUT.search(self.error or (self.cause.error if self.cause else "")))
 
     @property
     def has_departed(self) -> bool:

@@ -21,7 +21,7 @@ from procguard.agent.diagnosis.blockages import (
     group_members,
     is_in_cycle,
 )
-from procguard.agent.diagnosis.evidence import Call, Caught, RankState, location
+from procguard.agent.diagnosis.evidence import Call, Caught, RankState, library_frames, location
 from procguard.agent.diagnosis.wording import (
     activity,
     at,
@@ -36,14 +36,17 @@ from procguard.agent.spec import Diagnosis
 
 SAME_INPUTS = ("all_reduce", "broadcast", "reduce")
 """Collectives whose input shapes must be equal on all ranks."""
+SAME_INPUTS_IN_GLOO = (*SAME_INPUTS, "all_gather", "gather")
+UNCHECKED_SIZES = ("all_to_all", "all_to_all_single", "scatter", "recv")
+"""Functions in which the records cannot show whether the sender or the receiver has the wrong size."""
 NEED_ALL_RANKS = ("all_reduce", "all_gather", "barrier")
 """Collectives that cannot succeed on any rank until all have entered."""
-UNSEEN_ERROR = "DistBackendError: a collective failed, and the script discarded the exception"
 
 
 def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -> Diagnosis:
     """Find the root cause. ``is_stalled`` means that an absent rank is not merely late."""
-    states = _with_unseen_errors({state.rank: state for state in sorted(ranks, key=lambda state: state.rank)})
+    ordered = sorted(ranks, key=lambda state: state.rank)
+    states = _with_unseen_errors({state.rank: state for state in ordered}, world_size)
     failed = [state for state in states.values() if (state.error or state.exit) and not state.lost_peer]
     if certain := [state for state in failed if not state.aborted_in_background]:
         return _failure(certain)
@@ -51,7 +54,7 @@ def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -
     is_stalled = is_stalled or nccl_timed_out or any(state.timed_out for state in states.values())
     blockages = find_blockages(states)
     found = _mismatch(states) or _absent(states, blockages, is_stalled)
-    if found is None and failed and not (found := _held_exception(states)):
+    if found is None and failed and not (found := _held_exception(states) or _aborted_receivers(failed)):
         return _failure(failed)
     if found is None and (is_stalled or any(state.lost_peer for state in states.values())):
         found = (
@@ -71,29 +74,33 @@ def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -
     return replace(found, summary=found.summary + missing, details="\n".join(details).rstrip())
 
 
-def _with_unseen_errors(states: States) -> States:
-    """Mark the ranks that exited after a Gloo collective which cannot have succeeded."""
+def _with_unseen_errors(states: States, world_size: int) -> States:
+    """Treat a rank as waiting if it stopped over a collective that a member never entered.
+
+    Scripts discard the collective's error, replace it with their own, or raise a timeout of their own.
+    """
     lowest: dict[str, int] = {}
     for state in states.values():
         for name, group in (state.groups or {}).items():
             lowest[name] = min(group.last, lowest.get(name, group.last))
 
-    def has_failed(state: RankState) -> bool:
+    def was_blocked(state: RankState) -> bool:
         latest = ((name, call) for name, group in (state.groups or {}).items() for call in group.calls[-1:])
         return any(
-            call.backend == "gloo"
-            and call.name in NEED_ALL_RANKS
-            and not call.is_pending
-            and call.number == lowest[name] + 1
+            state.mentions_timeout
+            if call.is_pending
+            else call.backend == "gloo" and call.name in NEED_ALL_RANKS
             for name, call in latest
+            if call.number == lowest[name] + 1
         )
 
-    return {
-        rank: msgspec.structs.replace(state, error=UNSEEN_ERROR)
-        if state.is_exiting and not (state.error or state.cause) and has_failed(state)
-        else state
-        for rank, state in states.items()
+    stopped = {rank for rank, s in states.items() if s.error or s.exit or s.has_departed}
+    victims = {
+        r for r, s in states.items() if (s.error or s.is_exiting) and not s.lost_peer and was_blocked(s)
     }
+    is_peer_lost = len(states) < world_size or any(not states[rank].lost_peer for rank in stopped - victims)
+    error = f"DistBackendError: {'lost a peer' if is_peer_lost else 'timed out'}"
+    return {r: msgspec.structs.replace(s, error=error) if r in victims else s for r, s in states.items()}
 
 
 def _failure(failed: Sequence[RankState]) -> Diagnosis:
@@ -125,12 +132,20 @@ def _mismatch(states: States) -> Diagnosis | None:
                 key = call.number, name, group.members or members[name]
                 calls.setdefault(key, {})[state.rank] = call
     aborted = [state.rank for state in states.values() if state.aborted_in_background]
-    for (number, name, _), by_rank in sorted(calls.items()):
+    for (number, name, group_ranks), by_rank in sorted(calls.items()):
         variants: dict[str, list[int]] = {}
         for rank, call in by_rank.items():
-            tensors = f" with {call.tensors}" if call.name in SAME_INPUTS else ""
+            same = SAME_INPUTS_IN_GLOO if call.backend == "gloo" else SAME_INPUTS
+            tensors = f" with {call.tensors}" if call.name in same else ""
             variants.setdefault(f"{call_name(call, name)}{tensors}", []).append(rank)
-        weights = {text: _credibility(states, ranks, by_rank[ranks[0]]) for text, ranks in variants.items()}
+        # Gloo aborts the ranks that receive too much data, so they passed the smaller tensor.
+        unrecorded = [rank for rank in aborted if rank in group_ranks and rank not in by_rank]
+        smallest = min(variants, key=lambda text: by_rank[variants[text][0]].size)
+        is_size = len({call.name for call in by_rank.values()}) == 1
+        weights = {
+            text: _credibility(states, ranks + unrecorded * (is_size and text == smallest), by_rank[ranks[0]])
+            for text, ranks in variants.items()
+        }
         *others, usual = sorted(variants, key=weights.__getitem__)
         placed = {t: t + at(by_rank[r[0]].stack or states[r[0]].stack) for t, r in variants.items()}
         called = {t: f"{who([states[r] for r in ranks])} called {placed[t]}" for t, ranks in variants.items()}
@@ -140,10 +155,10 @@ def _mismatch(states: States) -> Diagnosis | None:
             culprits = sorted(rank for text in others for rank in variants[text])
             summary = f"mismatched collectives: {shortened([called[t] for t in others])}, but {called[usual]}"
             return _explained(states, culprits) or Diagnosis(summary, tuple(culprits))
-        # Gloo aborts the rank that receives too much data, so that rank's own call is not on record.
+        # An aborted rank's own call is not on record.
         rank, *more = variants[usual]
         call, group = by_rank[rank], (states[rank].groups or {})[name]
-        is_suspect = call.backend == "gloo" and call.name in SAME_INPUTS and call.is_unusual
+        is_suspect = call.backend == "gloo" and call.name in SAME_INPUTS_IN_GLOO and call.is_unusual
         if is_suspect and not more and number == group.last and set(aborted) & set(group.members):
             consequence = f"unlike its earlier calls, and {describe_ranks(aborted)} aborted"
             return Diagnosis(f"mismatched collectives: {called[usual]}, {consequence}", (rank,))
@@ -207,6 +222,14 @@ def _held_exception(states: States) -> Diagnosis | None:
     suspects = [rank for rank, s in states.items() if s.cause and (s.is_waiting or s.has_departed)]
     has_victim = any(not s.cause and (s.is_waiting or s.aborted_in_background) for s in states.values())
     return _explained(states, suspects) if suspects and has_victim else None
+
+
+def _aborted_receivers(aborted: Sequence[RankState]) -> Diagnosis | None:
+    if all(any(f.function in UNCHECKED_SIZES for f in library_frames(state.stack)) for state in aborted):
+        return Diagnosis(
+            f"a worker was aborted {places(aborted)}, as Gloo does if it receives too large a tensor"
+        )
+    return None
 
 
 def _deadlock(states: States, blockages: Sequence[Blockage]) -> Diagnosis | None:

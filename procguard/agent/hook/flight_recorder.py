@@ -89,6 +89,7 @@ class FlightRecorder:
             return {
                 name: {"members": self._members.get(name, []), **_summarize(entries.get(name, []))}
                 for name in {**self._members, **entries}
+                if name in self._members or name.isdigit()  # a Manager's groups span jobs, and have no name
             } or None
         except Exception as error:  # noqa: BLE001 - private API can change in any way
             self._give_up(error)

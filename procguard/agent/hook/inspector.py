@@ -153,7 +153,10 @@ class Inspector:
     def _collectives(self, *, with_stacks: bool) -> dict[str, Any]:
         with self._locked(LOCK_TIMEOUT_S) as is_held:
             groups = self._recorder.groups(with_stacks=with_stacks) if is_held else None
-            return {"groups": groups, "has_left": groups is not None and not self._recorder.is_initialized()}
+            return {
+                "groups": groups,
+                "has_left": "0" in (groups or {}) and not self._recorder.is_initialized(),
+            }
 
     def _record_uncaught(self, error: BaseException | None) -> None:
         if self._has_recorded or os.getpid() != self._pid or not isinstance(error, Exception):

@@ -12,7 +12,8 @@ from typing import Any
 
 C10D = "/torch/distributed/distributed_c10d.py"
 PEERS = {"send": "dst", "recv": "src"}
-_NATIVE_CALL = re.compile(r"([\w.]*)\.(wait|get|multi_get|queue_pop)\(")
+_NATIVE_CALL = re.compile(r"([\w.]*)\.(wait|get|multi_get|queue_pop|check|add)\(")
+_POLLING_LOOP = re.compile(r"\s*(while .*):\s*(#.*)?\n.*\bsleep\(")
 
 Frames = Sequence[tuple[FrameType, int]]
 """Innermost last."""
@@ -45,13 +46,15 @@ def joined_thread(frames: Frames) -> int | None:
 
 
 def _is_native_wait(frame: FrameType, line: int) -> bool:
-    """Whether the innermost frame is blocked in a ``Work``, ``Future`` or ``Store``.
+    """Whether the innermost frame is blocked in a ``Work``, ``Future`` or ``Store``, or polls a store.
 
     Their methods have no Python frame, unlike ``wait()`` on the standard library's events and processes.
     """
-    for receiver, method in _NATIVE_CALL.findall(linecache.getline(frame.f_code.co_filename, line or 0)):
+    before, text = (linecache.getline(frame.f_code.co_filename, (line or 0) - n).rstrip() for n in (1, 0))
+    loop = _POLLING_LOOP.match(f"{before}\n{text}")
+    for receiver, method in _NATIVE_CALL.findall(loop[1] if loop else text):
         if method == "wait":
-            if frame.f_globals.get(receiver) is not os:
+            if not loop and frame.f_globals.get(receiver) is not os:
                 return True
             continue
         import inspect  # not at the top, because it takes as long as the rest of the hook

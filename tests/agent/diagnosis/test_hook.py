@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import linecache
 import os
+import pickle  # noqa: TID251 - the format of the flight recorder
 import re
 import sys
 from types import SimpleNamespace
@@ -13,6 +14,7 @@ import pytest
 
 from procguard.agent.hook import exceptions, waits
 from procguard.agent.hook.flight_recorder import FlightRecorder
+from procguard.agent.hook.inspector import Inspector
 from tests.agent.conftest import REPOSITORY
 
 INSPECT = """\
@@ -177,12 +179,15 @@ def test_native_waits_are_recognized_from_the_frame():
     owner, items = SimpleNamespace(store=store), {}
 
     def wait_in(text):
-        linecache.cache["<script>"] = (len(text), None, [text], "<script>")
+        linecache.cache["<script>"] = (len(text), None, text.splitlines(), "<script>")
         scope = {"os": os, "owner": owner, "items": items}
         frame = SimpleNamespace(f_code=SimpleNamespace(co_filename="<script>"), f_globals=scope, f_locals={})
-        return waits.for_ranks([(frame, 1)])
+        return waits.for_ranks([(frame, len(text.splitlines()))])
 
     assert wait_in("works[0].wait()") == wait_in("value = owner.store.get('key')") == {}
+    assert wait_in("while not owner.store.check(['key']):\n    time.sleep(1)") == {}
+    assert wait_in("if owner.store.check(['key']):\n    time.sleep(1)") is None
+    assert wait_in("while not items.get(1):\n    time.sleep(1)") is None
     assert wait_in("os.wait()") is wait_in("items.get()") is wait_in("time.sleep(1)") is None
 
 
@@ -212,3 +217,20 @@ def test_exception_from_a_process_pool_has_the_line_in_the_child(run):
         "if __name__ == '__main__':\n    futures.ProcessPoolExecutor(1).submit(work).result()"
     )
     assert "raised KeyError in work (train.py:3)" in root_cause(run, program)
+
+
+def test_unnamed_groups_of_a_manager_are_not_taken_for_a_destroyed_default_group(monkeypatch):
+    def entries(*names):
+        common = {"is_p2p": False, "pg_id": 0, "collective_seq_id": 1, "profiling_name": "gloo:barrier"}
+        common |= {"input_dtypes": [], "input_sizes": [], "retired": True}
+        return lambda *_: pickle.dumps({"entries": [{**common, "process_group": (n, "")} for n in names]})
+
+    c10d = SimpleNamespace(get_rank=None, is_initialized=lambda: False, destroy_process_group=None)
+    native = SimpleNamespace(_dump_fr_trace_json=lambda *_: "{}", _dump_fr_trace=entries(""))
+    monkeypatch.setitem(sys.modules, "torch.distributed.distributed_c10d", c10d)
+    monkeypatch.setitem(sys.modules, "torch._C._distributed_c10d", native)
+    state = Inspector("unused").state()
+    assert (state["groups"], state["has_left"]) == (None, False)
+    native._dump_fr_trace = entries("", "0")
+    state = Inspector("unused").state()
+    assert (list(state["groups"]), state["has_left"]) == (["0"], True)

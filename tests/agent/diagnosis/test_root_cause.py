@@ -185,7 +185,15 @@ def test_rank_that_exits_after_a_failed_collective_is_not_blamed():
         victim, replace(loading(1), is_exiting=True, exit="exit code 1", failed_at=2.0)
     ).culprits == (1,)
     assert failed(victim, replace(loading(1), has_left=True), loading(2)).culprits == (1,)
-    assert failed(victim, loading(1)).culprits == ()
+    assert failed(victim, loading(1)).culprits == (1,), "only a timeout can explain the failure"
+    assert diagnose([victim, loading(1)], 4, is_stalled=False).culprits == (), "or the loss of another node"
+    replaced = replace(victim, is_exiting=False, error="ValueError: the step failed")
+    assert failed(replaced, replace(loading(1), has_succeeded=True), loading(2)).culprits == (1,)
+
+
+def test_own_timeout_in_a_pending_collective_blames_the_absent_rank():
+    assert failed(replace(waiting(0), error="TimeoutError: too slow"), loading(1)).culprits == (1,)
+    assert failed(replace(waiting(0), error="ValueError: in backward"), loading(1)).culprits == (0,)
 
 
 def test_collective_after_the_majority_has_finished_is_the_fault():
@@ -258,3 +266,15 @@ def test_hang_at_exit_is_told_from_a_slow_exit():
     assert stalled(slow, hung).culprits == (1,)
     assert stalled(slow, RankState(1, "a", has_succeeded=True)).culprits == (0,)
     assert stalled(slow, replace(slow, rank=1)).culprits == ()
+
+
+def test_receiver_that_gloo_aborts_is_not_blamed_for_the_size_of_a_tensor():
+    aborted = RankState(2, "a", WAITING, exit="SIGABRT", aborted_in_background=True)
+    usual, odd = waiting(0, "all_gather"), waiting(1, "all_gather", "Float[5]", is_unusual=True)
+    assert failed(usual, odd, aborted).culprits == (1,)
+    first = waiting(0, "all_gather", is_unusual=True)
+    assert failed(first, odd, aborted).culprits == (1,)
+    assert stalled(*(waiting(r, "all_gather", f"Float[{r}]", backend="nccl") for r in ALL)).culprits == ()
+    exchanging = replace(aborted, stack=(WAITING[0], Frame(TORCH, 1, "all_to_all_single")))
+    found = failed(waiting(0, "all_to_all"), waiting(1, "all_to_all"), exchanging)
+    assert (found.culprits, "train.py:20" in found.summary) == ((), True)
