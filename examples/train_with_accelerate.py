@@ -1,16 +1,14 @@
 """Fault-tolerant training with Accelerate and a fixed global batch.
 
-``Accelerator`` and ``set_seed`` come from ProcGuard, and the loop is Accelerate's usual one. Start a
-lighthouse and the replicas, each in its own shell::
+``Accelerator`` and ``set_seed`` come from ProcGuard, and the loop is Accelerate's usual one. Run two
+replicas::
 
-    procguard-lighthouse --port 29510
-    PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=0 python examples/train_with_accelerate.py
-    PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=1 python examples/train_with_accelerate.py
+    procguard-run --replicas 2 examples/train_with_accelerate.py
 
-For two ranks per replica, replace ``python`` with ``torchrun --standalone --nproc-per-node=2``.
+For two ranks per replica, add ``--nproc-per-node 2``.
 
-Kill a replica with ``kill -9`` and restart it. The others take over its batches, so the result is the same as
-without the failure.
+Kill a replica with ``kill -9``. The other one takes over its batches until it has restarted, so the result is
+the same as without the failure.
 """
 
 from __future__ import annotations

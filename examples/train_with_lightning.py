@@ -1,13 +1,10 @@
 """Fault-tolerant training with Lightning.
 
-The only change is the ``strategy`` argument of the ``Trainer``. Start a lighthouse and the replicas, each in
-its own shell::
+The only change is the ``strategy`` argument of the ``Trainer``. Run two replicas::
 
-    procguard-lighthouse --port 29510
-    PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=0 python examples/train_with_lightning.py
-    PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=1 python examples/train_with_lightning.py
+    procguard-run --replicas 2 examples/train_with_lightning.py
 
-Kill a replica with ``kill -9`` and restart it. The others continue, and the restarted replica loads their
+Kill a replica with ``kill -9``. The other one continues, and the restarted replica loads its
 model, optimizer, scheduler, callback state, and data position.
 """
 

@@ -1,13 +1,11 @@
 """Fault-tolerant training of a small GPT on Python source code, with Transformers.
 
-``ProcGuardTrainer`` replaces ``Trainer`` and takes two more arguments. Nothing is downloaded. Start a
-lighthouse and the replicas, each in its own shell::
+``ProcGuardTrainer`` replaces ``Trainer`` and takes two more arguments. Nothing is downloaded. Run two
+replicas::
 
-    procguard-lighthouse --port 29510
-    PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=0 python examples/train_with_transformers.py
-    PROCGUARD_LIGHTHOUSE=localhost:29510 REPLICA_GROUP_ID=1 python examples/train_with_transformers.py
+    procguard-run --replicas 2 examples/train_with_transformers.py
 
-Kill a replica with ``kill -9`` and restart it. The others continue, and the restarted replica loads their
+Kill a replica with ``kill -9``. The other one continues, and the restarted replica loads its
 model, optimizer, scheduler, callback state, and data position.
 """
 

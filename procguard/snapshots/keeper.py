@@ -21,7 +21,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, gettempdir
 from typing import Any
 from uuid import uuid4
 
@@ -47,12 +47,11 @@ class SnapshotKeeper:
     """The launcher's side. It holds no memory until a trainer with a ``checkpoint_dir`` connects.
 
     Attributes:
-        environment: the variables by which trainers find the keeper.
         stop_requested: whether a trainer has announced that it exits on request.
     """
 
     def __init__(self) -> None:
-        self.environment = {VARIABLE: ""}
+        self._path = ""
         self.stop_requested = False
         self._node = uuid4().hex
         self._lock = threading.Lock()
@@ -62,18 +61,32 @@ class SnapshotKeeper:
         self._writer: threading.Thread | None = None
         self._progress_at = 0.0
         self._stack = ExitStack()
+        self._listen()
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables by which new trainers find the keeper. It replaces a socket that was deleted."""
+        if self._path and not os.path.exists(self._path):
+            self._listen()
+        return {VARIABLE: self._path}
+
+    def _listen(self) -> None:
+        with suppress(OSError):
+            self._stack.close()
+        self._path = ""
         try:
+            os.makedirs(gettempdir(), 0o700, exist_ok=True)
             path = f"{self._stack.enter_context(TemporaryDirectory(prefix='procguard_snapshots_'))}/socket"
-            self._server = self._stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
+            server = self._stack.enter_context(socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET))
             with _address(path) as address:
-                self._server.bind(address)
-            self._server.listen(socket.SOMAXCONN)
+                server.bind(address)
+            server.listen(socket.SOMAXCONN)
         except OSError as error:
             _log.warning("Snapshots will not outlive the workers: %s", error)
             return
-        self._stack.callback(self._server.shutdown, socket.SHUT_RDWR)  # wakes accept()
-        self.environment = {VARIABLE: path}
-        threading.Thread(target=self._accept, name="procguard-snapshots", daemon=True).start()
+        self._stack.callback(server.shutdown, socket.SHUT_RDWR)  # wakes accept()
+        self._path = path
+        threading.Thread(target=self._accept, args=(server,), name="procguard-snapshots", daemon=True).start()
 
     def workers_stop(self, *, for_good: bool) -> None:
         """Call before signaling the workers. If they will not restart, begin to write the newest snapshot."""
@@ -100,10 +113,10 @@ class SnapshotKeeper:
         with suppress(OSError):
             self._stack.close()
 
-    def _accept(self) -> None:
+    def _accept(self, server: socket.socket) -> None:
         with suppress(OSError):
             while True:
-                connection, _ = self._server.accept()
+                connection, _ = server.accept()
                 threading.Thread(target=self._serve, args=(connection,), daemon=True).start()
 
     def _serve(self, connection: socket.socket) -> None:

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from procguard.adapters.accelerate import Accelerator
 from procguard.adapters.lightning import ProcGuardStrategy
 from procguard.adapters.transformers import ProcGuardTrainer
-from tests.adapters import framework_reference
+from tests.adapters import framework_reference, framework_scripts
 from tests.adapters.torch import programs
 from tests.adapters.torch.programs import await_file, replica, weights, whole
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of
@@ -58,6 +58,7 @@ class Scenario:
         self.options = {"global_batch_size": GLOBAL_BATCH} if "fixed" in data else {}
         if role == "restarted":
             await_file("trained alone")
+            Path("restarted joined").touch()  # it catches up only while the survivor trains
         os.environ.update(LOCAL_RANK=os.environ["RANK"], LOCAL_WORLD_SIZE=os.environ["WORLD_SIZE"])
 
     def joined(self, manager):
@@ -68,6 +69,8 @@ class Scenario:
 
     def forward(self, indices, loss):
         manager = self.manager
+        if manager.is_rehearsing():
+            return loss
         if self.attempt != manager.steps_begun():
             self.attempt, self.samples = manager.steps_begun(), []
         self.samples += indices.tolist()
@@ -248,6 +251,7 @@ def with_accelerate(role, mode, data):
 
 
 if __name__ == "__main__":
-    for program in (with_lightning, with_transformers, with_accelerate):
+    recipes = [each for name, each in vars(framework_scripts).items() if name.endswith("_recipe")]
+    for program in (with_lightning, with_transformers, with_accelerate, *recipes):
         setattr(programs, program.__name__, program)
     serve(programs.main)

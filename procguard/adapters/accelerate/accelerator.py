@@ -25,6 +25,7 @@ from procguard.adapters.torch.prepared import foreign_parameter
 from procguard.adapters.torch.trainer_manager import PATIENCE, CheckpointWriter, Succession
 from procguard.adapters.torch.trainer_replica import loader_options, reject_accumulation
 from procguard.adapters.torch.whole_tensors import is_sharded, loading_whole, saving_whole
+from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
 UNSUPPORTED = (DistributedType.DEEPSPEED, DistributedType.MEGATRON_LM, DistributedType.XLA)
@@ -43,7 +44,8 @@ class Accelerator(accelerate.Accelerator):
     Args:
         *args: Passed to ``accelerate.Accelerator``.
         min_replica_size: The minimum number of replicas required to commit a step.
-        replicas: The expected number of replicas, which determines ``len()`` of the training loader.
+        replicas: The expected number of replicas, which determines ``len()`` of the training loader. With
+            several, a scheduler that is prepared with that loader advances once per process of the job.
         global_batch_size: Samples per step over all replicas, however many are alive. It replaces
             ``gradient_accumulation_steps``.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
@@ -114,6 +116,12 @@ class Accelerator(accelerate.Accelerator):
         return self._data is not None and self._data.is_catching_up
 
     @property
+    def replicas_in_step(self) -> int:
+        """The replicas whose batches the last step used, or ``replicas`` with a fixed global batch."""
+        is_fixed = self._options["global_batch_size"] is not None
+        return self._replicas if is_fixed else max(1, self.manager.num_participants())
+
+    @property
     def _loader(self) -> TrainLoader:
         assert self.manager is not None and self._data is not None
         return self._data
@@ -142,9 +150,18 @@ class Accelerator(accelerate.Accelerator):
         )
 
     def prepare_scheduler(self, *args: Any, **kwargs: Any) -> Any:
-        return self._adopt(
-            super().prepare_scheduler(*args, **kwargs), CommittingScheduler, self._own_schedulers
-        )
+        scheduler = super().prepare_scheduler(*args, **kwargs)
+        if scheduler not in self._own_schedulers and self._manager is None:
+            scheduler.counts_replicas = self._replicas > 1
+            launched = TrainerSettings.read().num_replica_groups or 1
+            if launched > self._replicas == 1 and self._options["global_batch_size"] is None:
+                _log.warning(
+                    "The launcher started %d replicas. If the scheduler is sized from len(loader), pass "
+                    "replicas=%d to Accelerator, or the schedule will not reach its end",
+                    launched,
+                    launched,
+                )
+        return self._adopt(scheduler, CommittingScheduler, self._own_schedulers)
 
     def prepare_data_loader(
         self, data_loader: Any, device_placement: Any = None, *args: Any, **kwargs: Any
@@ -246,6 +263,28 @@ class Accelerator(accelerate.Accelerator):
         if self.scaler is not None and self.scaler.is_enabled():
             self.scaler.update(self.scaler.get_scale())  # forgets unscale_() without counting the step
         self.sync_gradients = False
+        return False
+
+    def check_trigger(self) -> bool:
+        """Return whether any rank of any replica has called ``set_trigger``. All of them must call this.
+
+        If a failure interrupts the exchange, the trigger stays set for the next call.
+        """
+        is_set, manager = bool(super().check_trigger()), self._manager
+        if manager is None or self._has_ended or manager.should_stop() or not manager.steps_begun():
+            return is_set
+        if self.is_catching_up:  # the other replicas are past this epoch
+            return False
+        sampler = self._loader.elastic.sampler
+        # With a fixed global batch, replicas take different numbers of batches in a step.
+        is_aligned = sampler.global_batch is None or not manager.is_in_step() or sampler.has_all_batches
+        rows = manager.gather_between_steps([is_set]) if is_aligned else None
+        if any(flag for (flag,) in rows or ()):
+            self.set_trigger()
+        if super().check_trigger():  # the exchange may have succeeded on some ranks only
+            return True
+        if is_set:
+            self.set_trigger()
         return False
 
     def _check_step(self) -> None:

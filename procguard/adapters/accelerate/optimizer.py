@@ -30,7 +30,12 @@ class CommittingScheduler(AcceleratedScheduler):
     """Ignores failed steps, and epochs that the state it healed from already includes."""
 
     accelerator: Any
+    counts_replicas = False
+    """Whether it was created before the data was divided, and so advances once per process of the job."""
 
     def step(self, *args: Any, **kwargs: Any) -> None:
-        if not (self.accelerator.step_failed or self.accelerator.is_catching_up):
+        if self.accelerator.step_failed or self.accelerator.is_catching_up:
+            return
+        repeats = self.counts_replicas and self.step_with_optimizer and self.gradient_state.sync_gradients
+        for _ in range(self.accelerator.replicas_in_step if repeats else 1):
             super().step(*args, **kwargs)

@@ -28,6 +28,8 @@ class TrainLoader:
         self.is_catching_up = False
         self._elastic: ElasticLoader | None = None
         self._next_epoch = 0
+        self._is_counted = False
+        """The loop uses ``epochs``, so no pass may be empty."""
 
     def connect(self, elastic: ElasticLoader) -> None:
         """Take batches from this loader."""
@@ -79,6 +81,7 @@ class TrainLoader:
 
     def epochs(self, count: int) -> Iterator[int]:
         """Like ``range(count)``, but skips completed epochs and ends after a graceful stop."""
+        self._is_counted = True
         while self.epoch < count and not self._has_stopped():
             self.set_epoch(self.epoch)
             yield self.epoch
@@ -92,13 +95,23 @@ class TrainLoader:
         epoch = min(self._next_epoch, elastic.epoch)  # the last pass may have been cut short
         self._next_epoch = epoch + 1
         self.is_catching_up = elastic.epoch != epoch
-        while elastic.epoch == epoch and not self._has_stopped():
+        while self._has_batches_left or (elastic.epoch == epoch and not self._has_stopped()):
             accelerator.begin_step()  # may heal
-            self.is_catching_up = elastic.epoch != epoch
-            if self.is_catching_up:
-                return
+            if elastic.epoch != epoch:
+                if not self._is_counted:
+                    self.is_catching_up = True
+                    return
+                accelerator.manager.heal_again(f"the job has moved on to epoch {elastic.epoch}")
             batch = elastic.take()
             accelerator.sync_gradients = elastic.sampler.has_all_batches
             if self._moves_batches:
                 batch = send_to_device(batch, accelerator.device, non_blocking=accelerator.non_blocking)
             yield batch
+            # Only healing moves the job to another epoch without a commit.
+            self.is_catching_up = accelerator.step_failed and elastic.epoch != epoch
+
+    @property
+    def _has_batches_left(self) -> bool:
+        """Whether a step that ``epochs`` discarded still has to reach the optimizer."""
+        sampler = self.elastic.sampler
+        return self._is_counted and sampler.is_serving_step() and not sampler.has_all_batches

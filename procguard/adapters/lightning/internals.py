@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from lightning.fabric.utilities.init import _materialize_distributed_module
+from lightning.pytorch import Trainer
 from lightning.pytorch.callbacks import BaseFinetuning, ModelCheckpoint, Timer
 from lightning.pytorch.loggers import CSVLogger
 from lightning.pytorch.loggers.csv_logs import ExperimentWriter
@@ -22,6 +23,7 @@ from lightning.pytorch.loops.loop import _Loop
 from lightning.pytorch.loops.optimization.automatic import Closure
 from lightning.pytorch.loops.progress import _BaseProgress
 from lightning.pytorch.strategies import ParallelStrategy, SingleDeviceStrategy
+from lightning.pytorch.trainer import call
 
 from procguard.adapters.lightning.checkpoint_file import OURS, WholeFiles
 
@@ -34,6 +36,7 @@ NOT_HEALED = ("loops", "hyper_parameters", "hparams_name", "hparams_type", "data
 """Parts of a checkpoint that each replica has of its own."""
 METRICS = "callback_metrics"
 """In what heals others, the last ones: of a validation that the newcomer was not there for."""
+VALIDATED = "validation_metrics"
 
 
 class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
@@ -50,6 +53,15 @@ class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
 
     def use_mesh(self, mesh: Any) -> None:
         self.lightning_module._device_mesh = mesh
+
+    @property
+    def is_in_hook(self) -> bool:
+        """Whether a hook of the module or a callback is running."""
+        return self.lightning_module._current_fx_name is not None
+
+    def count_steps(self, estimate: float) -> float:
+        """Return ``Trainer.estimated_stepping_batches``, given Lightning's own result."""
+        return estimate
 
     def materialize(self) -> None:
         """Allocate and initialize a model that was sharded on the meta device."""
@@ -73,6 +85,17 @@ class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
         self._checkpoint_io = plugin
 
 
+def _estimated_stepping_batches(trainer: Any, original: Any = Trainer.estimated_stepping_batches) -> Any:
+    estimate, strategy = original.fget(trainer), trainer.strategy
+    return strategy.count_steps(estimate) if isinstance(strategy, BaseStrategy) else estimate
+
+
+# Lightning derives it from the length of the loader, and gives a strategy no say.
+Trainer.estimated_stepping_batches = property(
+    _estimated_stepping_batches, doc=Trainer.estimated_stepping_batches.__doc__
+)
+
+
 class TrainingLoops:
     """Of one ``Trainer``."""
 
@@ -86,6 +109,7 @@ class TrainingLoops:
         """The counters of a built-in checkpoint from within an epoch, until that epoch has begun again."""
         self.has_validated = False
         """Then it is known what validations log."""
+        self._validation_metrics: set[str] = set()
 
     @property
     def epochs_done(self) -> int:
@@ -120,6 +144,12 @@ class TrainingLoops:
     def validates_by_time(self) -> bool:
         return self._trainer._val_check_time_interval is not None
 
+    def validation_metrics(self) -> set[str]:
+        """Return the names that validations have logged, including those before this replica healed."""
+        for each in self._epoch.val_loop._results.values():
+            self._validation_metrics.update(_named(each.meta, on_step) for on_step in (None, True, False))
+        return self._validation_metrics
+
     def monitors_training(self, reader: Any, is_plateau: bool) -> bool:
         """Whether a plateau scheduler or ``EarlyStopping`` would read a value that training logged."""
         metric, trainer = reader.monitor, self._trainer
@@ -152,6 +182,7 @@ class TrainingLoops:
         return {name: part for name, part in state.items() if name not in NOT_HEALED} | {
             OURS: self.state_dict(),
             METRICS: dict(self._trainer._logger_connector._callback_metrics),
+            VALIDATED: sorted(self.validation_metrics()),
         }
 
     def resuming_state(self) -> dict[str, Any]:
@@ -159,9 +190,11 @@ class TrainingLoops:
         return {name: part for name, part in self.healing_state().items() if name not in TRAINED}
 
     def resume(self, state: dict[str, Any]) -> None:
-        """Load the result of ``resuming_state`` before the first epoch."""
+        """Load the result of ``resuming_state`` or ``healing_state`` before the first epoch."""
         self._at_step = self._counters()
-        self.heal(state | {"state_dict": self._trainer.strategy.lightning_module_state_dict()})
+        if "state_dict" not in state:
+            state = state | {"state_dict": self._trainer.strategy.lightning_module_state_dict()}
+        self._load(state)
         epochs = state[OURS][EPOCHS]["total"]
         self._resumed = state[OURS] if epochs["started"] > epochs["processed"] else None
 
@@ -170,6 +203,15 @@ class TrainingLoops:
         self._trainer._signal_connector.teardown()
 
     def heal(self, state: dict[str, Any]) -> None:
+        """Load a peer's state within an epoch. If the peer is in another epoch, call that epoch's hooks."""
+        epoch = self.epochs_done
+        self._load(state)
+        if self.epochs_done != epoch:
+            call._call_callback_hooks(self._trainer, "on_train_epoch_start")
+            call._call_lightning_module_hook(self._trainer, "on_train_epoch_start")
+            self._load(state)  # it already includes what the hooks change
+
+    def _load(self, state: dict[str, Any]) -> None:
         trainer, connector = self._trainer, self._trainer._checkpoint_connector
         for callback in trainer.checkpoint_callbacks:  # all write to the same place
             if "dirpath" in (theirs := state["callbacks"].get(callback.state_key, {})):
@@ -189,10 +231,21 @@ class TrainingLoops:
             connector.restore_lr_schedulers()
         connector._loaded_checkpoint = {}
         trainer._logger_connector._callback_metrics.update(state[METRICS])
+        self._validation_metrics = set(state.get(VALIDATED, ()))
         self.load_state_dict(state[OURS])
 
-    def patch_callbacks(self, stop_all: Callable[[], None], is_taken: Callable[[Any, bool], bool]) -> None:
-        """Make the time limit and the names of checkpoints the same on all replicas."""
+    def patch_callbacks(
+        self,
+        stop_all: Callable[[], None],
+        is_taken: Callable[[Any, bool], bool],
+        average: Callable[[Any, dict[str, Any], set[str]], None],
+    ) -> None:
+        """Make the time limit, and the choice and names of checkpoints, the same on all replicas."""
+
+        def save_best(callback: Any, trainer: Any, metrics: dict[str, Any]) -> None:
+            if callback._train_time_interval is None and not self.validates_by_time:  # all get here
+                average(callback, metrics, self.validation_metrics())
+            type(callback)._save_topk_checkpoint(callback, trainer, metrics)
 
         def check_time(timer: Any, trainer: Any) -> None:
             if timer.time_remaining() <= 0 and self._fit._can_stop_early:
@@ -203,11 +256,12 @@ class TrainingLoops:
                 each._check_time_remaining = partial(check_time, each)
             if isinstance(each, ModelCheckpoint):
                 each.file_exists = lambda path, _, each=each: is_taken(path, each._fs.exists(path))
+                each._save_topk_checkpoint = partial(save_best, each)
 
     def restore_callbacks(self) -> None:
         for callback in self._trainer.callbacks:
-            vars(callback).pop("_check_time_remaining", None)
-            vars(callback).pop("file_exists", None)
+            for name in ("_check_time_remaining", "file_exists", "_save_topk_checkpoint"):
+                vars(callback).pop(name, None)
 
     def validate_within(self, context: Callable[[], AbstractContextManager[None]]) -> None:
         """Have each validation run in one, from before its loaders start their workers."""
@@ -289,6 +343,22 @@ def share_folder(trainer: Any) -> None:
     for callback in trainer.callbacks:
         if isinstance(callback, SaveConfigCallback):  # of LightningCLI; all write the same
             callback.overwrite = True
+
+
+def has_version(logger: Any) -> bool:
+    """Return whether a TensorBoard or CSV logger has chosen its directory."""
+    return logger._version is not None
+
+
+def set_version(logger: Any, version: int | str) -> None:
+    """Close a TensorBoard or CSV logger's files, and continue in the directory of another version."""
+    logger._version, opened = version, logger._experiment
+    if isinstance(logger, CSVLogger):
+        logger._experiment = SharedMetrics(logger.log_dir)
+        logger._experiment.hparams = getattr(opened, "hparams", {})
+    elif opened is not None:
+        logger._experiment = None
+        opened.close()
 
 
 def _progress(loop: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:

@@ -29,6 +29,7 @@ class ReplicaStrategy(BaseStrategy):
         super().__init__()
         self._replica = replica
         self._mesh: Any = None
+        self._is_in_epochs = False
 
     @property
     def parallel_devices(self) -> list[torch.device] | None:
@@ -75,8 +76,10 @@ class ReplicaStrategy(BaseStrategy):
 
     @property
     def is_distributed(self) -> bool:
-        """Makes Lightning divide the evaluation data among the ranks. ``ElasticLoader`` divides the rest."""
-        return self.world_size > 1 and not self.lightning_module.trainer.training
+        """Enables ``sync_dist``. It is False while Lightning sets up the training data, which it would
+        otherwise divide among the ranks before ``ElasticLoader`` does."""
+        is_logging = self._is_in_epochs and self.is_in_hook
+        return self.world_size > 1 and (is_logging or not self.lightning_module.trainer.training)
 
     @property
     def distributed_sampler_kwargs(self) -> dict[str, Any]:

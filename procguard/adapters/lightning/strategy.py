@@ -7,20 +7,26 @@ steps that count.
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
 from itertools import repeat
+from math import inf
 from typing import Any
 
 from procguard.adapters.lightning.checkpoint_file import OURS, is_written
-from procguard.adapters.lightning.internals import METRICS, TrainingLoops, share_folder
+from procguard.adapters.lightning.internals import METRICS, TRAINED, VALIDATED, TrainingLoops, share_folder
+from procguard.adapters.lightning.job_metrics import average_metrics
+from procguard.adapters.lightning.log_directories import LogDirectories
 from procguard.adapters.lightning.ranks import ReplicaStrategy
 from procguard.adapters.lightning.refusals import COUNTED_IN_BATCHES, refuse_what_cannot_work
+from procguard.adapters.lightning.step_count import count_steps
 from procguard.adapters.lightning.train_loader import TrainLoader
 from procguard.adapters.torch import TrainingManager
 from procguard.adapters.torch.checkpointing.model_state import ModelState
+from procguard.adapters.torch.lone_membership import is_alone
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.adapters.torch.trainer_manager import (
@@ -31,13 +37,23 @@ from procguard.adapters.torch.trainer_manager import (
     resume,
     warn_of_nothing_saved,
 )
-from procguard.adapters.torch.trainer_replica import TrainerReplica, loader_options, reject_accumulation
+from procguard.adapters.torch.trainer_replica import (
+    TrainerReplica,
+    buffer_keys,
+    loader_options,
+    reject_accumulation,
+)
 from procguard.adapters.torch.whole_tensors import gather, is_sharded
-from procguard.client.step.train_state import StateFns
+from procguard.client.step.train_state import DEFAULT_PART, StateFns
+from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
 DATA = "procguard_data"
 """In a checkpoint, the position of each training data loader."""
+LOGGERS = "logger_versions"
+ESSENTIAL = [f"{DEFAULT_PART}.{name}" for name in (*TRAINED, "lr_schedulers")]
+
+_log = logging.getLogger(__name__)
 
 
 class _StepVoided(Exception):
@@ -57,6 +73,8 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     Args:
         min_replica_size: The minimum number of replicas required to commit a step.
+        replicas: The expected number of replicas, from which ``estimated_stepping_batches`` is computed
+            without ``global_batch_size``. Defaults to the number that the launcher started.
         pg: The process group. Defaults to NCCL on a GPU and Gloo otherwise.
         seed: The seed for shuffling. It must be the same on all replicas.
         global_batch_size: Samples per step over all replicas, however many are alive. It replaces
@@ -75,6 +93,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self,
         min_replica_size: int = 1,
         *,
+        replicas: int | None = None,
         pg: Any = None,
         seed: int = 0,
         global_batch_size: int | None = None,
@@ -86,7 +105,14 @@ class ProcGuardStrategy(ReplicaStrategy):
         manager["checkpoint_dir"] = checkpoint_dir
         data = loader_options(global_batch_size, seed_micro_batches, loader)
         super().__init__(TrainerReplica(manager | {"min_replica_size": min_replica_size, "pg": pg}, data))
-        self._seed = seed
+        if replicas is not None and (type(replicas) is not int or replicas < 1):
+            raise UsageError(f"replicas is {replicas!r}; use an integer of at least 1")
+        self._seed, self._replicas = seed, replicas
+        self._counted_steps: float | None = None
+        """The last result of ``count_steps``."""
+        self._last_step = inf
+        """The step at which training ends, because the module's schedule was sized for it."""
+        self._log_directories: LogDirectories
         self._has_global_batch = self._replica.global_batch_size is not None
         self._manager: TrainingManager | None = None
         self._loops: TrainingLoops
@@ -111,6 +137,7 @@ class ProcGuardStrategy(ReplicaStrategy):
     def setup_environment(self) -> None:
         super().setup_environment()
         trainer = self._trainer
+        self._log_directories = LogDirectories([] if self._replica.rank else trainer.loggers)
         share_folder(trainer)
         if not trainer.training:
             return
@@ -122,29 +149,69 @@ class ProcGuardStrategy(ReplicaStrategy):
         refuse_what_cannot_work(trainer)
         parts = trainer.accumulate_grad_batches
         reject_accumulation(self._replica.global_batch_size, "accumulate_grad_batches", parts)
-        self._loops = TrainingLoops(trainer)
+        self._loops, self._counted_steps, self._is_in_epochs = TrainingLoops(trainer), None, False
         self._manager = self._replica.join(
-            self._heal, self._loops.healing_state, self.root_device, ["callbacks", METRICS]
+            self._heal, self._healing_state, self.root_device, ["callbacks", METRICS, VALIDATED, LOGGERS]
         )
         loop_of(self._manager).has_scaler = getattr(self.precision_plugin, "scaler", None) is not None
         self._writer = CheckpointWriter(self._manager, self._is_written, self._take_rank)
         self._loops.validate_within(partial(evaluation, self._manager, self.root_device))
+
+    def setup(self, trainer: Any) -> None:
+        super().setup(trainer)
+        self._last_step = inf if self._counted_steps is None else self._counted_steps
+
+    def count_steps(self, estimate: float) -> float:
+        trainer = self._trainer
+        if self._manager is None or trainer.max_epochs == -1 or trainer.train_dataloader is None:
+            return estimate if self._counted_steps is None else self._counted_steps
+        loaders = [each.loader for each in self._loops.loaders()]
+        if any(each.is_streaming for each in loaders):
+            return estimate
+        orders, fixed = [each.sampler.order for each in loaders], self._replica.global_batch_size
+        replicas = 1 if fixed else self._expected_replicas()
+        sizes = [(each.dataset_size, fixed or each.share_size * replicas) for each in orders]
+        limit = trainer.limit_train_batches
+        per_epoch = limit // trainer.accumulate_grad_batches if isinstance(limit, int) else inf
+        steps = count_steps(sizes, max(1, trainer.max_epochs), per_epoch)
+        self._counted_steps = steps if trainer.max_steps == -1 else min(steps, trainer.max_steps)
+        return self._counted_steps
+
+    def _expected_replicas(self) -> int:
+        settings, arguments = TrainerSettings.read(), self._replica.arguments
+        if self._replicas or settings.num_replica_groups:
+            return self._replicas or self.manager.expected_replicas
+        least: int = arguments["min_replica_size"]
+        if self._counted_steps is None and not is_alone(settings, arguments.get("lighthouse_addr"), least):
+            _log.warning(
+                "estimated_stepping_batches assumes %d replica(s). With more, training ends before the "
+                "schedule does; pass replicas or global_batch_size to ProcGuardStrategy",
+                least,
+            )
+        return least
 
     def wrap_model(self, model: Any) -> Any:
         self._replica.synchronize(model)
         return model if self._manager is None else self._replica.wrap(self._manager, model)
 
     def on_train_start(self) -> None:
-        """Go on in the data where the checkpoint was, if there was one."""
-        self._loops.patch_callbacks(self._stop_all, self._is_taken)
+        """Load the newest state from a checkpoint or a peer, before the first epoch's hooks."""
+        self._loops.patch_callbacks(self._stop_all, self._is_taken, partial(average_metrics, self.manager))
         self._continue_data()
         if self.manager.has_checkpoints:
             if self.manager.stops_on_sigterm:
                 self._loops.leave_signals_alone()
             ranks, loader = tuple(range(self._replica.ranks)), self._loaders[0].loader
             trained = ModelState(self.lightning_module, self.optimizers[0], ranks)
-            rest = StateFns(self._loops.resume, self._loops.resuming_state)
+            rest = StateFns(self._resume, lambda: self._loops.resuming_state() | self._logger_state())
             self._replica.start_checkpoints(self.manager, trained, loader, "lightning", rest)
+        self.manager.exclude_from_state_check(buffer_keys(self.lightning_module, "state_dict"))
+        self.manager.verify_heals(
+            self.lightning_module, self.optimizers, ESSENTIAL, lambda: self._loaders[0].loader.epoch
+        )
+        self.manager.catch_up()
+        self._is_in_epochs = True
+        self._trainer.should_stop |= self._trainer.global_step >= self._last_step
 
     def _continue_data(self) -> None:
         saved, self._resumed = self._resumed, None
@@ -202,7 +269,13 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._writer.elect()
         epochs = min(each.epochs_after_step for each in self._loaders)
         is_last_of_step = self._has_global_batch or self._has_all_batches
-        self._loops.tell_last(is_last_of_step and epochs > self._loops.epochs_done)
+        ends_epoch = epochs > self._loops.epochs_done or self._ends_schedule
+        self._loops.tell_last(is_last_of_step and ends_epoch)
+
+    @property
+    def _ends_schedule(self) -> bool:
+        """Whether this is the last step that was counted. With fewer replicas, the data would last longer."""
+        return bool(self._trainer.global_step + 1 == self._last_step != self._trainer.max_steps)
 
     @property
     def _has_all_batches(self) -> bool:
@@ -263,6 +336,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         if not self.manager.should_commit():
             raise _StepVoided
         self.model.step_counted()
+        self._log_directories.has_logged = True
+        self._trainer.should_stop |= self._ends_schedule
         # With checkpoint_dir the next step exits instead, so that Lightning does not end the epoch.
         if self.manager.should_stop() and not self.manager.has_checkpoints:
             self._trainer.should_stop = True
@@ -318,8 +393,19 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     # --- state --------------------------------------------------------------------------------------
 
+    def _logger_state(self) -> dict[str, Any]:
+        return {LOGGERS: self._log_directories.state_dict()}
+
+    def _healing_state(self) -> dict[str, Any]:
+        return self._loops.healing_state() | self._logger_state()
+
+    def _resume(self, state: dict[str, Any]) -> None:
+        self._log_directories.load_state_dict(state.get(LOGGERS, []))
+        self._loops.resume(state)
+
     def _heal(self, state: dict[str, Any]) -> None:
-        self._loops.heal(state)
+        self._log_directories.load_state_dict(state[LOGGERS])
+        (self._loops.heal if self._is_in_epochs else self._loops.resume)(state)
         self._writer.healed()
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
@@ -349,6 +435,7 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     def on_train_end(self) -> None:
         """See the last checkpoint written."""
+        self.manager.verify_final_weights()
         self._writer.finish(self._replica.arguments.get("timeout", PATIENCE))
         self.checkpoint_io.teardown()  # or others would hear that we left while it writes in the background
         self._loops.end_training()

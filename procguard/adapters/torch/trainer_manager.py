@@ -20,12 +20,11 @@ from procguard.adapters.torch.group import ProcessGroupGloo, ProcessGroupNCCL, T
 from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.client.manager import Manager
+from procguard.wire.messages import STOP_DEADLINE_S
 
 PATIENCE = timedelta(minutes=10)
 """Between two steps a trainer evaluates and writes checkpoints, and its peers wait for it. They are told of a
 death at once, whatever this is."""
-STOP_PATIENCE = timedelta(seconds=5)
-"""Who was told to stop may soon be killed, and the others may train on and write nothing."""
 POLL_S = 0.05
 EVALUATION_SEED = 0
 
@@ -78,7 +77,7 @@ def resume(manager: Manager, saved: dict[str, int]) -> None:
     Who trains already is ahead, also in the same step, and this replica heals: callbacks may have unfrozen
     layers there, which a checkpoint does not tell.
     """
-    manager.load_state_dict(saved | {"committed_in": 0})
+    manager.load_state_dict(saved | {"committed_in": min(saved.get("committed_in", 0), 0)})
 
 
 @contextmanager
@@ -143,7 +142,7 @@ class Succession:
         """After the last step, wait until all is written or up to this replica. Once it has left the job,
         nobody tells it of a death."""
         if self._manager.should_stop():
-            timeout = min(timeout, STOP_PATIENCE)
+            timeout = min(timeout, timedelta(seconds=STOP_DEADLINE_S))
         deadline = time.monotonic() + timeout.total_seconds()
         with self._manager.pause_progress("another replica writes the last checkpoint"):
             while not (self.is_ours() or self._is_written()):

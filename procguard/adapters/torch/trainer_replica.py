@@ -38,6 +38,7 @@ class TrainerReplica:
     def connect_ranks(self, device: torch.device) -> None:
         """Initialize ``torch.distributed`` if the replica has several ranks."""
         self.rank, self.ranks = join_replica(device, self.arguments)
+        self.parallelism = Parallelism(self.rank, self.ranks)  # a hook may load data before ``inspect``
 
     def join(
         self,
@@ -90,6 +91,11 @@ class TrainerReplica:
     def _is_prepared(self) -> bool:
         """Other replicas keep the plain wrapper, so that they can share a job with the previous release."""
         return self.ranks > 1 or self.global_batch_size is not None
+
+
+def buffer_keys(model: nn.Module, prefix: str) -> list[str]:
+    """Return the keys of a model's buffers in the state, which each replica's own batches may change."""
+    return [f"{prefix}.{name}" for name, _ in model.named_buffers(remove_duplicate=False)]
 
 
 def loader_options(

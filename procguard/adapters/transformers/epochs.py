@@ -26,7 +26,28 @@ class Epochs(TrainerCallback):
     def __init__(self, trainer: Any, steps: int) -> None:
         self._trainer = trainer
         self._steps = steps
-        self._has_ended = False
+        self._has_begun = self._has_ended = False
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        self._has_begun = True
+
+    def state(self) -> dict[str, Any]:
+        """Return what ``healed`` takes on another replica."""
+        return {"has_ended": self._has_ended}
+
+    def healed(self, peer: dict[str, Any], step_before: int) -> bool:
+        """Call ``on_epoch_begin`` if the peer began an epoch that this replica has not, and return if so."""
+        if not self._has_begun:  # Trainer is about to begin the epoch
+            return False
+        trainer, had_ended = self._trainer, self._has_ended
+        self._has_ended = peer["has_ended"]
+        is_same = step_before // self._steps == trainer.state.global_step // self._steps and not had_ended
+        if self._has_ended or is_same:
+            return False
+        trainer.control = trainer.callback_handler.on_epoch_begin(
+            trainer.args, trainer.state, trainer.control
+        )
+        return True
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
         if self._has_ended:

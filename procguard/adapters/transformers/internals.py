@@ -20,6 +20,7 @@ from procguard.adapters.torch.checkpoint_directory import staged
 from procguard.adapters.torch.trainer_manager import PATIENCE, CheckpointWriter
 from procguard.adapters.torch.trainer_replica import TrainerReplica
 from procguard.adapters.transformers.epochs import ToldBefore
+from procguard.adapters.transformers.totals import JobTotals
 
 COUNTED_FROM = ("_initial_global_step", "_globalstep_last_logged")
 """From where the trainer counts the steps over which it averages its losses."""
@@ -38,15 +39,26 @@ class BaseTrainer(Trainer):
     _loader: ElasticLoader
     _replica: TrainerReplica
     _writer: CheckpointWriter
+    _totals: JobTotals
     _own_folder: str | None = None
 
     def count_items(self, batches: list[Any], device: Any) -> Any:
         return self._get_num_items_in_batch(batches, device)
 
-    def count_work(self, inputs: Any) -> None:
-        """Count the operations and tokens of a batch that Trainer's loop does not see."""
-        self.current_flos += float(self.floating_point_ops(inputs))
-        self._track_num_input_tokens(inputs)
+    def count_tokens(self, inputs: Any) -> int:
+        """Return the input tokens of one batch on all ranks, or 0 if Trainer does not count them."""
+        before = self.state.num_input_tokens_seen
+        super()._track_num_input_tokens(inputs)
+        tokens, self.state.num_input_tokens_seen = self.state.num_input_tokens_seen - before, before
+        return int(tokens)
+
+    def _track_num_input_tokens(self, inputs: Any) -> None:
+        """``JobTotals`` counts them instead."""
+
+    def store_flos(self) -> None:
+        if self._manager is not None:
+            self.current_flos, self._totals.operations = self._totals.operations, 0.0
+        super().store_flos()
 
     def _prepare_for_training(
         self, max_steps: int, train_dataloader: Any, resume_from_checkpoint: Any
@@ -110,6 +122,8 @@ class BaseTrainer(Trainer):
     def _finalize_training(self, *args: Any) -> Any:
         """Keep the last checkpoint beside the best one. By it the others know that it was written, and a
         training that was stopped goes on from it."""
+        if self._manager is not None:
+            self._manager.verify_final_weights()
         self._writer.finish(self._replica.arguments.get("timeout", PATIENCE))
         if self._manager is not None:
             self._manager.finish_checkpoints()  # before the best model replaces the last one
@@ -140,6 +154,10 @@ def take_over(trainer: Any, progress: str) -> None:
     for name in COUNTED_FROM:
         if name in vars(trainer):
             vars(trainer)[name] += missed_steps
+    if "_initial_num_input_tokens_seen" in vars(trainer):  # from which it computes the throughput
+        trainer._initial_num_input_tokens_seen += (
+            state["num_input_tokens_seen"] - trainer.state.num_input_tokens_seen
+        )
     vars(trainer.state).update(state)
     for callback, attributes in zip(_stateful(trainer), callbacks, strict=True):
         vars(callback).update(attributes)

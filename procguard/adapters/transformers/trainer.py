@@ -25,7 +25,13 @@ from procguard.adapters.torch.trainer_manager import (
     resume,
     warn_of_nothing_saved,
 )
-from procguard.adapters.torch.trainer_replica import TrainerReplica, loader_options, reject_accumulation
+from procguard.adapters.torch.trainer_replica import (
+    TrainerReplica,
+    buffer_keys,
+    loader_options,
+    reject_accumulation,
+)
+from procguard.adapters.transformers.callback_state import CallbackState
 from procguard.adapters.transformers.epochs import Epochs
 from procguard.adapters.transformers.internals import (
     BaseTrainer,
@@ -34,13 +40,18 @@ from procguard.adapters.transformers.internals import (
     take_over,
 )
 from procguard.adapters.transformers.refusals import refuse_what_cannot_work
+from procguard.adapters.transformers.totals import JobTotals
 from procguard.adapters.transformers.weights import Weights
-from procguard.client.step.train_state import StateFns
+from procguard.client.step.train_state import DEFAULT_PART, StateFns
 from procguard.errors import UsageError
 
 PROGRESS = "progress of the trainer"
 """Its key in what heals others; with blanks, which no part of a model has in its name."""
+CALLBACKS = "state of the callbacks"
+OPERATIONS = "operations to store"
+EPOCHS = "state of the epoch"
 TRAINED = ("model", "optimizer")
+ESSENTIAL = [f"{DEFAULT_PART}.{name}" for name in (*TRAINED, "schedule")]
 FROM_ARGUMENTS = ("max_steps", "num_train_epochs", "logging_steps", "eval_steps", "save_steps")
 NOT_ONCE = (
     "training_step is overridden and does not call super() once for each batch, so gradients would not be "
@@ -124,8 +135,10 @@ class ProcGuardTrainer(BaseTrainer):
                 f"the replica has {replica.ranks} ranks, but TrainingArguments found {self.args.world_size}; "
                 "launch it with torchrun, and set use_cpu=True to train on CPUs"
             )
-        self._upcoming = []
-        self._manager = manager = replica.join(self._heal, self._healing_state, self.args.device, [PROGRESS])
+        self._upcoming, self._totals, self._callbacks = [], JobTotals(self), CallbackState(self)
+        self._manager = manager = replica.join(
+            self._heal, self._healing_state, self.args.device, [PROGRESS, CALLBACKS, OPERATIONS]
+        )
         self._writer = CheckpointWriter(
             manager, partial(is_complete, manager), self._take_rank, all_ranks=replica.ranks > 1
         )
@@ -175,7 +188,8 @@ class ProcGuardTrainer(BaseTrainer):
                 )
             max_steps = round(args.num_train_epochs * steps_an_epoch)
         self.pop_callback(Epochs)
-        self.callback_handler.callbacks.insert(0, Epochs(self, steps_an_epoch))
+        self._epochs = Epochs(self, steps_an_epoch)
+        self.callback_handler.callbacks.insert(0, self._epochs)
         self.manager.require_alike(f"trainer: {max_steps} steps")
         counted = replica.global_batch_size or order.share_size
         return 1, max_steps, size, max_steps * counted, counted, max_steps * order.batches_per_step, max_steps
@@ -183,7 +197,7 @@ class ProcGuardTrainer(BaseTrainer):
     def on_prepared(self, resume_from_checkpoint: Any) -> None:
         """Average the gradients of the model that Trainer has wrapped, and restore the data position."""
         replica, data_ranks = self._replica, self._replica.parallelism.data_ranks
-        model = self.model_wrapped if replica.ranks > 1 else self.model
+        model = self.model_wrapped  # under a launcher, even one rank is wrapped in DDP
         replica.synchronize(model)
         if replica.parallelism.data_ranks != data_ranks:
             raise UsageError(
@@ -201,6 +215,9 @@ class ProcGuardTrainer(BaseTrainer):
             trained = ModelState(self.model, self.optimizer, tuple(range(replica.ranks)), Weights(self.model))
             rest = StateFns(self._resume, partial(self._healing_state, TRAINED))
             replica.start_checkpoints(self.manager, trained, self._loader, "transformers", rest)
+        self.manager.exclude_from_state_check(buffer_keys(self.model, "model"))
+        self.manager.verify_heals(self.model, [self.optimizer], ESSENTIAL, lambda: self._loader.epoch)
+        self.manager.catch_up()
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
         """Start a step and load its batches. With a fixed global batch, Trainer receives only the first."""
@@ -211,6 +228,7 @@ class ProcGuardTrainer(BaseTrainer):
         self._upcoming = self._batches.peek()
         self._writer.elect()
         self.state.is_world_process_zero = self.is_world_process_zero()
+        self._totals.begin_step(self._upcoming, contributes=self._loader.sampler.contributes)
         count = self.count_items(self._upcoming, device)
         if self.args.average_tokens_across_devices and count is not None:
             count = count.float()
@@ -234,6 +252,8 @@ class ProcGuardTrainer(BaseTrainer):
             model.zero_grad()
             loss = self._finish_batches(model, self.get_batch_samples(None, 0, self.args.device)[1], [])
         self._reducer.step_counted()
+        self._totals.commit_step()
+        self._callbacks.step_committed()
         self._writer.clear()
         return loss
 
@@ -242,7 +262,6 @@ class ProcGuardTrainer(BaseTrainer):
         self._is_nested = True
         try:
             while left := len(self._upcoming):
-                self.count_work(self._upcoming[0])
                 losses.append(self.training_step(model, self._upcoming[0], count))  # as a subclass defines it
                 if len(self._upcoming) != left - 1:
                     raise UsageError(NOT_ONCE)
@@ -285,7 +304,11 @@ class ProcGuardTrainer(BaseTrainer):
 
     def _healing_state(self, without: Collection[str] = ()) -> dict[str, Any]:
         parts = {name: part.state_dict() for name, part in self._parts().items() if name not in without}
-        return parts | {PROGRESS: progress_of(self)}
+        return parts | {
+            PROGRESS: progress_of(self),
+            OPERATIONS: self._totals.operations,
+            EPOCHS: self._epochs.state(),
+        }
 
     def _resume(self, state: dict[str, Any]) -> None:
         """Load a built-in checkpoint. Limits and intervals come from this run's arguments."""
@@ -294,18 +317,26 @@ class ProcGuardTrainer(BaseTrainer):
                 part.load_state_dict(state[name])
         own = {name: getattr(self.state, name) for name in FROM_ARGUMENTS}
         take_over(self, state[PROGRESS])
+        self._totals.operations = state.get(OPERATIONS, 0.0)
         for name, value in own.items():
             setattr(self.state, name, value)
 
     def _heal(self, state: dict[str, Any]) -> None:
+        step = self.state.global_step
+        self._load(state)
+        if self._epochs.healed(state[EPOCHS], step):
+            self._load(state)  # it already includes what the callbacks change when an epoch begins
+        self._writer.healed()
+
+    def _load(self, state: dict[str, Any]) -> None:
         for name, part in self._parts().items():
             part.load_state_dict(state[name])
         take_over(self, state[PROGRESS])
-        self._writer.healed()
+        self._totals.operations = state[OPERATIONS]
 
     def _parts(self) -> dict[str, Any]:
         parts = {"model": Weights(self.model), "optimizer": self.optimizer, "schedule": self.lr_scheduler}
-        scaler = self.accelerator.scaler
+        parts[CALLBACKS], scaler = self._callbacks, self.accelerator.scaler
         return parts if scaler is None else parts | {"scaler": scaler}
 
     def _take_rank(self, rank: int) -> None:

@@ -124,6 +124,31 @@ def test_a_loop_that_heals_into_a_later_epoch_ends_with_the_job(setup, tmp_path,
     assert [path.name for path in (tmp_path / str(id(behind))).iterdir()] == ["2"]
 
 
+@pytest.mark.parametrize("parts", [1, 2])
+def test_epochs_yields_no_empty_pass_after_a_heal(setup, monkeypatch, parts):
+    ahead = setup(gradient_accumulation_steps=parts)
+    train(ahead, range(2))
+    state = copy.deepcopy(ahead.accelerator.manager._state.save())
+    train(ahead, [2])
+
+    behind, batches = setup(gradient_accumulation_steps=parts), [0]
+    manager = behind.accelerator.manager
+    start_quorum = manager.start_quorum
+
+    def heal():
+        monkeypatch.setattr(manager, "start_quorum", start_quorum)
+        manager._state.load(state)
+        start_quorum()
+
+    def count():
+        batches[-1] += 1
+
+    monkeypatch.setattr(manager, "start_quorum", heal)
+    train(behind, behind.loader.epochs(3), count, lambda epoch: batches.append(0))
+    assert batches[:-1] == [parts, 6]
+    assert_same(behind, ahead)
+
+
 def test_automatic_checkpoints_rotate_and_resume(setup, tmp_path):
     def new():
         config = ProjectConfiguration(str(tmp_path), automatic_checkpoint_naming=True, total_limit=2)

@@ -591,3 +591,43 @@ def test_epochs_of_a_fixed_global_batch_end_with_the_data(tmp_path, streams):
     )
     assert Counter(committed[: 2 * SAMPLES]) == dict.fromkeys(range(SAMPLES), 2)
     assert module.validated_after == [5, 10]
+
+
+class OneCycle(Line):
+    """Its scheduler raises an error if training takes more steps than it was sized for."""
+
+    def configure_optimizers(self):
+        sgd, self.total = torch.optim.SGD(self.parameters()), self.trainer.estimated_stepping_batches
+        cycle = torch.optim.lr_scheduler.OneCycleLR(sgd, 0.1, total_steps=self.total)
+        return [sgd], [{"scheduler": cycle, "interval": "step"}]
+
+    def training_step(self, batch, batch_idx):
+        return self.layer(batch[:, None] / SAMPLES).square().mean()
+
+    def validation_step(self, batch, batch_idx):
+        self.validated_at = self.global_step
+
+
+@pytest.mark.parametrize(
+    ("strategy", "limits", "steps"),
+    [
+        ({}, {}, 30),
+        ({}, {"accumulate_grad_batches": 4}, 8),
+        ({}, {"limit_train_batches": 4, "accumulate_grad_batches": 2}, 6),
+        ({"global_batch_size": 12}, {}, 8),
+        ({"global_batch_size": 36}, {}, 3),
+        ({"replicas": 2}, {}, 15),  # the other replica never arrives
+    ],
+    ids=str,
+)
+def test_estimated_stepping_batches_is_the_number_of_steps(tmp_path, strategy, limits, steps):
+    module, quiet = (
+        OneCycle(),
+        dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar"), False),
+    )
+    training = lightning.Trainer(
+        strategy=ProcGuardStrategy(**strategy), accelerator="cpu", max_epochs=3, **quiet, **limits
+    )
+    training.fit(module, batches(), batches())
+    assert module.total == training.global_step == module.validated_at == steps
+    assert training.estimated_stepping_batches == steps

@@ -35,7 +35,9 @@ from transformers import EarlyStoppingCallback, TrainerCallback, TrainingArgumen
 
 from procguard.adapters.torch import ProcessGroupGloo, trainer_manager
 from procguard.adapters.transformers import ProcGuardTrainer
+from procguard.adapters.transformers.epochs import Epochs
 from procguard.adapters.transformers.internals import progress_of, take_over
+from procguard.adapters.transformers.totals import JobTotals
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # Transformers has some to give, of its own and of torch's
 
@@ -229,6 +231,7 @@ def test_tokens_count_alike_whichever_replica_has_them(tmp_path: Path) -> None:
         replica.start_quorum()
         trainer._manager, trainer._loader = replica, Tokens(2 + 4 * rank)
         trainer._writer = trainer_manager.CheckpointWriter(replica, bool, trainer._take_rank)
+        trainer._totals = JobTotals(trainer)
         _, tokens = trainer.get_batch_samples(None, 1, trainer.args.device)
         return float(tokens)
 
@@ -242,6 +245,7 @@ class Tokens:
 
     def __init__(self, learned: int) -> None:
         self._labels = torch.tensor([[1] * learned + [-100] * (10 - learned)])
+        self.sampler = SimpleNamespace(contributes=True)
 
     def micro_batches(self):
         return SimpleNamespace(peek=lambda: [{"labels": self._labels}])
@@ -333,6 +337,7 @@ def test_what_a_replica_has_logged_is_no_divergence(tmp_path: Path, monkeypatch:
     with pytest.raises(ZeroDivisionError):
         trainer.train()
     trainer.create_optimizer_and_scheduler(1)
+    trainer._epochs = Epochs(trainer, 1)
 
     def compared() -> int:
         return state_sum(
@@ -344,6 +349,16 @@ def test_what_a_replica_has_logged_is_no_divergence(tmp_path: Path, monkeypatch:
     assert compared() == before
     trainer.model.layer.weight.data += 1
     assert compared() != before
+
+
+def test_a_callback_whose_state_would_not_heal_is_named_once(tmp_path, caplog):
+    class Constant(TrainerCallback):
+        def on_train_begin(self, *args, model, **kwargs):
+            self.model, self.limit = model, float("nan")
+
+    Trainer(tmp_path, callbacks=[Constant(), EarlyStoppingCallback(9)], max_steps=12, **KEEPS_BEST).train()
+    (warning,) = [each.message for each in caplog.records if "state_dict()" in each.message]
+    assert "Told" in warning and "epochs" in warning
 
 
 def test_who_heals_takes_over_what_was_logged_as_a_tensor(tmp_path: Path) -> None:

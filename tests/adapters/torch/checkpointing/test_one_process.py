@@ -487,6 +487,14 @@ def test_a_snapshot_that_crashes_every_restart_is_skipped(tmp_path, node, caplog
     assert_equals_reference(CheckpointDirectory(tmp_path).place(12), 12)
 
 
+def test_snapshots_survive_the_deletion_of_temporary_files(tmp_path, node, monkeypatch):
+    with pytest.raises(Crash):
+        train(tmp_path, 8, after_step=crash_at(5), snapshot_every=1)
+    shutil.rmtree(Path(node.environment[keeper.VARIABLE]).parent)
+    monkeypatch.setenv(keeper.VARIABLE, node.environment[keeper.VARIABLE])
+    assert train(tmp_path, 8)[1] == 4
+
+
 def test_the_keeper_writes_the_newest_snapshot_when_the_launcher_gives_up(tmp_path, node):
     with pytest.raises(Crash):
         train(tmp_path, 12, snapshot_every=1, after_step=crash_at(7))

@@ -1,0 +1,38 @@
+"""Gives ``ModelCheckpoint`` the same training metrics on all replicas, so that they choose the same files."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Collection
+from typing import Any
+
+import torch
+
+from procguard.adapters.torch import TrainingManager
+
+COUNTERS = ("epoch", "step")
+
+
+def average_metrics(
+    manager: TrainingManager, callback: Any, metrics: dict[str, Any], identical: Collection[str]
+) -> None:
+    """Replace the metrics that a callback monitors or puts in file names by their mean over the replicas.
+
+    All replicas of the last step must call this.
+
+    Args:
+        identical: the metrics that need no exchange, because every replica computes them from the same data.
+    """
+    used = {callback.monitor, *re.findall(r"\{(.*?)[:}]", callback.filename or "")}
+    names = sorted(used - {None, *COUNTERS, *identical})
+    if not names or manager.should_stop():  # a replica that stops ends its epoch alone
+        return
+    own = [float(metrics.get(name, math.nan)) for name in names]
+    rows = manager.gather_between_steps([*own, *(name in metrics for name in names)]) or []
+    for index, name in enumerate(names):
+        values = [row[index] for row in rows if row[len(names) + index]]
+        if values and len(rows) > 1:
+            metrics[name] = (
+                torch.as_tensor(metrics.get(name, 0.0)).float().new_tensor(sum(values) / len(values))
+            )

@@ -1,0 +1,34 @@
+"""Keeps a job's TensorBoard and CSV logs in one version directory, whichever replica writes them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
+
+from procguard.adapters.lightning.internals import has_version, set_version
+from procguard.adapters.torch.event_files import remove_own_events
+
+
+class LogDirectories:
+    """Each replica numbers its own version at startup, and adopts the job's when it heals or resumes.
+
+    Create it before Lightning opens the loggers. A version that the script chose is kept.
+    """
+
+    def __init__(self, loggers: list[Any]) -> None:
+        self._loggers = [each for each in loggers if isinstance(each, (CSVLogger, TensorBoardLogger))]
+        self._is_numbered = [not has_version(each) for each in self._loggers]
+        self.has_logged = False
+        """Whether this process has trained, so that its files may hold metrics."""
+
+    def state_dict(self) -> list[int | str]:
+        return [each.version for each in self._loggers]
+
+    def load_state_dict(self, versions: list[int | str]) -> None:
+        for logger, is_numbered, version in zip(self._loggers, self._is_numbered, versions, strict=False):
+            if is_numbered and (version != logger.version or not self.has_logged):
+                directory = logger.log_dir
+                set_version(logger, version)
+                if not self.has_logged:
+                    remove_own_events(directory, logger.log_dir)

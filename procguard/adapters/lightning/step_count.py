@@ -1,0 +1,22 @@
+"""Counts the optimizer steps of a ``fit``, for ``Trainer.estimated_stepping_batches``. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+
+
+def count_steps(sizes: Sequence[tuple[int, int]], epochs: int, per_epoch: float = inf) -> int:
+    """Return the steps until the last epoch ends.
+
+    Batches continue across epochs, so only the last step of the job is rounded up.
+
+    Args:
+        sizes: for each training loader, its samples per epoch and per step.
+        per_epoch: the most steps that an epoch may take.
+    """
+    steps = 0
+    for epoch in range(1, epochs + 1):
+        end = max(-(-epoch * samples // step_size) for samples, step_size in sizes)
+        steps += int(min(max(1, end - steps), per_epoch))
+    return steps

@@ -1,0 +1,24 @@
+"""Removes the TensorBoard run that a replica opened before it learned the job's directory."""
+
+from __future__ import annotations
+
+import os
+import socket
+from contextlib import suppress
+from glob import escape
+from pathlib import Path
+
+SETUP_FILES = {"hparams.yaml", "config.yaml"}
+"""What Lightning writes into a log directory before training."""
+
+
+def remove_own_events(directory: str, job_directory: str) -> None:
+    """Delete this process's event files, and a directory other than the job's if it holds no results."""
+    path = Path(directory)
+    with suppress(OSError):  # it may be remote, or another replica may be removing it
+        for file in path.glob(f"events.out.tfevents.*.{escape(socket.gethostname())}.{os.getpid()}.*"):
+            file.unlink()
+        if directory != job_directory and (remaining := set(os.listdir(path))) <= SETUP_FILES:
+            for name in remaining:
+                (path / name).unlink()
+            path.rmdir()

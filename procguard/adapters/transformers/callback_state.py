@@ -1,0 +1,82 @@
+"""``CallbackState``: heals the callbacks that can export their state, and names those that cannot."""
+
+from __future__ import annotations
+
+import logging
+import os
+from typing import Any
+
+from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
+from transformers.trainer_callback import ExportableState
+
+from procguard.adapters.torch.change_summary import summarize
+from procguard.adapters.torch.event_files import remove_own_events
+
+_log = logging.getLogger(__name__)
+
+
+class CallbackState:
+    """The callbacks of one call to ``train``. ``ExportableState`` is covered by the trainer's progress.
+
+    Create it before ``on_train_begin``.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        callbacks = trainer.callback_handler.callbacks
+        self._shared = {id(each) for each in trainer.model.parameters()}
+        self._saved = [each for each in callbacks if _has_state_dict(each)]
+        self._watched = [
+            each
+            for each in callbacks
+            if each not in self._saved
+            and not isinstance(each, ExportableState)
+            and type(each).__module__.partition(".")[0] not in ("transformers", "procguard")
+        ]
+        self._initial: dict[int, dict[str, Any]] = {}
+        self._has_trained = False
+        self._boards = [each for each in callbacks if _names_its_run_by_time(each)]
+        for each in self._boards:
+            each.logging_dir = os.path.join(trainer.args.output_dir, default_logdir())
+
+    def state_dict(self) -> dict[str, Any]:
+        states = {
+            f"{index} {type(each).__name__}": each.state_dict() for index, each in enumerate(self._saved)
+        }
+        return {"states": states, "runs": [each.logging_dir for each in self._boards]}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for index, each in enumerate(self._saved):
+            if (name := f"{index} {type(each).__name__}") in state["states"]:
+                each.load_state_dict(state["states"][name])
+        for board, directory in zip(self._boards, state["runs"], strict=False):
+            if board.tb_writer is not None and (board.logging_dir != directory or not self._has_trained):
+                board.tb_writer.close()
+                board.tb_writer = None
+                if not self._has_trained:
+                    remove_own_events(board.logging_dir, directory)
+            board.logging_dir = directory
+
+    def step_committed(self) -> None:
+        """Warn once about each callback whose attributes have changed since the first step."""
+        self._has_trained = True
+        for callback in tuple(self._watched):
+            now = {name: summarize(value, self._shared) for name, value in vars(callback).items()}
+            initial = self._initial.setdefault(id(callback), now)
+            if changed := [name for name in now if name not in initial or now[name] != initial[name]]:
+                self._watched.remove(callback)
+                _log.warning(
+                    "The callback %s changes %s during training, which a restarted replica does not restore. "
+                    "If that affects the result, give the callback state_dict() and load_state_dict()",
+                    type(callback).__name__,
+                    ", ".join(changed),
+                )
+
+
+def _has_state_dict(callback: Any) -> bool:
+    return all(callable(getattr(callback, name, None)) for name in ("state_dict", "load_state_dict"))
+
+
+def _names_its_run_by_time(callback: Any) -> bool:
+    if not isinstance(callback, TensorBoardCallback):
+        return False
+    return callback.tb_writer is None and vars(callback).get("logging_dir", "") is None

@@ -1,0 +1,35 @@
+"""``JobTotals``: counts the tokens and floating-point operations of all replicas in committed steps."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+
+
+class JobTotals:
+    """Adds each step's work to the ``TrainerState`` when the step commits.
+
+    Attributes:
+        operations: those of this rank in all replicas, until Trainer sums them over the ranks.
+    """
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._step: torch.Tensor | None = None
+        self.operations = 0.0
+
+    def begin_step(self, batches: list[Any], *, contributes: bool) -> None:
+        """Start to sum the work of a step. ``should_commit`` waits for the result."""
+        trainer = self._trainer
+        tokens = sum(map(trainer.count_tokens, batches))
+        operations = sum(float(trainer.floating_point_ops(each)) for each in batches)
+        own = [tokens, operations] if contributes else [0, 0]
+        self._step = torch.tensor(own, dtype=torch.float64, device=trainer.args.device)
+        trainer.manager.allreduce(self._step, "sum")
+
+    def commit_step(self) -> None:
+        assert self._step is not None
+        tokens, operations = self._step.tolist()
+        self._trainer.state.num_input_tokens_seen += int(tokens)
+        self.operations += operations

@@ -1,0 +1,191 @@
+"""Common recipes for each framework. Without ``ported``, they run as one process without ProcGuard."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import accelerate
+import lightning
+import torch
+import transformers
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.loggers import TensorBoardLogger
+from torch.utils.data import DataLoader, TensorDataset
+
+from procguard.adapters.accelerate import Accelerator
+from procguard.adapters.lightning import ProcGuardStrategy
+from procguard.adapters.transformers import ProcGuardTrainer
+
+EPOCHS, SAMPLES, STEP_SIZE = 4, 32, 8
+KILL_AT = 9
+"""The second step of the third epoch."""
+
+
+def batch_size(ported):
+    """Two replicas divide the step's samples among their ranks."""
+    if not ported:
+        return STEP_SIZE
+    os.environ.update(LOCAL_RANK=os.environ["RANK"], LOCAL_WORLD_SIZE=os.environ["WORLD_SIZE"])
+    return STEP_SIZE // 2 // int(os.environ["WORLD_SIZE"])
+
+
+def kill_writer_once(step):
+    place = os.environ.get("REPLICA_GROUP_ID"), os.environ.get("RANK")
+    if place == ("0", "0") and step == KILL_AT and not Path("killed").exists():
+        Path("killed").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+def regression():
+    torch.manual_seed(0)
+    inputs = torch.randn(SAMPLES, 4)
+    return torch.nn.Linear(4, 1), TensorDataset(inputs, inputs.sum(1, keepdim=True) + torch.randn(SAMPLES, 1))
+
+
+def flat(model):
+    return torch.cat([each.detach().flatten() for each in model.parameters()]).tolist()
+
+
+def lightning_recipe(ported):
+    layer, data = regression()
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = layer
+
+        def on_train_epoch_start(self):
+            self.penalty = self.current_epoch / 2
+            self.trainer.optimizers[0].param_groups[0]["momentum"] *= 0.5  # must not be applied twice
+
+        def training_step(self, batch, batch_idx):
+            kill_writer_once(self.global_step)
+            output = self.layer(batch[0])
+            loss = (output - batch[1]).square().mean() + self.penalty * output.square().mean()
+            self.log("loss", loss, on_step=False, on_epoch=True, sync_dist=True)
+            self.log("penalty", self.penalty)
+            return loss
+
+        def configure_optimizers(self):
+            self.total = self.trainer.estimated_stepping_batches
+            sgd = torch.optim.SGD(self.parameters(), 0.1, momentum=0.9)
+            decay = torch.optim.lr_scheduler.LinearLR(sgd, 1.0, 0.0, self.total)
+            return [sgd], [{"scheduler": decay, "interval": "step"}]
+
+    module, size = Module(), batch_size(ported)
+    best = ModelCheckpoint(filename="{epoch}-{loss:.3f}", monitor="loss")
+    trainer = lightning.Trainer(
+        strategy=ProcGuardStrategy(2, replicas=2) if ported else "auto",
+        accelerator="cpu",
+        devices=STEP_SIZE // size // 2 or 1,
+        max_epochs=EPOCHS,
+        callbacks=[best],
+        logger=TensorBoardLogger("logs"),
+        log_every_n_steps=1,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+    )
+    trainer.fit(module, DataLoader(data, size))
+    return {"weights": flat(module), "total": module.total, "best": best.best_model_path}
+
+
+class Warmup(transformers.TrainerCallback):
+    """Has state to heal, and derives a setting from the epoch."""
+
+    def __init__(self):
+        self.steps = 0
+
+    def on_epoch_begin(self, args, state, control, model, optimizer, **kwargs):
+        model.penalty = int(state.epoch or 0) / 2
+        optimizer.param_groups[0]["momentum"] *= 0.5
+
+    def on_step_end(self, args, state, control, **kwargs):
+        self.steps += 1
+
+    def state_dict(self):
+        return {"steps": self.steps}
+
+    def load_state_dict(self, state):
+        self.steps = state["steps"]
+
+
+def transformers_recipe(ported):
+    layer, data = regression()
+
+    class Model(torch.nn.Module):
+        main_input_name = "inputs"
+
+        def __init__(self):
+            super().__init__()
+            self.layer = layer
+
+        def num_parameters(self, **options):
+            return 5
+
+        def forward(self, inputs, labels):
+            kill_writer_once(trainer.state.global_step)
+            output = self.layer(inputs)
+            return {"loss": (output - labels).square().mean() + self.penalty * output.square().mean()}
+
+    size = batch_size(ported)
+    arguments = transformers.TrainingArguments(
+        "logs",
+        num_train_epochs=EPOCHS,
+        per_device_train_batch_size=size,
+        train_sampling_strategy="sequential",
+        include_num_input_tokens_seen="all",
+        logging_steps=1,
+        save_strategy="no",
+        report_to=["tensorboard"],
+        use_cpu=True,
+        disable_tqdm=True,
+    )
+    model, warmup = Model(), Warmup()
+    kind, options = (ProcGuardTrainer, {"min_replica_size": 2, "replicas": 2}) if ported else (None, {})
+    trainer = (kind or transformers.Trainer)(
+        model,
+        arguments,
+        train_dataset=[{"inputs": inputs, "labels": labels} for inputs, labels in data],
+        optimizers=(torch.optim.SGD(model.parameters(), 0.1, momentum=0.9), None),
+        callbacks=[warmup],
+        **options,
+    )
+    trainer.train()
+    totals = [trainer.state.num_input_tokens_seen, trainer.state.total_flos, warmup.steps]
+    return {"weights": flat(model), "totals": totals}
+
+
+def accelerate_recipe(ported):
+    (model, data), size = regression(), batch_size(ported)
+    accelerator = (
+        Accelerator(cpu=True, replicas=2, min_replica_size=2) if ported else accelerate.Accelerator()
+    )
+    sgd, loader = torch.optim.SGD(model.parameters(), 0.1), DataLoader(data, size)
+    decay = torch.optim.lr_scheduler.LinearLR(sgd, 1.0, 0.0, EPOCHS * len(loader))
+    model, optimizer, loader, scheduler = accelerator.prepare(model, sgd, loader, decay)
+    steps, stopped_at = 0, None
+    for epoch in loader.epochs(EPOCHS) if ported else range(EPOCHS):
+        losses = []
+        for inputs, labels in loader:
+            kill_writer_once(steps)
+            losses.append((model(inputs) - labels).square().mean())
+            accelerator.backward(losses[-1])
+            optimizer.step()
+            scheduler.step()
+            optimizer.zero_grad()
+            steps = accelerator.manager.current_step() if ported else steps + 1
+            if steps == 14 and os.environ.get("REPLICA_GROUP_ID", "1") == "1" and accelerator.is_last_process:
+                accelerator.set_trigger()
+            if accelerator.check_trigger():
+                stopped_at = steps
+                break
+        assert losses, f"epoch {epoch} is empty"
+        if stopped_at:
+            break
+    result = {"weights": flat(model), "stopped_at": stopped_at, "rate": scheduler.get_last_lr()[0]}
+    if ported:
+        accelerator.state.destroy_process_group = lambda: None  # the caller still needs it
+    accelerator.end_training()
+    return result

@@ -1,0 +1,161 @@
+"""Each example and each script of the manual survives a kill under ``procguard-run --replicas 2``."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from contextlib import contextmanager
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.docs.pages import code_blocks
+from tests.guard.processes import until
+from tests.lighthouse.running import REPOSITORY, free_ports
+
+DEADLINE_S = 240
+DRIVER = Path(__file__).with_name("kill_once.py")
+FRAMEWORKS = "docs/guides/frameworks.md"
+EXAMPLES = {
+    "ddp_proactive/train_ddp_proactive.py": "--how=none --steps=8 --step-time-ms=0 --progress-timeout=120",
+    "slurm/train.py": "--steps=8",
+    "train_digits.py": "--steps=8",
+    "train_gpt_hsdp.py": "--steps=8 --length=8 --model=tiny",
+    "train_with_accelerate.py": "--epochs=2",
+    "train_with_dataloader.py": "--steps=8 --workers=1",
+    "train_with_lightning.py": "--steps=8",
+    "train_with_transformers.py": "--epochs=1",
+}
+SETUP = """
+import torch
+from torch.utils.data import DataLoader, TensorDataset
+from procguard.adapters.torch import prepare
+
+features = torch.randn(256, 4, generator=torch.Generator().manual_seed(0))
+dataset = TensorDataset(features, features.sum(1, keepdim=True))
+loader, model, loss_fn = DataLoader(dataset, 16), torch.nn.Linear(4, 1), torch.nn.MSELoss()
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.999)
+"""
+NUMPY_SETUP = """
+import itertools
+import numpy as np
+
+class Model:
+    weights = np.ones((2, 2))
+    def load(self, weights): self.weights = weights.copy()
+    def gradients(self, batch): return self.weights / 10
+    def apply(self, gradients): self.weights = self.weights - gradients
+
+model, batches = Model(), itertools.count()
+"""
+"""With ``SETUP``, what the manual's shorter scripts assume."""
+
+
+def manual_scripts():
+    """Yield each code block that trains from start to end, with the setup that it assumes."""
+    pages = [
+        "README.md",
+        *(str(each.relative_to(REPOSITORY)) for each in (REPOSITORY / "docs").rglob("*.md")),
+    ]
+    for page in sorted(pages):
+        blocks = code_blocks(page, "python")
+        for index, block in enumerate(blocks):
+            name = f"{Path(page).stem}-{index}"
+            if page == FRAMEWORKS and re.search(r"\.fit\(|\.train\(\)|\.end_training\(\)", block):
+                yield pytest.param(blocks[0] + block, id=name, marks=pytest.mark.integration)
+            elif re.search(r"^manager.shutdown\(\)", block, re.MULTILINE) and "..." not in block:
+                setup = (
+                    NUMPY_SETUP if "RingProcessGroup" in block else "" if "import torch" in block else SETUP
+                )
+                yield pytest.param(setup + block, id=name)
+
+
+def shortened(script):
+    script = re.sub(r"(loader\.epoch < |\.epochs\(|_epochs=)\d+", r"\g<1>2", script)
+    script = re.sub(r"(current_step\(\) < )\d+", r"\g<1>8", script)
+    return re.sub(r"(?m)^(STEPS, .*) = .*$", r"\1 = 8, 2, 4", script).replace("sleep(0.1)", "sleep(0)")
+
+
+@contextmanager
+def launched(directory, *command, ranks=1):
+    environ = os.environ | {
+        "OMP_NUM_THREADS": "1",
+        "XDG_STATE_HOME": str(directory),
+        "PROCGUARD_LIGHTHOUSE_MIN_REPLICAS": "2",  # or a short job would end before the restart
+        "PROCGUARD_LIGHTHOUSE_HEARTBEAT_TIMEOUT_MS": "20000",  # other tests share the cores
+        "PROCGUARD_LIGHTHOUSE_THREAD_HEARTBEAT_TIMEOUT_MS": "20000",
+    }
+    options = ["--replicas=2", f"--nproc-per-node={ranks}", f"--master-port={free_ports()}"]
+    with (directory / "log").open("w") as log:
+        launcher = subprocess.Popen(
+            [sys.executable, "-m", "procguard.agent", *options, *map(str, command)],
+            cwd=directory,
+            env=environ,
+            stdout=log,
+            stderr=log,
+        )
+    try:
+        yield launcher
+    finally:
+        launcher.terminate()
+        launcher.wait(DEADLINE_S)
+
+
+def assert_survives(directory, *command, ranks=1):
+    with launched(directory, DRIVER, *command, ranks=ranks) as launcher:
+        assert launcher.wait(DEADLINE_S) == 0, (directory / "log").read_text()
+    assert (directory / "killed").exists()
+    for rank in range(ranks):
+        survivor, restarted = (json.loads((directory / f"left-{each}-{rank}").read_text()) for each in (0, 1))
+        assert survivor == restarted and survivor[0] >= 8 and survivor[1] > 0
+
+
+def save_tiny_gpt(directory):
+    tokenizers, transformers = pytest.importorskip("tokenizers"), pytest.importorskip("transformers")
+    alphabet = sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())
+    vocabulary = {character: index for index, character in enumerate(alphabet)}
+    transformers.GPT2Tokenizer(vocab=vocabulary, merges=[]).save_pretrained(directory)
+    config = transformers.GPT2Config(vocab_size=257, n_embd=8, n_layer=1, n_head=1)
+    transformers.GPT2LMHeadModel(config).save_pretrained(directory)
+
+
+def test_all_examples_are_listed():
+    found = {str(each.relative_to(REPOSITORY / "examples")) for each in REPOSITORY.glob("examples/**/*.py")}
+    assert found == {*EXAMPLES, "guarded_worker.py"}
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        pytest.param(name, marks=[pytest.mark.integration] * bool(re.search("gpt|accel|lightn|transf", name)))
+        for name in EXAMPLES
+    ],
+)
+def test_example(tmp_path, name):
+    pytest.importorskip("torch")
+    if is_sharded := "hsdp" in name:
+        save_tiny_gpt(tmp_path / "tiny")
+    assert_survives(tmp_path, REPOSITORY / "examples" / name, *EXAMPLES[name].split(), ranks=1 + is_sharded)
+
+
+@pytest.mark.parametrize("script", list(manual_scripts()))
+def test_script_of_the_manual(tmp_path, script):
+    pytest.importorskip("torch")
+    (tmp_path / "train.py").write_text(shortened(script))
+    assert_survives(tmp_path, "train.py")
+
+
+def test_the_guarded_worker_is_restarted(tmp_path):
+    def starts():
+        return (tmp_path / "log").read_text().count("working on")
+
+    with launched(tmp_path, REPOSITORY / "examples" / "guarded_worker.py") as launcher:
+        until(lambda: starts() == 2, "both workers run")
+        children = psutil.Process(launcher.pid).children(recursive=True)
+        next(each for each in children if each.cmdline()[1:2] == ["-u"]).kill()
+        until(lambda: starts() == 3, "the worker runs again")
