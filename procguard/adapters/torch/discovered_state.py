@@ -46,6 +46,9 @@ class DiscoveredState:
 
     Args:
         given: the schedulers that ``optimizer.step()`` advances, which are registered already.
+
+    Attributes:
+        wrappers: the wrapped optimizers, which a scheduler may have been given instead.
     """
 
     def __init__(self, manager: TrainingManager, optimizers: Sequence[Any], given: Sequence[Any]) -> None:
@@ -53,6 +56,7 @@ class DiscoveredState:
         self._loop = loop_of(manager)
         self._schedulers: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
         self._scalers: list[Any] = []
+        self.wrappers: list[Any] = []
         self._unclaimed: dict[str, Any] = {}
         """Loaded states of objects that were not found yet."""
         self._mark: _Mark | None = None
@@ -191,7 +195,7 @@ class DiscoveredState:
         mark = self._mark
         if mark is None or mark.given_positions != [_position(each) for each in self._given]:
             return False
-        if mark.schedulers.keys() != self._schedulers.keys():
+        if set(mark.schedulers) != set(self._schedulers):
             return True
         if any(
             _position(each) != mark.schedulers[name].get("last_epoch")
@@ -208,7 +212,7 @@ class DiscoveredState:
         return True
 
     def _search(self) -> None:
-        objects = _steppable_objects()
+        objects = _referrers([*self._optimizers, *self.wrappers])
         for name, each in self._named([each for each in objects if self._index_of(each) is not None]).items():
             if self._schedulers.get(name) is not each and self._can_send(each):
                 self._schedulers[name] = each
@@ -216,8 +220,7 @@ class DiscoveredState:
                 if self._claim(name, each) and self._mark is not None:
                     self._mark.schedulers[name] = _copied(each.state_dict())
                     self._restore_groups(self._mark)  # its constructor has set the learning rates
-        scalers = [each for each in objects if isinstance(each, GradScaler) and each.is_enabled()]
-        if len(scalers) == 1 and not self._scalers and "scaler 1" in self._unclaimed:
+        if not self._scalers and "scaler 1" in self._unclaimed and len(scalers := _enabled_scalers()) == 1:
             self._add_scaler(scalers[0])  # one of several is recognized when it calls optimizer.step()
 
     def acts_on_optimizer(self, scheduler: Any) -> bool:
@@ -258,16 +261,24 @@ class DiscoveredState:
         return True
 
 
-def _steppable_objects() -> list[Any]:
-    """Return the objects with the methods of a scheduler. No code of any other object runs."""
-    objects = gc.get_objects()
-    kinds = {
-        id(kind)
-        for kind in {id(type(each)): type(each) for each in objects}.values()
-        if all(any(name in vars(base) for base in type.mro(kind)) for name in METHODS)
-        and not issubclass(kind, (torch.optim.Optimizer, torch.nn.Module))
-    }
-    return [each for each in objects if id(type(each)) in kinds]
+def _referrers(optimizers: Sequence[Any]) -> list[Any]:
+    """Return the objects with the methods of a scheduler that have one of these as an attribute."""
+    found = gc.get_referrers(*optimizers)
+    if attributes := [each for each in found if type(each) is dict and "optimizer" in each]:
+        found += gc.get_referrers(*attributes)
+    return list({id(each): each for each in found if _is_scheduler(type(each))}.values())
+
+
+def _is_scheduler(kind: type) -> bool:
+    has_methods = all(any(name in vars(base) for base in kind.__mro__) for name in METHODS)
+    return has_methods and not issubclass(kind, (torch.optim.Optimizer, torch.nn.Module))
+
+
+def _enabled_scalers() -> list[Any]:
+    kinds = [GradScaler]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    return [each for each in gc.get_referrers(*kinds) if type(each) in kinds and each.is_enabled()]
 
 
 def _settings(scheduler: Any) -> str:

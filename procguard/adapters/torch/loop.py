@@ -44,6 +44,8 @@ class Loop:
     """Steps that this process has committed itself. Only ``TrainingManager`` counts them."""
     has_asked_position: bool = False
     """Whether the script has read the job's step or epoch, or has set them."""
+    is_in_iteration: bool = False
+    """Whether ``TrainingManager.steps`` is running the loop, and so begins the steps."""
     turns: Turns = field(default_factory=Turns)
     updates: Callable[[], Any] = field(default_factory=lambda: lambda: None)
     """Returns the ``PreparedStep`` if it has several optimizers, and otherwise None."""

@@ -245,6 +245,7 @@ def _wrap_optimizers(
         wrapped.append(PreparedOptimizer(manager, optimizer, scheduler, interval, shared))
         if scheduler is not None and interval == "manual" and not discovered.acts_on_optimizer(scheduler):
             let_heal(manager, scheduler)
+    discovered.wrappers = wrapped
     return wrapped, discovered
 
 

@@ -13,6 +13,7 @@ from torch.amp.grad_scaler import GradScaler
 from procguard.adapters.torch.batch_schedule import BatchSchedule
 from procguard.adapters.torch.ddp import DistributedDataParallel, wrapper_of
 from procguard.adapters.torch.duplicate_data import DuplicateData
+from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.optimizer import Optimizer, Schedule
 from procguard.adapters.torch.prepared_step import PreparedStep
 from procguard.adapters.torch.training_manager import TrainingManager
@@ -173,7 +174,8 @@ class PreparedOptimizer(Optimizer):
         return self.manager.current_step(), getattr(self.scheduler, "last_epoch", 0)
 
     def _begin_step(self) -> None:
-        if self._shared.sampler is None and not self.manager.is_in_step():
+        is_begun_elsewhere = self._shared.sampler is not None or loop_of(self.manager).is_in_iteration
+        if not (is_begun_elsewhere or self.manager.is_in_step()):
             self.manager.exit_if_stopped()  # before the loop draws the next step's batch
             super()._begin_step()
 

@@ -25,7 +25,7 @@ from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.options import STOP_SIGNALS, CheckpointOptions
 from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus, Snapshotter
 from procguard.adapters.torch.lone_membership import LoneMembership, is_alone
-from procguard.adapters.torch.loop import loop_of
+from procguard.adapters.torch.loop import begin_step_for_batch, loop_of
 from procguard.adapters.torch.rank_group import RankGroup
 from procguard.adapters.torch.verifying_manager import VerifyingManager
 from procguard.client.checkpoint.state_tree import by_path
@@ -45,6 +45,7 @@ from procguard.wire.messages import LeaveReason, Notice
 WATCH_S = 1.0
 LONE_RETRIES = 100
 """Without a lighthouse, nothing else would end a job whose steps keep failing."""
+IDLE_ITERATIONS_MAX = 1000
 FINAL_WAIT = timedelta(seconds=30)
 """How long ``shutdown`` waits for the other replicas to compare the final weights."""
 
@@ -122,21 +123,32 @@ class TrainingManager(VerifyingManager):
     def steps(self, count: int) -> Iterator[int]:
         """Like ``range(count)``, but yields the job's step, and yields it again after a discarded step.
 
-        It ends early after a graceful stop, and compares the replicas' weights at its end.
+        Each iteration begins its step, so every replica heals and is saved at the top of the loop. It ends
+        early after a graceful stop, and compares the replicas' weights at its end.
         """
-        self.exit_if_stopped()
-        while (step := self.current_step()) < count and not self.should_stop():
-            begun = self.steps_begun()
-            yield step
-            self._loop.end_updates()
-            self.exit_if_stopped()
-            is_idle = (begun, step) == (self.steps_begun(), self.current_step())
-            if is_idle and not (self.is_in_step() or self.should_stop()):
+        repeats = 0
+        while not self._has_reached(count):
+            repeats = repeats + 1 if self.is_in_step() else 0
+            if repeats > IDLE_ITERATIONS_MAX:
                 raise UsageError(
-                    f"iteration {step} did not train, so manager.steps() would repeat it indefinitely; "
-                    "call optimizer.step() in each iteration, and do any warm-up before the loop"
+                    f"step {self.current_step()} has not ended after {IDLE_ITERATIONS_MAX} iterations, so "
+                    "manager.steps() would repeat it indefinitely; call optimizer.step() in each iteration, "
+                    "and do any warm-up before the loop"
                 )
+            if not self.is_in_step():
+                begin_step_for_batch(self)
+            if (step := self.current_step()) < count:  # it may have healed past the end
+                self._loop.is_in_iteration = True
+                try:
+                    yield step
+                finally:
+                    self._loop.is_in_iteration = False
+                self._loop.end_updates()
         self.verify_final_weights()
+
+    def _has_reached(self, step: int) -> bool:
+        self.exit_if_stopped()
+        return self.current_step() >= step or self.should_stop()
 
     @property
     def is_main_process(self) -> bool:

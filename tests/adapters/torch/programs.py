@@ -7,6 +7,7 @@ import os
 import signal
 import time
 from datetime import timedelta
+from importlib import import_module
 from pathlib import Path
 
 import torch
@@ -535,7 +536,9 @@ def main(args):
     store = dist.FileStore(os.environ["TORCHELASTIC_RUN_ID"], ranks)
     dist.init_process_group("gloo", store=store, rank=rank, world_size=ranks)
     try:
-        result = globals()[program](**arguments)
+        module, _, name = program.rpartition(".")
+        known = vars(import_module(f"tests.adapters.torch.{module}")) if module else globals()
+        result = known[name](**arguments)
     except UsageError as error:
         result = {"rejected": str(error)}
     log.with_suffix(".json").write_text(json.dumps(result))

@@ -1,0 +1,317 @@
+"""``prepare`` keeps the meaning of what the script passed, also across a resume. One replica, in process."""
+
+from __future__ import annotations
+
+import copy
+import io
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed")
+
+from torch.optim import lr_scheduler  # noqa: E402
+from torch.utils.data import DataLoader, Dataset, WeightedRandomSampler  # noqa: E402
+
+from procguard.adapters.torch import discovered_state, job_rank, prepare  # noqa: E402
+from procguard.errors import UsageError  # noqa: E402
+from tests.adapters.torch.reference import Net, loss_of  # noqa: E402
+
+
+@pytest.fixture
+def start():
+    managers = []
+
+    def start(loader, make_scheduler=lambda sgd: None, **options):
+        net = Net()
+        sgd = torch.optim.SGD(net.parameters(), 0.1, momentum=0.5)
+        scheduler = make_scheduler(sgd)
+        given = scheduler if "scheduler_interval" in options else None
+        manager, model, optimizer, loader = prepare(net, sgd, loader, given, **options)
+        managers.append(manager)
+        return SimpleNamespace(
+            manager=manager, model=model, optimizer=optimizer, loader=loader, scheduler=scheduler
+        )
+
+    yield start
+    for manager in managers:
+        manager.shutdown()
+
+
+def step(run, batch, *, fails=False):
+    run.optimizer.zero_grad()
+    loss_of(run.model, batch.long()).backward()
+    if fails:
+        run.manager.report_error(RuntimeError("injected"))
+    return run.optimizer.step()
+
+
+def one_pass(run):
+    return [batch.tolist() for batch in run.loader if step(run, batch)]
+
+
+def shuffled(seed, **options):
+    return DataLoader(range(12), 4, shuffle=True, generator=torch.Generator().manual_seed(seed), **options)
+
+
+def rate(run):
+    return run.optimizer.param_groups[0]["lr"]
+
+
+@pytest.mark.parametrize("options", [{}, {"num_workers": 1, "persistent_workers": True}])
+def test_a_generator_gives_the_order_of_a_plain_loader(start, options):
+    run, plain = start(shuffled(7, **options)), shuffled(7, **options)
+    assert [one_pass(run) for _ in run.loader.epochs(3)] == [[b.tolist() for b in plain] for _ in range(3)]
+
+
+def test_the_generator_of_a_custom_sampler_decides_its_order(start):
+    def order(seed):
+        sampler = WeightedRandomSampler([1.0] * 12, 12, generator=torch.Generator().manual_seed(seed))
+        return one_pass(start(DataLoader(range(12), 4, sampler=sampler)))
+
+    assert order(1) == order(1) != order(2)
+
+
+@pytest.mark.parametrize("first_seed", [None, 0], ids=["generator", "as earlier releases"])
+@pytest.mark.parametrize("built_in", [False, True])
+def test_a_resumed_job_keeps_the_order_that_it_began_with(start, tmp_path, built_in, first_seed):
+    whole = start(shuffled(1), seed=first_seed)
+    expected = [one_pass(whole) for _ in range(2)]
+    options = {"checkpoint_dir": tmp_path} if built_in else {}
+    first = start(shuffled(1), seed=first_seed, **options)
+    one_pass(first)
+    first.manager.shutdown()
+    second = start(shuffled(2), **options)
+    assert first.manager.state_dict().keys() == {"step", "batches_committed", "committed_in"}
+    if not built_in:
+        second.manager.load_state_dict(first.manager.state_dict())
+    assert [one_pass(second) for _ in second.loader.epochs(2)] == expected[1:]
+
+
+class Staged(Dataset):
+    epoch = 0
+
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, index):
+        return self.epoch
+
+
+@pytest.mark.parametrize(("persistent", "seen"), [(False, [0, 1, 2]), (True, [0, 0, 0])])
+def test_workers_see_changes_to_the_dataset_unless_they_persist(start, persistent, seen):
+    run = start(DataLoader(Staged(), 4, num_workers=1, persistent_workers=persistent))
+    passes = [one_pass(run) for run.loader.dataset.epoch in run.loader.epochs(3)]
+    assert passes == [[[each] * 4] * 2 for each in seen]
+
+
+@pytest.mark.parametrize("loop", ["epochs", "range"])
+def test_a_peek_consumes_no_batch(start, loop):
+    run, passes = start(DataLoader(range(4), 2)), []
+    for _ in run.loader:
+        break
+    for _ in run.loader.epochs(2) if loop == "epochs" else range(2):
+        assert next(iter(run.loader)).tolist() == next(iter(run.loader)).tolist() == [0, 1]
+        passes.append([])
+        for batch in run.loader:
+            assert step(run, batch)
+            passes[-1] += batch.tolist()
+            next(iter(run.loader))
+    run.manager.shutdown()
+    assert passes == [[0, 1, 2, 3]] * 2 and run.manager.current_step() == 4
+    assert [batch.tolist() for batch in run.loader] == [[0, 1], [2, 3]]
+
+
+def test_a_loop_can_take_each_batch_from_a_new_iterator(start):
+    run, batches = start(DataLoader(range(6), 2)), []
+    for _ in run.manager.steps(4):
+        batches.append(next(iter(run.loader)))
+        assert step(run, batches[-1])
+    assert torch.cat(batches).tolist() == [0, 1, 2, 3, 4, 5, 0, 1]
+
+
+def test_length_counts_the_expected_replicas(start, monkeypatch):
+    assert len(start(DataLoader(range(13), 2), batches_per_step=2).loader) == 8
+    assert len(start(DataLoader(range(13), 2), global_batch_size=6).loader) == 3
+    run = start(DataLoader(range(13), 2))
+    monkeypatch.setattr(run.manager, "_expected_replicas", 3)
+    assert len(run.loader) == 3
+
+
+@pytest.mark.parametrize("loop", ["range", "set_epoch", "while", "own counter"])
+@pytest.mark.parametrize("is_late", [False, True], ids=["scheduler first", "scheduler last"])
+def test_a_resumed_loop_ends_where_an_uninterrupted_one_does(start, tmp_path, loop, is_late):
+    def schedule(sgd):
+        return lr_scheduler.CosineAnnealingLR(sgd, 6)
+
+    def train(epochs, **options):
+        own = {"epoch": 0}
+        if loop == "own counter":
+            options |= {"state_dict": own.copy, "load_state_dict": own.update}
+        run = start(DataLoader(range(8), 4), *[schedule][is_late:], **options)
+        scheduler = run.scheduler or schedule(run.optimizer)
+        next(iter(run.loader))
+        if loop == "set_epoch":
+            print("resuming at", run.manager.current_step())
+        for epoch in (
+            iter(lambda: run.loader.epoch, epochs) if loop == "while" else range(own["epoch"], epochs)
+        ):
+            if loop == "set_epoch":
+                run.loader.sampler.set_epoch(epoch)
+            assert one_pass(run) or loop in ("range", "set_epoch")
+            scheduler.step()
+            own["epoch"] = epoch + 1
+        run.manager.shutdown()
+        return run.manager.current_step(), run.model.state_dict(), rate(run)
+
+    train(2, checkpoint_dir=tmp_path)
+    torch.testing.assert_close(train(5, checkpoint_dir=tmp_path), train(5), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_a_scaler_is_checkpointed_even_if_the_script_has_another(start, tmp_path, count):
+    def train(steps):
+        scalers = [torch.amp.GradScaler("cpu", 4.0, growth_interval=2) for _ in range(count)]
+        run = start(None, checkpoint_dir=tmp_path)
+        for _ in run.manager.steps(steps):
+            run.optimizer.zero_grad()
+            scalers[-1].scale(loss_of(run.model, [0, 1])).backward()
+            scalers[-1].step(run.optimizer)
+            scalers[-1].update()
+        run.manager.shutdown()
+        return scalers[-1].get_scale()
+
+    assert [train(3), train(6)] == [8.0, 32.0]
+
+
+@pytest.mark.parametrize(("interval", "decays"), [("step", 6), ("epoch", 2), ("manual", 0)])
+def test_scheduler_interval(start, interval, decays):
+    run = start(
+        DataLoader(range(12), 4), lambda sgd: lr_scheduler.StepLR(sgd, 1, 0.5), scheduler_interval=interval
+    )
+    for _ in run.loader.epochs(2):
+        one_pass(run)
+    assert rate(run) == 0.1 * 0.5**decays
+
+
+def test_a_per_epoch_scheduler_that_advances_per_step_is_reported(start, caplog):
+    one_pass(
+        start(
+            DataLoader(range(48), 2), lambda sgd: lr_scheduler.StepLR(sgd, 1, 0.7), scheduler_interval="step"
+        )
+    )
+    assert caplog.text.count("scheduler_interval='epoch'") == 1
+
+
+@pytest.mark.parametrize("when", ["before", "after"])
+def test_the_loops_scheduler_step_is_undone_with_a_discarded_step(start, when):
+    run, failures = start(DataLoader(range(12), 4), lambda sgd: lr_scheduler.StepLR(sgd, 1, 0.5)), [1, 1, 0]
+    run.optimizer.optim._opt_called = True  # silences PyTorch's warning about the order
+    for batch in run.loader:
+        if when == "before":
+            run.scheduler.step()
+        step(run, batch, fails=failures and failures.pop())
+        if when == "after":
+            run.scheduler.step()
+    assert (run.manager.steps_begun(), rate(run)) == (5, 0.1 * 0.5**3)
+
+
+def test_a_scheduler_that_is_created_during_training_is_checkpointed(start, tmp_path):
+    def train(steps):
+        run = start(None, checkpoint_dir=tmp_path)
+        for _ in run.manager.steps(2):
+            step(run, torch.arange(2))
+        scheduler = lr_scheduler.LambdaLR(run.optimizer, lambda done: 1 / (1 + done))
+        for _ in run.manager.steps(steps):
+            step(run, torch.arange(2))
+            scheduler.step()
+        run.manager.shutdown()
+        return rate(run)
+
+    assert [train(5), train(6)] == pytest.approx([0.1 / 4, 0.1 / 5])
+
+
+def test_a_scheduler_whose_state_cannot_be_sent_is_rejected_at_the_first_step(start):
+    run = start(None, lambda sgd: lr_scheduler.StepLR(sgd, 1))
+    run.scheduler.helper = object()
+    with pytest.raises(UsageError, match="StepLR"):
+        step(run, torch.arange(2))
+
+
+def test_a_copy_of_the_model_has_the_same_keys_and_leaves_the_job_alone(start):
+    run, file = start(None), io.BytesIO()
+    torch.save(run.model, file)
+    for other in (copy.deepcopy(run.model), torch.load(io.BytesIO(file.getvalue()), weights_only=False)):
+        torch.testing.assert_close(other.state_dict(), run.model.state_dict())
+        loss_of(other, [0]).backward()
+        assert other.head.weight.grad is not None and run.model.head.weight.grad is None
+    assert not run.manager.steps_begun()
+
+
+def test_several_optimizers_roll_back_together_and_resume(tmp_path):
+    def train(steps, failures=(), ported=True):
+        actor, critic, target = Net(1), Net(2), Net(3)
+        optimizers = [torch.optim.Adam(each.parameters(), 0.01) for each in (critic, actor)]
+        optimizers.append(torch.optim.SGD([*critic.parameters(), *actor.parameters()], 0.01, momentum=0.9))
+        models, failures = [actor, critic, target], list(failures)
+        if ported:
+            manager, _, optimizers, _ = prepare(models, optimizers, None, checkpoint_dir=tmp_path)
+        for number in manager.steps(steps) if ported else range(steps):
+            for index, optimizer in enumerate(optimizers[: 3 if number % 2 else 2]):
+                optimizer.zero_grad()
+                (loss_of(actor, [number]) * loss_of(critic, [number + 1])).backward()
+                if index == 1 and number in failures:
+                    failures.remove(number)
+                    manager.report_error(RuntimeError("injected"))
+                optimizer.step()
+        if ported:
+            manager.shutdown()
+        return [each.state_dict() for each in models]
+
+    train(3, failures=[0, 1])
+    torch.testing.assert_close(train(6, failures=[4]), train(6, ported=False), rtol=0, atol=0)
+
+
+def test_each_optimizer_can_loop_over_the_micro_batches():
+    nets = [Net(1), Net(2)]
+    sgds = [torch.optim.SGD(each.parameters(), 0.1) for each in nets]
+    manager, models, optimizers, loader = prepare(nets, sgds, DataLoader(range(8), 2), global_batch_size=4)
+    with closing(SimpleNamespace(close=manager.shutdown)):
+        seen = []
+        for _ in manager.steps(2):
+            batches = loader.micro_batches()
+            for model, optimizer in zip(models, optimizers, strict=True):
+                optimizer.zero_grad()
+                for batch in batches:
+                    loss_of(model, batch).backward()
+                    seen += batch.tolist()
+                assert optimizer.step()
+    assert seen == [0, 1, 2, 3] * 2 + [4, 5, 6, 7] * 2
+
+
+def test_iterations_that_do_not_train_are_rejected(start):
+    run = start(DataLoader(range(4), 2))
+    for iterations in (run.loader.epochs(2), run.manager.steps(2)):
+        with pytest.raises(UsageError, match="indefinitely"):
+            list(iterations)
+
+
+def test_job_rank_counts_the_ranks_of_all_replicas(monkeypatch):
+    for name, value in {"REPLICA_GROUP_ID": "2", "WORLD_SIZE": "4", "RANK": "1"}.items():
+        monkeypatch.setenv(name, value)
+    assert job_rank() == 9
+
+
+@pytest.mark.parametrize(("loop", "most"), [("constant", 1), ("scheduler", 1), ("by hand", 3)])
+def test_the_search_for_schedulers_is_not_repeated_in_each_step(start, monkeypatch, loop, most):
+    searches, search = [], discovered_state._referrers
+    monkeypatch.setattr(discovered_state, "_referrers", lambda each: searches.append(1) or search(each))
+    run = start(None, lambda sgd: lr_scheduler.StepLR(sgd, 2) if loop == "scheduler" else None)
+    for number in run.manager.steps(40):
+        if loop == "by hand":
+            run.optimizer.param_groups[0]["lr"] = 0.1 / (2 + number)
+        step(run, torch.arange(2))
+        if run.scheduler:
+            run.scheduler.step()
+    assert 1 <= len(searches) <= most

@@ -1,0 +1,118 @@
+"""Ordinary scripts match their unported run through a kill, or fail with an error that names the cause."""
+
+from __future__ import annotations
+
+import pytest
+
+torch = pytest.importorskip("torch", reason="PyTorch is not installed")
+
+from tests.adapters.torch import scripts  # noqa: E402
+
+chaos = pytest.mark.chaos
+
+
+def with_kill(job, script, ranks=1, **options):
+    """Return the results of all ranks, after replica 1 has killed itself and was restarted."""
+    survivor, victim = (job.start(f"scripts.{script}", each, ranks, **options) for each in (0, 1))
+    job.wait(victim[:1])
+    assert victim[0].code == -9, job.logs()
+    job.kill(victim)
+    restarted = job.start(f"scripts.{script}", 1, ranks, **options)
+    return survivor, restarted
+
+
+def assert_matches(job, script, ranks=1, **options):
+    survivor, restarted = with_kill(job, script, ranks, **options)
+    results = job.results(survivor + restarted)
+    expected = getattr(scripts, script)(ported=False, **{k: v for k, v in options.items() if k == "mode"})
+    for result in results:
+        assert not result.get("diverged", 1), (result, job.logs())
+        torch.testing.assert_close(result["weights"], expected["weights"], rtol=0, atol=2e-5)
+        assert result.get("scale") == expected.get("scale")
+    return results
+
+
+@pytest.mark.parametrize(
+    ("mode", "ranks", "options"),
+    [
+        ("plain", 1, {}),
+        ("plain", 1, {"loop": "range", "dies_at": 12}),
+        ("ddp", 2, {"checkpoint_dir": "checkpoints"}),
+        pytest.param("fsdp", 2, {"loop": "range"}, marks=chaos),
+        pytest.param("plain", 2, {"loop": "range", "checkpoint_dir": "checkpoints"}, marks=chaos),
+    ],
+)
+def test_scheduler_scaler_average_and_epoch_survive_a_kill(job, mode, ranks, options):
+    results = assert_matches(job, "classifier", ranks, mode=mode, **options)
+    assert [each["is_main"] for each in results] == [True] + [False] * (2 * ranks - 1)
+
+
+def test_a_loop_over_steps_with_a_late_scheduler_and_group_survives_a_kill(job):
+    assert_matches(job, "language_model")
+
+
+@pytest.mark.parametrize(
+    ("mode", "ranks", "options"),
+    [
+        ("plain", 1, {}),
+        ("fsdp", 2, {"checkpoint_dir": "checkpoints"}),
+        pytest.param("plain", 2, {}, marks=chaos),
+    ],
+)
+def test_a_gan_survives_a_kill_between_its_two_updates(job, mode, ranks, options):
+    assert_matches(job, "gan", ranks, mode=mode, **options)
+
+
+@pytest.mark.parametrize(("mode", "ranks"), [("plain", 1), ("fsdp", 2)])
+def test_peers_train_while_a_joiner_sets_up_and_warms_up(job, mode, ranks):
+    results = job.run("scripts.slow_joiner", 2, ranks, mode=mode)
+    peer, joiner = results[0], results[-1]
+    assert joiner["first"] >= 3 and (peer["discarded"], joiner["discarded"]) == (0, 1), job.logs()
+    assert joiner["weights"] == peer["weights"] and not joiner["stale"] and not joiner["diverged"]
+
+
+def test_a_loop_over_range_ends_with_its_peers(job):
+    survivor, restarted = with_kill(job, "surplus_passes")
+    assert job.results(survivor + restarted) == [scripts.STEPS] * 2
+
+
+def test_a_healed_replica_that_keeps_diverging_raises_and_names_the_key(job):
+    _, restarted = with_kill(job, "faulty", fault="own epoch counter")
+    (result,) = job.results(restarted)
+    assert "'optimizer.param_groups.0.lr'" in result["error"] and "loader.epochs" in result["error"]
+    assert "heals again" in restarted[0].log.read_text()
+
+
+def test_all_replicas_raise_if_their_final_weights_differ(job):
+    for result in job.run("scripts.faulty", 2, fault="own rate"):
+        assert "'head.weight'" in result["error"]
+
+
+@pytest.mark.parametrize(
+    ("fault", "reported"),
+    [("rounding", "rounding errors"), ("own state", "'default.seen'"), ("best weights", "")],
+)
+def test_harmless_differences_are_not_fatal(job, fault, reported):
+    survivor, restarted = with_kill(job, "faulty", fault=fault)
+    assert [each["error"] for each in job.results(survivor + restarted)] == [None, None]
+    assert reported in restarted[0].log.read_text()
+
+
+def test_a_plateau_scheduler_follows_one_metric_on_all_replicas(job):
+    survivor, restarted = with_kill(job, "faulty", fault="own metric")
+    first, second = job.results(survivor + restarted)
+    assert first["weights"] == second["weights"] and first["rate"] == 0.05 / 2 ** (scripts.EPOCHS - 1)
+    assert "diverged" not in job.logs()
+
+
+@pytest.mark.parametrize(("seeded_by", "warnings"), [("RANK", 1), ("dropout only", 1), ("job_rank", 0)])
+def test_identical_batches_are_reported_once(job, seeded_by, warnings):
+    job.run("scripts.own_batches", 2, seeded_by=seeded_by)
+    assert job.logs().count("identical batches") == 2 * warnings
+
+
+@pytest.mark.parametrize("widths", [[3, 3], [3, 4]])
+def test_models_that_take_turns_keep_their_gradients_apart(job, widths):
+    survivor, restarted = with_kill(job, "models_in_turns", widths=widths)
+    first, second = job.results(survivor + restarted)
+    assert first == second == pytest.approx([1, -1], abs=1e-3)
