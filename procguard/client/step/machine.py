@@ -399,10 +399,10 @@ class StepMachine:
     def abandons(self, this: Round, waited_s: float) -> bool:
         """Return whether a replica that is stopping should give up a round with collectives pending so long.
 
-        In a standing quorum, a peer that is saving or evaluating has not begun the step, and a collective is
-        where the others wait for it. Giving up moves that wait to a quorum request, which a stop cuts short.
+        A collective is where the others wait for a peer that is saving, evaluating or hung. Giving up moves
+        that wait to a quorum request, which a stop cuts short.
         """
-        awaits_peer = this.reuses and not any(work.done() for work in tuple(this.pending))
+        awaits_peer = not any(work.done() for work in tuple(this.pending))
         return awaits_peer and waited_s >= STOP_DEADLINE_S + min(self._step_times_s)
 
 

@@ -226,6 +226,16 @@ def test_a_stopping_replica_leaves_a_collective_that_takes_longer_than_a_step(st
     assert stage.membership.later == []
 
 
+def test_a_stopping_replica_also_leaves_a_collective_in_its_first_step():
+    stage = Stage()
+    stage.start(standing(0, *alike("b")))
+    stage.replica.allreduce(np.ones(2))
+    stage.replica.request_stop()
+    stage.replica._quorum_thread.submit(lambda: None).result(60)
+    let_pass(stage, STOP_DEADLINE_S + STOP_POLL_S)
+    assert isinstance(stage.replica.errored(), QuorumForgone)
+
+
 def test_a_stopping_replica_finishes_a_slow_step_that_all_peers_have_reached():
     stage = waiting_in_collective()
     stage.pg.complete()
