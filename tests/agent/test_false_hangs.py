@@ -77,14 +77,15 @@ def test_a_suspension_of_the_whole_job_is_not_a_hang(run, tmp_path):
 
 
 @pytest.mark.skipif(not importlib.util.find_spec("torch"), reason="needs PyTorch")
-def test_sends_and_receives_are_progress_and_destroying_the_group_ends_the_timer(run):
+def test_sends_receives_and_compilation_are_progress_and_destroying_the_group_ends_the_timer(run):
     program = """\
-import time, torch, torch.distributed as dist
+import time, torch, torch._dynamo, torch.distributed as dist
 dist.init_process_group("gloo")
 dist.barrier()
 for _ in range(30):
     dist.send(torch.ones(1), 1) if dist.get_rank() == 0 else dist.recv(torch.ones(1), 0)
     time.sleep(0.1)
+torch.compile(lambda x: x + 1, backend=lambda graph, inputs: time.sleep(3) or graph)(torch.ones(1))
 dist.destroy_process_group()
 time.sleep(3)
 """

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import sys
+import time
 from contextlib import suppress
 from typing import Any
 
@@ -13,6 +14,7 @@ RECORDERS = ("_dump_fr_trace", "_dump_nccl_trace")
 BEFORE_MAX, AFTER_MAX = 4, 16
 """How many collectives of a group are reported around its first unfinished one."""
 FRAMES_MAX = 40
+COMPILATION_S_MAX = 600.0
 
 
 class FlightRecorder:
@@ -22,6 +24,7 @@ class FlightRecorder:
         self._members: dict[str, list[int]] = {}
         """Global ranks by group name. Retained after ``destroy_process_group``."""
         self._is_active = self._has_failed = False
+        self._compiled_at, self._compile_until = 0.0, float("inf")
 
     def counters(self) -> list[str]:
         """Return values that change with each collective, send or receive. Empty without a process group."""
@@ -32,7 +35,18 @@ class FlightRecorder:
         for group in groups:  # Gloo counts sends and receives, but does not record them
             with suppress(AttributeError, RuntimeError):
                 numbers.append(group._get_sequence_number_for_group())
-        return statuses + [str(number) for number in numbers if number]
+        counters = statuses + [str(number) for number in numbers if number]
+        return counters and [*counters, str(self._compiling_at())]
+
+    def _compiling_at(self) -> float:
+        """Return when ``torch.compile`` was last seen compiling, which is progress for a limited time."""
+        handler = getattr(sys.modules.get("torch._dynamo.callback"), "callback_handler", None)
+        now = time.monotonic()
+        if not getattr(handler, "_CompilationCallbackHandler__pending_callbacks_counter", 0):
+            self._compile_until = now + COMPILATION_S_MAX
+        elif now < self._compile_until:
+            self._compiled_at = now
+        return self._compiled_at
 
     def _statuses(self) -> list[str]:
         try:

@@ -181,8 +181,9 @@ class HealthMonitor:
             for each in quorum.participants
         )
         health.progress.formed(step, len(quorum.participants), now, after_failure=has_failed)
+        incumbents = set(job.previous.members if job.previous else ())
         for member in [job.members[each.replica_id] for each in quorum.participants]:
-            if member.answer is None or member.answer is not last:
+            if (member.replica_id, member.incarnation) not in incumbents:
                 member.health.first_commit = health.progress.joined_at = health.progress.commits
             if member.health.must_heal or member.health.readmitted_at >= health.formed_at:
                 for slot in member.slots.values():

@@ -108,8 +108,8 @@ class MemberHealth:
     """The time and the job's commit count."""
     eviction: Blame | None = None
     """Why it is to be quarantined when the next quorum forms."""
-    first_commit: int = 0
-    """The job's commit count at its first quorum."""
+    first_commit: float = -inf
+    """The job's commit count at its first quorum, unless that was before the lighthouse restarted."""
     first_steps_s: float = FIRST_STEPS_S
     """How long its peers wait for each of its first steps. It keeps this when it rejoins in place."""
 

@@ -130,3 +130,10 @@ def test_a_drained_replica_stops_waiting_for_a_hung_peer_in_its_first_step():
     assert not [message for message in job.trainer("a").inbox if isinstance(message, Abort)]
     job.advance(2.0)
     assert [message for message in job.trainer("a").inbox if isinstance(message, Abort)]
+
+
+def test_a_lighthouse_restart_does_not_begin_the_first_steps_again():
+    job = AutoJob()
+    assert job.hang("b", 6) is None
+    job.restart()
+    assert job.hang("b") == pytest.approx(16, abs=1)
