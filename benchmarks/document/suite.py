@@ -29,6 +29,7 @@ SUITE = (
     Benchmark("detection", 2.5, ("--kills 6",)),
     Benchmark("ddp", 2.5, ("--mib 25 --mib 100 --turns 5", "--mib 400 --turns 4")),
     Benchmark("hsdp", 13),
+    Benchmark("network", 4),
     Benchmark("frameworks", 4, ("--turns 10",)),
     Benchmark("step", 0.5),
     Benchmark("state_check", 0.2),

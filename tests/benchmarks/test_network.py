@@ -1,0 +1,23 @@
+"""The network benchmark with a small model. Its byte counts are exact enough to check; its times are not."""
+
+from __future__ import annotations
+
+import pytest
+
+from benchmarks import network_link
+from tests.benchmarks.running import report_of
+
+pytestmark = [
+    pytest.mark.chaos,
+    pytest.mark.skipif(not network_link.is_available(), reason="needs root and iproute2"),
+]
+pytest.importorskip("torch", reason="PyTorch is not installed")
+
+
+def test_gradients_and_state_cross_the_link_once():
+    report = report_of("network", "--mib=8", "--batch=8", "--mbit=800", "--turns=1", "--no-torchft")
+    found = {case["name"]: case["max"] for case in report["cases"]}
+    for mode in ("plain", "fsdp"):
+        assert 1 <= found[f"traffic, {mode}, procguard"] <= 1.05
+        assert 0.95 <= found[f"heal traffic, {mode}"] <= 1.05
+    assert all(target["met"] for target in report["targets"] if "loss" in target["name"])
