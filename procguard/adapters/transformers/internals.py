@@ -52,6 +52,15 @@ class BaseTrainer(Trainer):
         tokens, self.state.num_input_tokens_seen = self.state.num_input_tokens_seen - before, before
         return int(tokens)
 
+    def count_work(self, inputs: Any) -> None:
+        """Add the operations and tokens of an extra batch to this replica's totals."""
+        self.state.num_input_tokens_seen += self.count_tokens(inputs)
+        operations = float(self.floating_point_ops(inputs))
+        if self._manager is None:
+            self.current_flos += operations
+        else:
+            self._totals.operations += operations
+
     def _track_num_input_tokens(self, inputs: Any) -> None:
         """``JobTotals`` counts them instead."""
 
