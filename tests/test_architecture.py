@@ -51,6 +51,7 @@ PURE = {
     "client.checkpoint.shards",
     "client.group.core",
     "client.step.catch_up",
+    "client.step.description",
     "client.step.heal_check",
     "client.membership.requests",
     "client.membership.session",

@@ -100,7 +100,7 @@ def test_a_successor_without_the_secret_is_refused():
 
 def test_a_quorum_with_an_older_member_has_no_secret():
     current = participant("a", data=Description(["model"], True, "ab").encode())
-    assert Description.of(current) == (["model"], True, "ab")
+    assert Description.of(current) == (["model"], True, "ab", False)
     assert secret_of(quorum(1, current), 0) and not secret_of(quorum(1, current, participant("b")), 0)
 
 

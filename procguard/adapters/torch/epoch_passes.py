@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Generator, Iterator
+from dataclasses import dataclass
 from typing import Any
 
 from procguard.adapters.torch.batch_order import Place
@@ -20,6 +21,20 @@ NOTICE_WAIT_S = 1.0
 """After a failed step, how long the notification that a peer has finished may take."""
 
 _log = logging.getLogger(__name__)
+
+
+@dataclass
+class _Pass:
+    """One iterator over the loader."""
+
+    epoch: int
+    """The epoch for which the script has set itself up."""
+    first_commit: int
+    last_commit: int = -1
+    """The commits of this process when the pass began, and when it took its last batch."""
+    abstains: bool = False
+    is_foreign: bool = False
+    """The last batch belongs to a later epoch, into which this replica has healed."""
 
 
 class EpochPasses:
@@ -73,29 +88,64 @@ class EpochPasses:
         if not is_explicit and self._skips():
             return
         self.has_looped |= not is_explicit
-        epoch, first_commit = schedule.epoch, self._loop.commits
-        last_commit = first_commit
-        while schedule.is_serving_step() or (schedule.epoch == epoch and not self._ends_early(first_commit)):
-            place, last_commit = schedule.take(), self._loop.commits
-            if not self._follows_job:
-                epoch = schedule.epoch  # after a heal, it continues in its peers' epoch
-            elif schedule.epoch != epoch:  # the script's code between epochs has to run first
-                manager.heal_again(f"the job has moved on to epoch {schedule.epoch}")
-            elif self._may_have_ended(first_commit) and manager.peer_has_finished():
-                self._abandon()
-                break
-            self._lent = (manager.steps_begun(), token, True) if is_explicit else None
-            try:
+        this = _Pass(schedule.epoch, self._loop.commits)
+        try:
+            while schedule.is_serving_step() or self._continues(this):
+                place = schedule.take()
+                if not self._admits(this):
+                    break
+                self._lent = (manager.steps_begun(), token, True) if is_explicit else None
                 yield place
-            except GeneratorExit:
-                if schedule.is_serving_step() and not is_explicit:
-                    self._lent = manager.steps_begun(), token, False
-                raise
-            schedule.end_updates()
-            if self._lent is not None and self._lent[1] is not token:
-                self.take_back(is_loop=True)
-        if self._loop.commits == last_commit:
-            self._missed = max(0, self._missed + schedule.epoch - epoch - 1)
+                schedule.end_updates()
+                self._follow_commit(this)
+                if self._lent is not None and self._lent[1] is not token:
+                    self.take_back(is_loop=True)
+        except GeneratorExit:
+            if schedule.is_serving_step() and not is_explicit:
+                self._lent = manager.steps_begun(), token, False
+            raise
+        finally:
+            self._follow_commit(this)
+            if this.abstains:
+                manager.abstains = False
+        if self._follows_job and (this.is_foreign or self._loop.commits == this.last_commit):
+            self._missed += max(0, schedule.epoch - this.epoch - 1)
+
+    def _continues(self, this: _Pass) -> bool:
+        """Return whether a pass takes another step. One that has rehearsed stays until a step commits."""
+        if self._schedule.epoch != this.epoch and not this.abstains:
+            return False
+        if self.is_counted:
+            return not self._has_stopped()
+        if not self._may_have_ended(this) or self._manager.errored() is None:
+            return True
+        return not self._manager.peer_has_finished(NOTICE_WAIT_S)
+
+    def _admits(self, this: _Pass) -> bool:
+        """Handle a step that has just taken a batch, perhaps after a heal. Returns False to end the pass."""
+        manager, epoch = self._manager, self._schedule.epoch
+        this.last_commit, this.is_foreign = self._loop.commits, epoch != this.epoch
+        if not self._follows_job:
+            this.epoch, this.is_foreign = epoch, False
+        elif manager.is_rehearsing():
+            manager.abstains = this.abstains = True  # the job may be in another epoch when it joins
+        elif this.is_foreign and manager.is_participating():
+            manager.abstains = this.abstains = False
+            if self.is_counted or self._counts_from_zero or this.last_commit > this.first_commit:
+                manager.heal_again(f"the job has moved on to epoch {epoch}")
+            else:  # such a loop does not expect a pass without a committed step
+                self._missed += epoch - this.epoch
+                this.epoch, this.is_foreign = epoch, False
+        elif self._may_have_ended(this) and manager.peer_has_finished():
+            self._abandon()
+            return False
+        return True
+
+    def _follow_commit(self, this: _Pass) -> None:
+        if this.abstains and self._loop.commits > this.last_commit:
+            self._manager.abstains = this.abstains = False
+            if this.is_foreign:  # the script's code between epochs is about to run on this replica alone
+                self._manager.distrust_state()
 
     def take_back(self, *, is_loop: bool) -> None:
         """Serve the step's batches again if the script only peeked at them."""
@@ -140,13 +190,6 @@ class EpochPasses:
         self._missed -= skips
         return skips
 
-    def _may_have_ended(self, first_commit: int) -> bool:
+    def _may_have_ended(self, this: _Pass) -> bool:
         """Return whether this may be a surplus pass, which the other replicas do not make."""
-        return self._missed > 0 and self._loop.commits == first_commit
-
-    def _ends_early(self, first_commit: int) -> bool:
-        if self.is_counted:
-            return self._has_stopped()
-        if not self._may_have_ended(first_commit) or self._manager.errored() is None:
-            return False
-        return bool(self._manager.peer_has_finished(NOTICE_WAIT_S))
+        return self._missed > 0 and not self.is_counted and self._loop.commits == this.first_commit

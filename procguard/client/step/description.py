@@ -14,6 +14,7 @@ from procguard.wire.divergence import parted
 from procguard.wire.messages import Participant, Quorum
 
 _NONCE = b"\n" * 32 + b"\x02"
+_ABSTAINS = b"\n" * 32 + b"\x03"
 _CHECKS_STEPS = b"\n"
 
 
@@ -25,17 +26,21 @@ class Description(NamedTuple):
     checks_steps: bool = False
     nonce: str = ""
     """This replica's contribution to the quorum's secret. Only sent over an encrypted connection."""
+    abstains: bool = False
+    """This replica would rather not contribute gradients to this step."""
 
     def encode(self) -> bytes:
         nonce = _NONCE + self.nonce.encode() if self.nonce else b""
-        return "\n".join(self.lines).encode() + nonce + (_CHECKS_STEPS if self.checks_steps else b"")
+        lines = "\n".join(self.lines).encode() + (_ABSTAINS if self.abstains else b"")
+        return lines + nonce + (_CHECKS_STEPS if self.checks_steps else b"")
 
     @classmethod
     def of(cls, participant: Participant) -> Description:
         text = parted(participant.data)[0]
         lines, _, nonce = text.removesuffix(_CHECKS_STEPS).partition(_NONCE)
         checks_steps = text.endswith(_CHECKS_STEPS)
-        return cls(lines.decode(errors="replace").split("\n"), checks_steps, nonce.decode(errors="replace"))
+        named = lines.removesuffix(_ABSTAINS).decode(errors="replace").split("\n")
+        return cls(named, checks_steps, nonce.decode(errors="replace"), lines.endswith(_ABSTAINS))
 
 
 def difference(one: Participant, other: Participant) -> str:
@@ -44,6 +49,11 @@ def difference(one: Participant, other: Participant) -> str:
         if ours and theirs and ours != theirs:
             return f"replica {one.replica_id} trains {ours}, replica {other.replica_id} {theirs}"
     return ""
+
+
+def abstains(participant: Participant) -> bool:
+    """Return ``Description.abstains`` without decoding the rest."""
+    return _ABSTAINS in participant.data
 
 
 def all_check_steps(quorum: Quorum) -> bool:

@@ -90,6 +90,8 @@ class StepDriver:
         self._state = TrainState(options.may_differ)
         self.set_state_dict_fns(load_state_dict, state_dict)
         self._state_check = state_check or StateCheck()
+        self.abstains = False
+        """Take the next steps without contributing gradients, if enough other replicas do."""
         self._heal_check: HealCheck | None = None
         self._observed: Quorum | None = None
         """The transfer quorum of ``catch_up``, until the first step."""
@@ -176,7 +178,7 @@ class StepDriver:
         self._check_owner()
         limit = positive_or(self._options.quorum_timeout, "timeout", timeout)
         machine, last = self._machine, self._machine.round
-        terms = Terms(allow_heal, shrink_only, tuple(self._alike))
+        terms = Terms(allow_heal, shrink_only, tuple(self._alike), self.abstains)
         if last is not None and last.is_held:
             last.is_held = False
             self._reload(last)
@@ -291,7 +293,7 @@ class StepDriver:
             this.conclude()
             self._rehearses_for = None
             self._record(this)
-            self._begin(this.terms, this.timeout, holds=True)
+            self._begin(this.terms._replace(abstains=self.abstains), this.timeout, holds=True)
             return False
         self._verify(this)
         if not this.standing:  # no replica heals in a standing quorum

@@ -102,9 +102,9 @@ class Formation:
         if self.supports_observers:  # a transfer quorum is not fenced
             abort.on_failure(lambda notice: transport.abort() if self._is_in_transfer else None)
 
-    def description(self, lines: Sequence[str]) -> bytes:
+    def description(self, lines: Sequence[str], *, abstains: bool = False) -> bytes:
         """Return what this replica tells its peers about its model, data and process group."""
-        return Description(lines, getattr(self._pg, "checks_steps", False), self._nonce).encode()
+        return Description(lines, getattr(self._pg, "checks_steps", False), self._nonce, abstains).encode()
 
     def run(self, this: Round) -> None:
         """Form the quorum of this round. Raises errors that only the caller can fix, such as a timeout."""
@@ -235,9 +235,11 @@ class Formation:
             address=self._host,
             shrink_only=this.terms.shrink_only,
             commit_failures=progress.commit_failures + this.broken * BROKEN_QUORUM,
-            data=with_sum(self.description(this.terms.settings), this.state_sum),
+            data=with_sum(
+                self.description(this.terms.settings, abstains=this.terms.abstains), this.state_sum
+            ),
             ranks=(Rank(self._pg.handle(), DEFERRED if this.defers_healing else metadata),),
-            can_stand=self._membership.can_stand and this.may_stand and not verifies,
+            can_stand=self._membership.can_stand and this.may_stand and not (verifies or this.terms.abstains),
             stops=stops,
             stop_reason=stop_reason,
             report=self._recorder.report._replace(serves_observers=self.supports_observers),

@@ -18,6 +18,7 @@ from datetime import timedelta
 from enum import Enum
 from typing import Any, NamedTuple
 
+from procguard.client.step.description import abstains
 from procguard.client.step.heal_plan import RecoveryPlan, recovery_plan
 from procguard.client.step.stop import StopAgreement
 from procguard.client.step.work import AwaitedFuture
@@ -69,6 +70,7 @@ class Terms(NamedTuple):
     allow_heal: bool = True
     shrink_only: bool = False
     settings: tuple[Any, ...] = ()
+    abstains: bool = False
 
 
 @dataclass(slots=True)
@@ -346,6 +348,9 @@ class StepMachine:
             ranks = plan.contributors
             if this.terms.allow_heal and not options.use_async_quorum:  # they have healed before the step
                 ranks = tuple(sorted({*range(plan.replica_world_size)} - {*plan.waiting}))
+            if this.quorum is not None and not this.quorum.formation:
+                willing = tuple([rank for rank in ranks if not abstains(this.quorum.participants[rank])])
+                ranks = willing if len(willing) >= options.min_replica_size else ranks
             if options.world_size_mode is WorldSizeMode.FIXED_WITH_SPARES:
                 ranks = ranks[: options.min_replica_size]
             this.contributors = ranks

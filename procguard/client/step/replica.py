@@ -117,9 +117,10 @@ class Replica(StepDriver):
         this, limit = self._round, timeout or self._options.timeout
         if this is None or self._closed or this.is_held or this.is_trial or this.error is not None:
             return False
-        if not (this.has_committed if this.concluded else this.formed.exception() is None):
+        if this.formed.exception() is not None or this.quorum is None:
             return False
-        assert this.quorum is not None
+        if this.concluded and not this.has_committed:  # peers that did commit must not wait for this replica
+            self._abort.end(this.quorum.quorum_id, "this replica has no part in an exchange between steps")
         if self._abort.has_ended(this.quorum.quorum_id.packed):
             return False
         this.use()
@@ -136,7 +137,12 @@ class Replica(StepDriver):
     def heal_again(self, reason: str) -> None:
         """Discard this step without blame, and load a peer's state again when the next one starts."""
         self._fail(self._this_round("heal_again"), ProcGuardError(reason))
+        self.distrust_state()
+
+    def distrust_state(self) -> None:
+        """Load a peer's state when the next step starts, even if this replica is at the same step."""
         self._state.progress = self._state.progress._replace(committed_in=0)
+        self._machine.state_replaced()
 
     def abandon_step(self) -> None:
         """Let the next ``start_quorum`` discard this step without blame, because it was not meant as one."""

@@ -164,10 +164,11 @@ def slow_joiner(mode):
     """Replica 1 joins late, and lets the job advance during its setup and its first forward pass."""
     model, state = distribute(Net(replica()), mode), {"shared": 0}
     sgd = torch.optim.SGD(model.parameters(), 0.01)
+    scheduler = lr_scheduler.ExponentialLR(sgd, 0.99)
     if replica():
         await_file("step 3")
     manager, model, optimizer, loader = prepare(
-        model, sgd, DataLoader(range(SAMPLES), 3), state_dict=state.copy, load_state_dict=state.update
+        model, sgd, DataLoader(range(SAMPLES), 6), state_dict=state.copy, load_state_dict=state.update
     )
     first, stale, attempts = manager.current_step(), 0, []
     if replica():
@@ -176,7 +177,7 @@ def slow_joiner(mode):
         for batch in loader:
             if replica() and not attempts:
                 await_file(f"step {first + 12}")
-            is_stale = epoch != loader.epoch
+            is_stale = epoch != loader.epoch and manager.is_participating()
             optimizer.zero_grad()
             loss_of(model, batch).backward()
             attempts.append(optimizer.step())
@@ -187,6 +188,8 @@ def slow_joiner(mode):
                 result = {"first": first, "stale": stale, "discarded": attempts.count(False)}
                 return result | {"weights": weights(model), "diverged": len(manager.divergences())}
             time.sleep(0.05 * (manager.num_participants() == 1))
+        assert attempts[-1], "the epoch had no committed step"
+        scheduler.step()
     raise AssertionError("the replica never joined")
 
 
