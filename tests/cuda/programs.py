@@ -18,7 +18,7 @@ from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully
 from torch.nn.parallel import DistributedDataParallel as TorchDDP
 from torch.utils.data import DataLoader
 
-from procguard.adapters.torch import ddp, prepare
+from procguard.adapters.torch import ProcessGroupGloo, ddp, prepare
 from tests.adapters.torch.programs import await_file, replica
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, WIDTH, Net, optimizer_of
 from tests.cuda.emulator import kernels, variable
@@ -96,6 +96,7 @@ def prepared(net, mode, **options):
     model = distribute(net, mode)
     sgd, scheduler = optimizer_of(model)
     loader = DataLoader(range(SAMPLES), BATCH)
+    options["pg"] = ProcessGroupGloo() if dist.get_backend() == "gloo" else None
     return prepare(model, sgd, loader, scheduler, global_batch_size=GLOBAL_BATCH, **options)
 
 
@@ -294,7 +295,7 @@ def run(programs, args):
     os.environ.update(CUDA_VISIBLE_DEVICES=visible, LOCAL_RANK=str(rank), LOCAL_WORLD_SIZE=str(ranks))
     torch.cuda.set_device(rank)
     store = dist.FileStore(os.environ["TORCHELASTIC_RUN_ID"], ranks)
-    dist.init_process_group("nccl", store=store, rank=rank, world_size=ranks)
+    dist.init_process_group(arguments.pop("backend", "nccl"), store=store, rank=rank, world_size=ranks)
     log.with_suffix(".json").write_text(json.dumps(programs[name](**arguments)))
     dist.barrier()
     os._exit(0)

@@ -42,6 +42,7 @@ ORDERED = {"NCCL_LAUNCH_ORDER_IMPLICIT": "1"}
         {"mode": "plain", "use_async_quorum": True, "environ": ORDERED},
         {"mode": "plain", "scaled": True},
         {"mode": "plain", "ranks": 1},
+        {"mode": "plain", "backend": "gloo"},
         {"mode": "ddp"},
         {"mode": "fsdp", "use_async_quorum": True, "environ": ORDERED},
         {"mode": "fsdp-bf16"},

@@ -151,7 +151,7 @@ class Reduction:
     def conclude(self) -> None:
         """Before the commit, act on what ``finish`` has left unread."""
         unread, self._unread = self._unread, None
-        if unread is not None:
+        if unread is not None and self._manager.errored() is None:  # after a failure, the device may be stuck
             self._apply_notes(unread.values(), is_late=True)
 
     def give_up(self) -> None:
