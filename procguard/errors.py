@@ -159,6 +159,10 @@ class CollectiveMismatch(CollectiveError):
     """Replicas called different collectives, or collectives of different steps."""
 
 
+class DeviceConflict(CollectiveError):
+    """Two replicas use the same GPU, which NCCL does not support."""
+
+
 class CollectiveTimeout(CollectiveError, TimeoutError):
     """A peer did not join the operation within the timeout."""
 

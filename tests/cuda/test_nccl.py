@@ -176,7 +176,8 @@ def test_two_replicas_on_one_device_get_nccls_reason(ranks):
         group.configure(handles, rank, 1, LONG)
         group.allreduce([full(0, 1)]).wait()
 
-    assert "Duplicate GPU" in str(ranks.outcomes(use, groups))
+    errors = str(ranks.outcomes(use, groups))
+    assert "Duplicate GPU" in errors and "CUDA_VISIBLE_DEVICES" in errors
 
 
 def test_abort_while_a_peer_has_not_created_its_communicator(ranks, monkeypatch):

@@ -37,7 +37,7 @@ from procguard.adapters.torch.parallelism import (
 from procguard.adapters.torch.reduction import Reduces, Reduction, notes_needed
 from procguard.adapters.torch.running_statistics import RunningStatistics
 from procguard.client.checkpoint.shards import local
-from procguard.errors import ProcGuardError, UsageError
+from procguard.errors import UsageError
 
 FIRST_BUCKET_MB = 1.0
 BUCKET_CAP_MB = 25.0
@@ -234,11 +234,9 @@ class DistributedDataParallel(nn.Module):
             reduction.ready(*self._places[id(parameter)])
         else:
             self._overlaps = False
-            reduction.fail(
-                ProcGuardError(
-                    "a parameter received two gradients in one backward pass, as a shared layer does with "
-                    "use_reentrant=True; later steps will average gradients after backward instead"
-                )
+            reduction.retry(
+                "a parameter received two gradients in one backward pass, as a shared layer does with "
+                "use_reentrant=True; later steps will average gradients after backward instead"
             )
 
     def _new_reduction(self) -> Reduction:

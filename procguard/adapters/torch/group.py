@@ -42,7 +42,7 @@ from procguard.adapters.torch.completion import Waiting, interpreter_exit, polle
 from procguard.adapters.torch.futures import torch_future
 from procguard.adapters.torch.nccl import NcclBackend
 from procguard.adapters.torch.payload import Payload, new_pool
-from procguard.adapters.torch.quorum import Backend, Begun, TorchQuorum, first_line
+from procguard.adapters.torch.quorum import Backend, Begun, TorchQuorum, backend_error
 from procguard.adapters.torch.store import await_ranks, missing, sync_stores
 from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 
@@ -257,8 +257,9 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
                     if wait([quorum.forming.future], ABORT_GRACE_S).done:
                         return  # connected, whoever has left since; or over
                     if not isinstance(error, CollectiveError):
-                        reason = f"the ranks of {quorum.place} cannot connect: {first_line(error)}"
-                        error = CollectiveError(reason, quorum.place.quorum_id)
+                        error = backend_error(
+                            f"the ranks of {quorum.place} cannot connect", error, quorum.place
+                        )
                     quorum.end(error)
 
         threading.Thread(target=run, name="procguard-torch-configure", daemon=True).start()

@@ -17,7 +17,7 @@ from typing import NamedTuple, Protocol
 from procguard.adapters.collective.fenced_group import GroupQuorum, Place, Task
 from procguard.adapters.torch.completion import Ended
 from procguard.adapters.torch.payload import Payload
-from procguard.errors import CollectiveError, without_frames
+from procguard.errors import CollectiveError, DeviceConflict, without_frames
 
 StreamWait = Callable[[], None]
 """Has the CUDA stream that is current wait for an operation, and not the host."""
@@ -100,8 +100,7 @@ class TorchQuorum(GroupQuorum):
         elif isinstance(problem, CollectiveError):
             self.end(problem)
         else:
-            reason = f"allreduce of {self.place} failed: {first_line(problem)}"
-            self.end(CollectiveError(reason, self.place.quorum_id))
+            self.end(backend_error(f"allreduce of {self.place} failed", problem, self.place))
 
     def finish(self, task: Task) -> None:
         """Give the result to the caller, unless the task has been failed meanwhile."""
@@ -123,6 +122,15 @@ class TorchQuorum(GroupQuorum):
         super()._fail(tasks, error)
         if backend is not None:
             backend.close()
+
+
+def backend_error(what: str, error: BaseException, place: Place) -> CollectiveError:
+    """Convert an error of Gloo or NCCL."""
+    text = f"{what}: {first_line(error)}"
+    if "Duplicate GPU" in text:
+        fix = "give each replica its own GPUs with CUDA_VISIBLE_DEVICES, or pass pg=ProcessGroupGloo()"
+        return DeviceConflict(f"{text}; {fix}", place.quorum_id)
+    return CollectiveError(text, place.quorum_id)
 
 
 def first_line(error: BaseException) -> str:

@@ -21,7 +21,7 @@ from procguard.adapters.torch.rank_exchange import RankExchange
 from procguard.adapters.torch.readback import Readback
 from procguard.adapters.torch.running_statistics import RunningStatistics
 from procguard.client.checkpoint.shards import local
-from procguard.errors import ProcGuardError, UsageError, without_frames
+from procguard.errors import CollectiveError, ProcGuardError, UsageError, without_frames
 
 POSITION, FLAGS = 0, 1
 """Indices into a bucket's notes."""
@@ -170,11 +170,15 @@ class Reduction:
         self._has_failed = True
         self._manager.report_error(without_frames(error))
 
+    def retry(self, reason: str) -> None:
+        """Prevent the step from committing, without blaming this replica or its batch."""
+        self.fail(CollectiveError(reason, self._quorum_id))
+
     def _share(self) -> float:
         """Return this replica's weight in the average, which is applied for free during the bucket copy."""
         try:
             self.gives_frozen = not self._manager.is_participating()
-            if self._order is not None:
+            if hasattr(self._manager, "quorum_id"):
                 self._quorum_id = self._manager.quorum_id()
             if self.gives_frozen and self._manager.batch_number() is not None:
                 raise ProcGuardError("this replica could not heal, so the average would lack its gradients")

@@ -687,6 +687,20 @@ def test_gradients_that_cannot_be_reduced() -> None:
         torch.testing.assert_close(layer.weight.grad, wanted.weight.grad)
 
 
+def test_a_layer_shared_by_reentrant_segments_costs_one_step_and_blames_no_batch(world):
+    layer, replica = torch.nn.Linear(2, 2), world.replicas[0]
+    wrapper, outcomes = DistributedDataParallel(replica, layer), []
+    for _ in range(2):
+        world.gather(0)
+        replica.start_quorum()
+        values = torch.ones(1, 2, requires_grad=True)
+        for _ in range(2):
+            values = torch.utils.checkpoint.checkpoint(wrapper, values, use_reentrant=True)
+        values.sum().backward()
+        outcomes.append((replica.should_commit(), replica._recorder.local_error))
+    assert outcomes == [(False, ""), (True, "")]
+
+
 def test_it_goes_with_its_last_reference() -> None:
     model = a_model()
     parallel = DistributedDataParallel(Recorder(), model)
