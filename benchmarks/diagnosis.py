@@ -190,7 +190,7 @@ def _result(trial: Trial, attempt: int, nodes: Sequence[Sequence[Event]]) -> Res
         found = [[event for event in events if "SIGKILL" not in event["summary"]] for events in found]
     if FAULTS[trial.name].may_only_warn:
         node = next(n for n in range(len(nodes)) if trial.culprit < sum(trial.layout[: n + 1]))
-        found = [found[node][:1]]
+        found = [[event for event in found[node] if event["ranks"]][:1]]  # a slow start warns too
     return Result(trial, [events[-1] if events else {} for events in found], named)
 
 

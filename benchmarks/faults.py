@@ -147,7 +147,7 @@ def _background(line: str) -> Fault:
 
 
 def _at_exit(fault: str, top: str = _function(SLEEP)) -> Fault:
-    return Fault(fault, top=top, may_only_warn=True)
+    return Fault(fault, top=top, body="train(); time.sleep(1)", may_only_warn=True)
 
 
 FAULTS = {
@@ -175,6 +175,20 @@ FAULTS = {
                     raise TimeoutError("the step took too long")
                 time.sleep(0.01)
         """,
+    ),
+    "watchdog-thread": Fault(
+        SLEEP,
+        """
+            watchdog = threading.Timer(1.8 if step == BAD_STEP else 99, lambda: os._exit(1))
+            watchdog.start()
+            dist.all_reduce(torch.ones(512))
+            watchdog.cancel()
+        """,
+    ),
+    "exit-in-thread": Fault(
+        "threading.Timer(0.2, work).start()",
+        "time.sleep(0.6 * (step == BAD_STEP and rank != CULPRIT)); dist.all_reduce(torch.ones(512))",
+        top=_function("os._exit(1)  # <-"),
     ),
     "subgroup": Fault(SLEEP, "dist.all_reduce(torch.ones(1), group=pair); dist.barrier()", PAIRS),
     "ddp-hang": DDP._replace(fault=SLEEP),

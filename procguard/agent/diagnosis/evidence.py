@@ -122,6 +122,7 @@ class RankState(msgspec.Struct, frozen=True):
         exit_call: Where it called an exit function.
         is_exiting: Its script has finished, and the interpreter is shutting down or has exited.
         has_left: It has destroyed its process groups.
+        by_watchdog: Another thread exited the process while its collectives stood still.
     """
 
     rank: int
@@ -141,6 +142,7 @@ class RankState(msgspec.Struct, frozen=True):
     exit_call: Stack = ()
     is_exiting: bool = False
     has_left: bool = False
+    by_watchdog: bool = False
 
     @property
     def lost_peer(self) -> bool:

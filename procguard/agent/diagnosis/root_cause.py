@@ -77,7 +77,7 @@ def diagnose(ranks: Iterable[RankState], world_size: int, *, is_stalled: bool) -
 def _with_unseen_errors(states: States, world_size: int) -> States:
     """Treat a rank as waiting if it stopped over a collective that a member never entered.
 
-    Scripts discard the collective's error, replace it with their own, or raise a timeout of their own.
+    Scripts discard the collective's error, replace it with their own, or enforce a timeout of their own.
     """
     lowest: dict[str, int] = {}
     for state in states.values():
@@ -86,7 +86,7 @@ def _with_unseen_errors(states: States, world_size: int) -> States:
 
     def was_blocked(state: RankState) -> bool:
         latest = ((name, call) for name, group in (state.groups or {}).items() for call in group.calls[-1:])
-        return any(
+        return (state.by_watchdog and state.is_waiting and not state.cause) or any(
             state.mentions_timeout
             if call.is_pending
             else call.backend == "gloo" and call.name in NEED_ALL_RANKS
@@ -111,7 +111,8 @@ def _failure(failed: Sequence[RankState]) -> Diagnosis:
     elif first.cause:
         what = f"{raised(first.cause.error, first.cause.stack)}; it then failed with {first.exit}"
     else:
-        what = f"failed{at(first.exit_call or first.stack)}: {first.exit}"
+        stack = first.stack if first.by_watchdog else first.exit_call or first.stack
+        what = f"failed{at(stack)}: {first.exit}"
     details = details or "\n".join([*_caught([first]), grouped_stacks([first])]).rstrip()
     return Diagnosis(f"{who([first])} {what}", (first.rank,), details, is_failure=True)
 

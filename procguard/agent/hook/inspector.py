@@ -37,6 +37,8 @@ else:
 
 LOCK_TIMEOUT_S = 5.0
 THREADS_MAX = 16
+STALLED_S = 1.0
+"""Only a wait of this length can be the reason that another thread exits the process."""
 ERROR_MARKER = "writtenByHook"
 _REGISTER = """\
 import contextlib, faulthandler, os
@@ -58,6 +60,8 @@ class Inspector:
         self._error_file = os.environ.get("TORCHELASTIC_ERROR_FILE", "")
         self._threads: dict[str, Any] = {}
         self._stacks_fd = -1
+        self._counters: list[str] = []
+        self._changed_at = self._polled_at = 0.0
         self._uncaught: Exception | None = None
         """Set until it is recorded."""
         self._has_recorded = self._has_exited = False
@@ -108,7 +112,10 @@ class Inspector:
     def counters(self) -> list[str]:
         """Return values that change whenever a collective is enqueued or completes."""
         with self._lock:
-            return self._recorder.counters()
+            counters, self._polled_at = self._recorder.counters(), time.monotonic()
+            if counters != self._counters or not counters:
+                self._counters, self._changed_at = counters, self._polled_at
+            return counters
 
     def state(self) -> dict[str, Any]:
         """Describe the threads, the latest collectives and any exception. See ``evidence.RankState``."""
@@ -182,9 +189,16 @@ class Inspector:
             self._has_recorded = True
             with suppress(Exception):  # the process must exit regardless
                 state = {"is_exiting": True, **self._exceptions.latest(None, is_exiting=True)}
-                _write(
-                    f"{self._path}.json", state if is_hard else state | self._collectives(with_stacks=False)
-                )
+                state |= self._watchdog_exit() if is_hard else self._collectives(with_stacks=False)
+                _write(f"{self._path}.json", state)
+
+    def _watchdog_exit(self) -> dict[str, Any]:
+        """Describe the main thread if another one exits the process while the collectives stand still."""
+        if threading.get_ident() == self._main_thread or self._polled_at < self._changed_at + STALLED_S:
+            return {}
+        stack = stacks.stack_of(stacks.walk(sys._current_frames().get(self._main_thread)))
+        is_pending = any(enqueued > completed for enqueued, completed in self._position().values())
+        return {"by_watchdog": True, "stack": stack, "wait": {} if is_pending else None}
 
     def _exit(self) -> None:
         if os.getpid() != self._pid:

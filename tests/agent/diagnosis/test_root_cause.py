@@ -278,3 +278,11 @@ def test_receiver_that_gloo_aborts_is_not_blamed_for_the_size_of_a_tensor():
     exchanging = replace(aborted, stack=(WAITING[0], Frame(TORCH, 1, "all_to_all_single")))
     found = failed(waiting(0, "all_to_all"), waiting(1, "all_to_all"), exchanging)
     assert (found.culprits, "train.py:20" in found.summary) == ((), True)
+
+
+def test_watchdog_exit_blames_the_absent_rank_only_if_the_main_thread_was_waiting():
+    exited = RankState(0, "a", WAITING, exit="exit code 1", is_exiting=True, by_watchdog=True)
+    assert failed(exited, loading(1)).culprits == (1,)
+    assert failed(exited, loading(1), waiting(2)).culprits == (1,)
+    found = failed(replace(exited, stack=LOADING, exit_call=WAITING[:1]), waiting(1))
+    assert (found.culprits, "data.py:88" in found.summary) == ((0,), True)
