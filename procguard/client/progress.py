@@ -155,6 +155,7 @@ class Reporter:
             state = self.sent = self._state()
             manager = max((each.restart_after_s for each in self._managers()), default=None)
             paused, waiting = int(state is Signal.PAUSE), int(state is Signal.WAIT)
+            fields["is_healing"] = any(each.phase is Phase.HEAL for each in self._managers())
             report = Report(os.getpid(), paused=paused, waiting=waiting, manager=manager, **fields)
             if not self.channel.send(report):
                 self.sent, self._sent_at[kind] = None, -inf

@@ -20,12 +20,13 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     Attributes:
         step: this step has completed.
         progress: the program has called ``report_progress()`` without a step.
+        is_healing: the pause is a state transfer, not one that the program has declared.
         is_state: the report only updates the state, and is not progress.
         manager: set if the process has a Manager, which reports its steps and waits. If not 0, the seconds
             after which to restart a replica that was left behind.
         is_done: its last Manager has shut down.
         collectives: from the worker hook. True: they have advanced. False: there is no process group anymore.
-        is_left_behind: from the listener. The lighthouse has evicted this replica for lack of progress.
+        is_left_behind: from the listener. The other replicas have continued without this one.
     """
 
     pid: int
@@ -33,6 +34,7 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
     progress: int = 0
     paused: int = 0
     waiting: int = 0
+    is_healing: bool = False
     is_state: bool = False
     manager: float | None = None
     is_done: bool = False

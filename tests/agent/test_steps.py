@@ -198,6 +198,18 @@ def test_a_replica_that_was_left_behind_restarts_if_it_stays_stuck(
     assert restarts == ([restarts_after] if restarts_after else [])
 
 
+@pytest.mark.parametrize("has_returned", [False, True])
+def test_healing_does_not_excuse_a_replica_that_is_left_behind(has_returned):
+    worker = Watched(None)
+    healing = Report(100, paused=1, is_healing=True, is_state=True, manager=600.0)
+    worker.watch.hear(healing)
+    worker.watch.hear(Report(7, is_left_behind=True))
+    if has_returned:
+        worker.watch.hear(Report(100, waiting=1, is_state=True, manager=600.0))
+    lates = [worker.watch.hear(healing) or worker.after(5.0) for _ in range(130)]
+    assert any(late and not (late.is_early or late.not_restarting) for late in lates) is not has_returned
+
+
 @pytest.mark.parametrize("wrong", [b"", b"[]", b'{"pid": 1, "step": 1e999}', b'{"step": 1}'])
 def test_what_says_nothing_of_steps_is_left_to_others(wrong: bytes) -> None:
     assert parse(wrong) is None

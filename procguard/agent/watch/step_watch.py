@@ -76,7 +76,7 @@ class StepWatch:
     def _begin(self, now: float, *, expects_reports: bool) -> None:
         self._watchdog, self._other_nodes, self._began_at = Watchdog(now), Watchdog(now), now
         self._expects_reports, self._is_starting, self._count = expects_reports, True, 0
-        self._states: dict[int, Signal] = {}
+        self._latest: dict[int, Report] = {}
         self._reporters: set[int] = set()
         self._in_groups: set[int] = set()
         self._restart_after_s, self._is_left_behind, self._has_warned = 0.0, False, False
@@ -108,7 +108,9 @@ class StepWatch:
         with self._lock:
             now, pid = self._now(), report.pid
             if report.is_left_behind:
-                self._is_left_behind = True
+                self._is_left_behind = not self._watchdog.is_waiting
+                for healer in [each.pid for each in self._latest.values() if each.is_healing]:
+                    self._watchdog.step(Signal.RESUME, now, healer)
             elif report.collectives is False:
                 self._leave_groups(pid, "the process group has been destroyed")
             elif report.state is None:
@@ -128,16 +130,17 @@ class StepWatch:
         if report.step is not None or report.progress:
             self._reporters.add(report.pid)
             self._expects_reports = True
-            if report.step is not None:
-                self._is_left_behind = self._has_warned = False
             is_step = report.step is None or self._steps.report(report.pid, report.step)
             self._progress(now, is_step=is_step, arms=True)
         elif report.is_done:
             self._disarm("training has ended")
         elif not (report.is_state or report.waiting):
             self._progress(now, is_step=False, arms=False)
-        self._states[report.pid] = state
-        self._watchdog.step(state, now, report.pid)
+        self._latest[report.pid] = report
+        if not (report.is_healing and self._is_left_behind):
+            self._watchdog.step(state, now, report.pid)
+        if report.step is not None or self._watchdog.is_waiting:  # it has returned
+            self._is_left_behind = self._has_warned = False
 
     def timer_set(self, pid: int) -> None:
         """Process a timer that a worker has set."""
@@ -150,12 +153,12 @@ class StepWatch:
             now = self._now()
             self._watchdog.skip(inf if is_deaf else 0.0, now)
             self._suspensions.turn_s_max = max(0.25, 4 * self.interval_s)  # polling has begun
-            for pid in {*self._states, *self._in_groups}:
+            for pid in {*self._latest, *self._in_groups}:
                 if (letter := letter_of(pid)) == "X":
-                    self._states.pop(pid, None)
+                    self._latest.pop(pid, None)
                     self._watchdog.step(Signal.LEAVE, now, pid)
                     self._leave_groups(pid, "the processes that ran collectives have exited")
-                elif letter == "T" and self._states.get(pid) in (Signal.PAUSE, Signal.WAIT):
+                elif letter == "T" and (last := self._latest.get(pid)) and (last.paused or last.waiting):
                     self._watchdog.step(Signal.RESUME, now, pid)
 
     def own_idle_s(self) -> tuple[float, bool]:

@@ -149,7 +149,7 @@ class Session:
     def __init__(self, *, threaded: bool, topic: bytes, pass_notices: bool = True) -> None:
         self.state = SessionState.NEW
         self.is_left_behind = False
-        """The incarnation has ended for lack of progress, and the trainer has not rejoined."""
+        """The others have continued without this replica, which made no progress and has not returned."""
         self._threaded = threaded
         self._topic = topic
         self._pass_notices = pass_notices
@@ -383,7 +383,7 @@ class Session:
         self._greet(now)
 
     def _in_quorum(self, message: InQuorum, now: float) -> None:
-        self._quorum = message.quorum
+        self._quorum, self.is_left_behind = message.quorum, False
         self._plan_renewal(now)
         self._raise_epoch(message.epoch)
 
@@ -471,6 +471,7 @@ class Session:
             self._log(logging.WARNING, f"The lighthouse rejected this listener: {rejected.text}")
 
     def _excluded(self, excluded: Excluded, now: float) -> None:
+        self.is_left_behind = True
         self._effects.append(ToTrainer(ExcludedFromQuorum(excluded.quorum_id)))
 
     def _forward(self, message: Diagnose | Abort, now: float) -> None:

@@ -185,7 +185,7 @@ class Heart:
             transport, self._transport = self._transport, None
             if transport is None:
                 return
-            if self._welcome is None:
+            if self._welcome is None and not transport.receive(1):
                 transport.reconnect()  # drops what nobody took: the end need not wait for it
             transport.close()
             self._wakeup.close()

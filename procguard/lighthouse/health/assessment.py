@@ -114,6 +114,8 @@ def _stall_cause(job: Job, members: Sequence[Member]) -> tuple[str, tuple[str, .
     if failing := _failing(job):
         return failing, ()
     busy = [member.replica_id for member in members if busy_ranks(member)]
+    healers = [m for m in members if m.step < job.health.progress.step and not m.request]
+    busy = busy or [m.replica_id for m in healers if any(s.phase is Phase.HEAL for s in m.slots.values())]
     if len(busy) == len(members) > 1:
         return "all replicas are computing or hung", tuple(busy[:NAMED_MAX])
     if busy:

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
-from procguard.lighthouse.health.assessment import busy_ranks
+from procguard.lighthouse.health.assessment import busy_ranks, healing
 from procguard.lighthouse.member_list import MemberList
 from procguard.lighthouse.members import Job, Member, Trigger
-from procguard.system.progress import FIRST_STEPS
+from procguard.system.progress import FIRST_STEPS, Signal
 from procguard.system.text import span
-from procguard.wire.messages import Cause, CauseKind
+from procguard.wire.messages import Cause, CauseKind, Phase
 from procguard.wire.snapshot_messages import MemberState
 
 FLOOR_S = 15.0
@@ -22,6 +22,7 @@ FLOOR_S = 15.0
 def leave_behind(job: Job, members: Sequence[Member], member_list: MemberList, now: float) -> None:
     """Evict those members of the current quorum that are hung."""
     progress = job.health.progress
+    _time_healing(job, now)
     for member in members:
         if member.state is not MemberState.ALIVE:  # its last heartbeat is outdated
             member.watchdog.skip(inf, now)
@@ -42,6 +43,10 @@ def leave_behind(job: Job, members: Sequence[Member], member_list: MemberList, n
             limit_s = max(limit_s, member.health.first_steps_s)
         if len(live) - 1 < job.min_replicas:  # this only serves to restart it before its peers time out
             limit_s = max(limit_s, member.slots[0].progress_timeout_s / 2)
+        first = member.slots[0]
+        is_awaited = any(peer.watchdog.is_waiting for peer in live)
+        if first.saved and is_awaited and member.watchdog.idle_s(now) >= first.progress_timeout_s:
+            waited_s, limit_s = first.progress_timeout_s, 0.0  # no peer has its state, but its snapshot does
         if member.has_auto_timeout and waited_s >= limit_s:
             member.health.first_steps_s *= 2 if is_starting else 1  # or it might never get past them
             text = f"left behind after its peers had waited for {span(waited_s)}"
@@ -50,3 +55,13 @@ def leave_behind(job: Job, members: Sequence[Member], member_list: MemberList, n
                 member_list.end_rank(busy[0], Trigger.STALLED, cause, now)
             else:
                 member_list.end(member, Trigger.STALLED, cause, now)
+
+
+def _time_healing(job: Job, now: float) -> None:
+    """A rank in a state transfer counts as waiting only while a peer may be receiving from it."""
+    slots = [s for m in job.members.values() if m.live for s in m.slots.values() if s.phase is Phase.HEAL]
+    lowest = min((slot.member.step for slot in slots), default=0)
+    moving = set(healing(job, [slot.member for slot in slots], now))
+    for slot in (slot for slot in slots if slot.member.has_auto_timeout):
+        waits = lowest < slot.member.step or moving - {slot.member.replica_id}
+        slot.member.watchdog.step(Signal.WAIT if waits else Signal.RESUME, now, slot.group_rank)

@@ -403,6 +403,17 @@ def test_being_left_out_is_passed_on() -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    "message", [Excluded(TOKEN, QuorumId(EPOCH, 4)), Rejoin(TOKEN, life(1), Cause(CauseKind.STALLED))]
+)
+def test_a_replica_counts_as_left_behind_until_its_next_quorum(message):
+    talk = Conversation().beating()
+    talk.got(message)
+    assert talk.session.is_left_behind
+    talk.told(InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 5), ())))
+    assert not talk.session.is_left_behind
+
+
 # --- a lighthouse that was restarted, or is silent ----------------------------------------------------
 
 

@@ -227,6 +227,13 @@ def test_close_drops_what_nobody_takes_and_can_be_said_again(place: Place) -> No
     assert place.heart.beat() is False
 
 
+def test_close_does_not_reconnect_to_a_guard_whose_welcome_is_unread(place):
+    place.beat()
+    place.line.hears(WELCOME)
+    place.heart.close()
+    assert place.line.calls == ["close"]
+
+
 def test_last_answers_are_not_dropped_at_close(place: Place) -> None:
     place.line.hears(WELCOME)
     place.beat()

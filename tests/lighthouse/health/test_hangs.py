@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from procguard.lighthouse.events import LoopStalled
-from procguard.wire.diagnosis_messages import Abort
+from procguard.wire.diagnosis_messages import Abort, SavedState, Vitals
 from procguard.wire.messages import CauseKind, Phase, StopScope
 from procguard.wire.snapshot_messages import MemberState
 from tests.lighthouse.health.training_job import TrainingJob
@@ -89,10 +89,12 @@ def test_if_all_are_late_none_is_left_behind_and_the_slowest_gets_twice_the_time
     assert job.hang("b") == pytest.approx(101, abs=1)
 
 
-def test_the_only_up_to_date_replica_is_not_left_behind():
+@pytest.mark.parametrize(("saved", "seconds"), [(None, None), (SavedState(1.0, None, None, False), 601)])
+def test_the_only_up_to_date_replica_is_left_behind_only_after_timeout_and_with_a_snapshot(saved, seconds):
     job = AutoJob("ab")
     job.trainer("a").step = 0
-    assert job.hang("b", 100) is None
+    job.send(job.trainer("b").listener_peer, Vitals(job.trainer("b").token, 0, 0, saved))
+    assert job.hang("b") == seconds
 
 
 def test_a_replica_that_the_others_need_is_left_behind_before_they_time_out():
@@ -137,3 +139,26 @@ def test_a_lighthouse_restart_does_not_begin_the_first_steps_again():
     assert job.hang("b", 6) is None
     job.restart()
     assert job.hang("b") == pytest.approx(16, abs=1)
+
+
+@pytest.mark.parametrize("source_phase", [Phase.COLLECTIVE, Phase.HEAL])
+def test_a_replica_that_hangs_while_it_heals_is_left_behind_but_a_slow_transfer_is_not(source_phase):
+    job = AutoJob("a")
+    joiner = job.join("b", phase=Phase.QUORUM)
+    job.request("b")
+    job.commit()
+    joiner.phase = Phase.HEAL
+    job.set_phase("a", source_phase)
+    for _ in range(20):
+        job.advance(5.0)
+        joiner.progress += 1
+    job.advance(55.0)
+    assert (job.state("b"), job.health.waited_for) == (MemberState.ALIVE, ("b",))
+    job.advance(6.0)
+    assert (job.state("a"), job.state("b")) == (MemberState.ALIVE, MemberState.FAILED)
+
+
+def test_a_source_that_hangs_after_its_receiver_has_given_up_is_left_behind():
+    job = AutoJob()
+    job.set_phase("b", Phase.HEAL)
+    assert job.hang("b") == 16

@@ -1,0 +1,33 @@
+"""A replica with checkpoint_dir hangs for good: it is left behind, restarted, and heals."""
+
+from __future__ import annotations
+
+import pytest
+
+from benchmarks import hang_soak
+from benchmarks.readme_job import running
+
+HANG = """\
+        if (REPLICA, RANK) == (1, 0) and manager.current_step() >= 8 and not os.path.exists("hung"):
+            open("hung", "w").close()
+            log("hang")
+            __import__("ctypes").PyDLL(None).sleep(1000)
+"""
+
+
+@pytest.mark.chaos
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_replica_that_stays_stuck_with_the_gil_is_restarted_after_timeout(ranks):
+    pytest.importorskip("torch")
+    loop = hang_soak.LOOP.replace("        is_chosen =", HANG + "        is_chosen =")
+    loop = loop.replace("checkpoint_dir=", "timeout=timedelta(seconds=25), checkpoint_dir=")
+    with running(hang_soak.SETUP + loop, ranks) as job:
+        job.wait(lambda: len(job.events("start")) == 3 * ranks, "the restart")
+        (hang,) = job.events("hang")
+        starts = job.events("start", hang["at"])
+        assert all(each["replica"] == 1 and each["at"] >= hang["at"] + 24 for each in starts)
+        assert "this replica was left behind" in job.console()
+        hang_soak.await_steps_together(job, 2 * ranks)
+        steps = hang_soak.order(job, "end")
+        job.finish()
+        assert job.error(hang_soak.reference(steps)) < hang_soak.TOLERANCE
