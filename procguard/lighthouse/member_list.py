@@ -113,6 +113,8 @@ class MemberList:
             slot.step = slot.member.step = leave.step
             self.launches.departed(slot.member, leave.reason)
             text = "after an error" if leave.reason is LeaveReason.FAILED else slot.member.stop_reason
+            if leave.reason in (LeaveReason.STOPPED, LeaveReason.JOB_STOPPED):
+                text = text or "before the end of training"  # peers take a departure without text as the end
             self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text), now)
         elif slot is not None and not slot.member.live:  # it was evicted after its last step
             slot.member.step = max(slot.member.step, leave.step)
