@@ -42,6 +42,15 @@ def test_the_hook_survives_exec(run):
     assert "hung: no collective progress" in errors
 
 
+def test_a_pause_ends_with_an_exec(run):
+    program = (
+        "import os, sys\nfrom procguard.client import *\nreport_progress(1)\nwith pause_progress():\n"
+        "    os.execv(sys.executable, [sys.executable, '-c', 'import time; time.sleep(100)'])"
+    )
+    _, errors = run(program, "--progress-timeout=1").communicate()
+    assert "hung: no step" in errors
+
+
 def test_a_lost_hook_is_reported_and_is_not_a_hang(run):
     running = run(FAKE_COLLECTIVES + "train(0.5)\nos.closerange(3, 100)\ntrain(3)", "--progress-timeout=1")
     _, errors = running.communicate()

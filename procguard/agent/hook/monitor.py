@@ -29,12 +29,13 @@ class Monitor:
         self._path = f"{settings['prefix']}-{self._pid}"
         self._inspector = Inspector(self._path)
         self._imports = ImportLog() if settings["log_imports"] else None
-        self._counters: list[str] | None = None if settings.get("is_exec") else []
+        self._counters: list[str] = []
 
     def start(self) -> None:
         """Install the handlers and start the thread."""
         fd = self._listen()
         self._survive_exec()
+        self._report_progress()  # before the script can begin a pause
         if self._settings["diagnose"]:
             self._inspector.install()
         # The thread is invisible to the threading module, which scripts use to join all threads. It
@@ -101,13 +102,16 @@ class Monitor:
                 channel.send(connection, imports.count if request == "import count" else imports.report())
 
     def _report_progress(self) -> None:
-        """Send a ``procguard.wire.progress_messages.Report``. One that is lost is sent again."""
-        if not (self._settings["diagnose"] and self._settings["progress"]):
-            return
-        counters = self._inspector.counters()
-        if counters != self._counters:
-            report = json.dumps({"pid": self._pid, "collectives": bool(counters)})
-            with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-                sender.setblocking(False)
-                sender.sendto(f"X_PROCGUARD_PROGRESS={report}".encode(), self._settings["progress"])
-                self._counters = counters
+        if self._settings.get("is_exec") and self._send(collectives=False) and self._send(is_state=True):
+            del self._settings["is_exec"]  # the previous program's process group and pauses are gone
+        counters = self._inspector.counters() if self._settings["diagnose"] else []
+        if counters != self._counters and self._send(collectives=bool(counters)):
+            self._counters = counters
+
+    def _send(self, **fields: bool) -> bool:
+        """Send a ``procguard.wire.progress_messages.Report``, and return whether it has arrived."""
+        report = json.dumps({"pid": self._pid, **fields})
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+            sender.setblocking(False)
+            return bool(sender.sendto(f"X_PROCGUARD_PROGRESS={report}".encode(), self._settings["progress"]))
+        return False

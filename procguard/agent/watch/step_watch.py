@@ -183,7 +183,7 @@ class StepWatch:
             if self._is_left_behind and not self._has_warned and self.interval_s < idle_s < timeout_s:
                 self._has_warned, self._told = True, None
                 because = not_restarting or f"it has {timeout_s - idle_s:.0f} s left to return"
-                return Lateness(f"this replica was left behind; {self._described(idle_s)}", False, because)
+                return Lateness(self._described(idle_s), False, because)
             if idle_s < EARLY * timeout_s:
                 self._told = None
                 return None
@@ -271,9 +271,11 @@ class StepWatch:
     def _described(self, idle_s: float) -> str:
         if self._steps.last:
             usual = "" if self._pace.step_s is None else f" (typical step time: {self._pace.step_s:.2f} s)"
-            return f"no step for {idle_s:.0f} s after step {max(self._steps.last.values())}{usual}"
-        if self._reporters:
-            return f"no progress for {idle_s:.0f} s"
-        if self._count:
-            return f"no collective progress for {idle_s:.0f} s"
-        return f"no step or collective for {idle_s:.0f} s after the workers started"
+            text = f"no step for {idle_s:.0f} s after step {max(self._steps.last.values())}{usual}"
+        elif self._expects_reports:
+            text = f"no progress for {idle_s:.0f} s"
+        elif self._count:
+            text = f"no collective progress for {idle_s:.0f} s"
+        else:
+            text = f"no step or collective for {idle_s:.0f} s after the workers started"
+        return "this replica was left behind; " * self._is_left_behind + text
