@@ -162,7 +162,8 @@ class BatchSchedule:
         elif self.has_all_batches:
             raise UsageError(
                 f"this step has had its {self.batches_in_step} batches ({self._option}) and has not ended. "
-                "Call optimizer.step() for each batch. To read the data without training, loop over "
+                "Call step() on the wrapped optimizer after them: pass every optimizer to prepare(), and set "
+                "batches_per_step to accumulate gradients. To read the data without training, loop over "
                 "loader.original; if a DataLoader with workers reads ahead, wrap it in ElasticLoader; if the "
                 "step was abandoned, start another with manager.start_quorum()"
             )

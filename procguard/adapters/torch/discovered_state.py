@@ -19,8 +19,8 @@ from torch.amp.grad_scaler import GradScaler
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from procguard.adapters.torch.loop import loop_of
+from procguard.adapters.torch.resumed_state import copied, copy_group, restore_group
 from procguard.adapters.torch.training_manager import TrainingManager
-from procguard.client.checkpoint.state_tree import transform
 from procguard.client.checkpoint.stream import encode
 from procguard.errors import UnsupportedState, UsageError
 
@@ -109,7 +109,7 @@ class DiscoveredState:
         for name, state in self._mark.schedulers.items():
             scheduler = self._schedulers.get(name)
             if scheduler is not None and _position(scheduler) != state.get("last_epoch"):
-                scheduler.load_state_dict(_copied(state))
+                scheduler.load_state_dict(copied(state))
                 self._restore_groups(self._mark)
 
     def use_scaler(self, scaler: Any) -> None:
@@ -136,8 +136,8 @@ class DiscoveredState:
             best, bad_epochs, cooldown, *rates = values
             each.best, each.num_bad_epochs, each.cooldown_counter = best, int(bad_epochs), int(cooldown)
             for group, rate in zip(groups, rates, strict=True):
-                _assign(group, "lr", rate)
-            each._last_lr = [_copied(group["lr"]) for group in groups]
+                restore_group(group, {"lr": rate})
+            each._last_lr = [copied(group["lr"]) for group in groups]
 
     # --- the state ----------------------------------------------------------------------------------
 
@@ -173,20 +173,14 @@ class DiscoveredState:
     def _marked(self) -> _Mark:
         keeps_all = self._schedulers or self._unclaimed
         groups = [
-            {
-                key: _copied(value)
-                for key, value in group.items()
-                if key == "lr" or (keeps_all and key != "params")
-            }
-            for group in self._groups()
+            copy_group(group) if keeps_all else {"lr": copied(group.get("lr"))} for group in self._groups()
         ]
-        states = {name: _copied(each.state_dict()) for name, each in self._schedulers.items()}
+        states = {name: copied(each.state_dict()) for name, each in self._schedulers.items()}
         return _Mark(states, groups, [_position(each) for each in self._given])
 
     def _restore_groups(self, mark: _Mark) -> None:
         for group, values in zip(self._groups(), mark.groups, strict=False):
-            for key, value in values.items():
-                _assign(group, key, value)
+            restore_group(group, values)
 
     # --- the search ---------------------------------------------------------------------------------
 
@@ -203,7 +197,9 @@ class DiscoveredState:
         ):
             return False
         pairs = zip(self._groups(), mark.groups, strict=False)
-        if all(not isinstance(rate := group.get("lr"), float) or rate == old["lr"] for group, old in pairs):
+        if all(
+            not isinstance(rate := group.get("lr"), float) or rate == old.get("lr") for group, old in pairs
+        ):
             return False
         self._changes += 1
         if self._changes < self._search_at:
@@ -218,7 +214,7 @@ class DiscoveredState:
                 self._schedulers[name] = each
                 self._changes, self._search_at = 0, 1
                 if self._claim(name, each) and self._mark is not None:
-                    self._mark.schedulers[name] = _copied(each.state_dict())
+                    self._mark.schedulers[name] = copied(each.state_dict())
                     self._restore_groups(self._mark)  # its constructor has set the learning rates
         if not self._scalers and "scaler 1" in self._unclaimed and len(scalers := _enabled_scalers()) == 1:
             self._add_scaler(scalers[0])  # one of several is recognized when it calls optimizer.step()
@@ -251,7 +247,7 @@ class DiscoveredState:
             encode(scheduler.state_dict())
         except UnsupportedState as error:
             problem = f"the state of the scheduler {type(scheduler).__name__} cannot be healed: {error}"
-            if self._manager.own_parts.issuperset(self._manager.registered_keys()):
+            if not self._manager.script_parts():
                 raise UsageError(
                     f"{problem}. Make its state_dict() return plain values, or convert it in the state_dict "
                     "and load_state_dict arguments of prepare()"
@@ -296,14 +292,3 @@ def _settings(scheduler: Any) -> str:
 
 def _position(scheduler: Any) -> Any:
     return getattr(scheduler, "last_epoch", None)
-
-
-def _copied(state: Any) -> Any:
-    return transform(state, lambda path, value: value.clone() if isinstance(value, torch.Tensor) else value)
-
-
-def _assign(group: dict[str, Any], key: str, value: Any) -> None:
-    if isinstance(group.get(key), torch.Tensor):  # a captured graph keeps reading this tensor
-        group[key].copy_(torch.as_tensor(value))
-    else:
-        group[key] = value

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import dis
+import gc
+import logging
 import sys
-from collections.abc import Iterator
+import weakref
+from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -14,13 +18,15 @@ from torch.utils.data import DataLoader, IterableDataset
 from procguard.adapters.torch.batch_order import Place
 from procguard.adapters.torch.batch_schedule import Steps
 from procguard.adapters.torch.epoch_passes import EpochPasses
-from procguard.adapters.torch.generator_order import generator_seed
+from procguard.adapters.torch.generator_order import GeneratorOrder, generator_seed
 from procguard.adapters.torch.indexed_source import IndexedSource
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.micro_batches import MicroBatches
 from procguard.adapters.torch.seeding import batch_seed, seed_all
 from procguard.adapters.torch.stream_source import StreamSource
 from procguard.errors import UsageError
+
+_log = logging.getLogger(__name__)
 
 
 class ElasticLoader:
@@ -94,14 +100,15 @@ class ElasticLoader:
             drawn = generator_seed(loader) if seed is None else None
             self._source = IndexedSource(manager, loader, seed_micro_batches, **options)
             if drawn is not None:
-                self._source.sampler.follow_generator(loader)
-                if not manager.current_step():  # a job that has begun keeps its order
-                    manager.order_seed = drawn  # type: ignore[attr-defined]
+                size = self._source.sampler.order.dataset_size
+                self._source.sampler.follow(drawn, partial(GeneratorOrder, loader, size))
         self.sampler = self._source.sampler
         self.sampler.skips_bad_batches = skip_bad_batches
         self.original = loader
         self._passes = EpochPasses(self.sampler)
         self._loop = loop_of(manager)
+        self._iterator: Callable[[], Any] = lambda: None
+        self._has_checked = False
         self._seeds = seed_micro_batches
         self._peeked: dict[Place, Any] = {}
         self._peeked_in = 0
@@ -138,9 +145,13 @@ class ElasticLoader:
         """Return the batches per epoch if no replica is missing, or the steps with a fixed global batch."""
         if self.is_streaming:
             raise TypeError("a stream has no length")
-        order, fixed = self.sampler.order, self.sampler.global_batch
-        shares = getattr(self.sampler.manager, "expected_replicas", 1) if fixed is None else fixed.shares
-        return -(-order.dataset_size // (order.share_size * shares)) * order.batches_per_step
+        order = self.sampler.order
+        return -(-order.dataset_size // (order.share_size * self._shares_per_step)) * order.batches_per_step
+
+    @property
+    def _shares_per_step(self) -> int:
+        fixed = self.sampler.global_batch
+        return getattr(self.sampler.manager, "expected_replicas", 1) if fixed is None else fixed.shares
 
     def __bool__(self) -> bool:
         return True
@@ -163,10 +174,41 @@ class ElasticLoader:
 
     def __iter__(self) -> Iterator[Any]:
         """Yield this rank's batches until the end of the epoch. ``next(iter(loader))`` consumes no batch."""
+        batches = self._batches(None)
+        self._iterator = weakref.ref(batches)
+        return batches
+
+    def enumerate(self, start: int = 0) -> Iterator[tuple[int, Any]]:
+        """Like ``enumerate(loader)``, but the index is the step's position in the job's epoch.
+
+        It is the same on all replicas, also after a restart or a discarded step. While a replica is missing,
+        indices repeat. For a stream, it counts from the start of the job.
+        """
+        return self._batches(start)
+
+    def _index(self, place: Place) -> int:
+        sampler, order = self.sampler, self.sampler.order
+        if self.is_streaming:
+            return sampler.manager.current_step() * order.batches_per_step + place.part
+        into_epoch = sampler.step_shares.start * order.share_size % order.dataset_size
+        return into_epoch // (order.share_size * self._shares_per_step) * order.batches_per_step + place.part
+
+    def _warn_of_enumerate(self) -> None:
+        self._has_checked = True
+        iterator = self._iterator()
+        if iterator is not None and any(type(each) is enumerate for each in gc.get_referrers(iterator)):
+            _log.warning(
+                "The index of enumerate(loader) begins again after a restart and counts discarded steps. If "
+                "it decides anything but logging, write: for i, batch in loader.enumerate()"
+            )
+
+    def _batches(self, start: int | None) -> Iterator[Any]:
         passes, is_explicit = self._passes, _is_calling(sys._getframe().f_back)
+        if not (self._has_checked or is_explicit) and getattr(self.sampler.manager, "has_peers", False):
+            self._warn_of_enumerate()
         is_peek = is_explicit and passes.is_counted and passes.has_looped
         if is_peek or getattr(self.sampler.manager, "is_shut_down", False):
-            yield from self.original
+            yield from self.original if start is None else enumerate(self.original, start)
             return
         has_asked = self._loop.has_asked_position
         with closing(passes.places(is_explicit=is_explicit)) as places:
@@ -176,7 +218,7 @@ class ElasticLoader:
                 batch = self._deliver(place)
                 if is_explicit and not number:  # serving a peek says nothing about the script's loop
                     self._loop.has_asked_position = has_asked
-                yield batch
+                yield batch if start is None else (start + self._index(place), batch)
 
     def take(self) -> Any:
         """Return this rank's next batch, continuing into the next epoch if necessary."""

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sized
+from collections.abc import Callable, Iterator, Sized
 from typing import Any
 
-from torch.utils.data import DataLoader, Sampler
+from torch.utils.data import Sampler
 
 from procguard.adapters.torch.batch_order import Place
 from procguard.adapters.torch.batch_schedule import BatchSchedule, Steps, batch_order
 from procguard.adapters.torch.custom_order import CustomOrder
-from procguard.adapters.torch.generator_order import GeneratorOrder
+from procguard.adapters.torch.generator_order import DrawnOrder
 
 
 class ElasticSampler(BatchSchedule, Sampler[list[int]]):
@@ -54,18 +54,21 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
         order = batch_order(size, batch_size, batches_per_step, group_rank, group_world_size, shuffle, seed)
         super().__init__(manager, order, global_batch_size, "" if custom is None else f", {custom}")
         self._custom = custom
-        self._loader: DataLoader[Any] | None = None
+        self._draw: Callable[[int], DrawnOrder] | None = None
         self._seed: int | None = None
-        self._drawn: GeneratorOrder | None = None
+        self._drawn: DrawnOrder | None = None
 
-    def follow_generator(self, loader: DataLoader[Any]) -> None:
-        """Take the order from the Manager's ``order_seed`` whenever that is set."""
-        self._loader = loader
+    def follow(self, seed: int, draw: Callable[[int], DrawnOrder]) -> None:
+        """Take the order from ``draw``, with the job's ``order_seed``. A job that has begun keeps its own."""
+        manager: Any = self.manager
+        self._draw = draw
+        if not manager.current_step():
+            manager.order_seed = seed
 
     @property
     def order_seed(self) -> int | None:
         """The seed that replaces ``order.seed`` for the order of the samples, if any."""
-        return None if self._loader is None else getattr(self.manager, "order_seed", None)
+        return None if self._draw is None else getattr(self.manager, "order_seed", None)
 
     def __iter__(self) -> Iterator[list[int]]:
         for place in self.places():
@@ -73,11 +76,9 @@ class ElasticSampler(BatchSchedule, Sampler[list[int]]):
 
     def samples(self, place: Place) -> list[int]:
         """Return the dataset indices of a batch."""
-        if (seed := self.order_seed) != self._seed and self._loader is not None:
+        if (seed := self.order_seed) != self._seed and self._draw is not None:
             self._seed = seed
-            self._drawn = (
-                None if seed is None else GeneratorOrder(self._loader, self.order.dataset_size, seed)
-            )
+            self._drawn = None if seed is None else self._draw(seed)
             if self._custom is not None:
                 self._custom.reseed(self.order.seed if seed is None else seed)
         if self._custom is not None:

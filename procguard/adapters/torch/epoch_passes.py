@@ -14,6 +14,7 @@ from typing import Any
 from procguard.adapters.torch.batch_order import Place
 from procguard.adapters.torch.batch_schedule import BatchSchedule
 from procguard.adapters.torch.loop import loop_of
+from procguard.adapters.torch.resumed_state import ResumedState
 from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.errors import UsageError
 
@@ -59,18 +60,33 @@ class EpochPasses:
 
     def epochs(self, count: int) -> Iterator[int]:
         """See ``ElasticLoader.epochs``."""
-        schedule, manager = self._schedule, self._manager
-        self.is_counted = True
-        while not self._has_stopped() and (epoch := schedule.epoch) < count:
+        schedule, manager, has_warned = self._schedule, self._manager, False
+        self.is_counted = self._loop.is_counted = True
+        while (epoch := schedule.epoch) < count and not self._has_stopped():
             begun = manager.steps_begun(), schedule.batches_left
-            yield epoch
+            if self._resumed is not None:
+                self._resumed.epoch_begins()
+            self._loop.open_epochs += 1
+            try:
+                yield epoch
+            finally:
+                self._loop.open_epochs -= 1
             schedule.end_updates()
             if begun == (manager.steps_begun(), schedule.batches_left) and not self._has_stopped():
                 raise UsageError(
                     f"epoch {epoch} took no batch from the loader, so loader.epochs() would repeat it "
                     "indefinitely; loop over the loader in each epoch, or leave the loop with break"
                 )
+            if schedule.epoch == epoch and not (has_warned or self._has_stopped()):
+                has_warned = True
+                _log.warning(
+                    "The loop left epoch %d before its end, so loader.epochs() yields it again for the remaining "
+                    "samples, and the code between epochs runs more often. Loop over the whole loader, or "
+                    "limit an epoch with a Subset or a sampler's num_samples",
+                    epoch,
+                )
         if self._follows_job:
+            manager.exit_if_stopped()
             manager.verify_final_weights()
 
     def places(self, *, is_explicit: bool) -> Generator[Place, None, None]:
@@ -89,6 +105,7 @@ class EpochPasses:
             return
         self.has_looped |= not is_explicit
         this = _Pass(schedule.epoch, self._loop.commits)
+        self._loop.open_epochs += 1
         try:
             while schedule.is_serving_step() or self._continues(this):
                 place = schedule.take()
@@ -105,6 +122,7 @@ class EpochPasses:
                 self._lent = manager.steps_begun(), token, False
             raise
         finally:
+            self._loop.open_epochs -= 1
             self._follow_commit(this)
             if this.abstains:
                 manager.abstains = False
@@ -165,9 +183,11 @@ class EpochPasses:
         self._schedule.is_abandoned = True
 
     def _has_stopped(self) -> bool:
-        if self._follows_job:
-            self._manager.exit_if_stopped()
-        return bool(self._manager.should_stop())
+        return bool(self._manager.loop_must_end() if self._follows_job else self._manager.should_stop())
+
+    @property
+    def _resumed(self) -> ResumedState | None:
+        return self._manager.resumed if self._follows_job else None
 
     def _skips(self) -> bool:
         """Return whether this pass is for an epoch that the job has completed."""
@@ -179,6 +199,8 @@ class EpochPasses:
             has_asked = self._loop.has_asked_position
             self._missed = schedule.epoch
             self._counts_from_zero = not (has_asked or self._manager.may_have_counter(self._missed))
+            if self._counts_from_zero and self._resumed is not None:
+                self._resumed.loop_replays()
             if self._counts_from_zero and self._missed:
                 _log.warning(
                     "The job has completed %d epochs, so the first %d passes over the loader are empty. To "
@@ -188,6 +210,8 @@ class EpochPasses:
         is_past = self._counts_from_zero or (requested is not None and requested < schedule.epoch)
         skips = self._missed > 0 and (is_past or self._manager.peer_has_finished())
         self._missed -= skips
+        if skips and self._resumed is not None:
+            self._resumed.epoch_replayed()
         return skips
 
     def _may_have_ended(self, this: _Pass) -> bool:

@@ -1,9 +1,10 @@
-"""Draws the sample order from a loader's ``generator``, as ``DataLoader`` does."""
+"""Draws the sample order as a ``DataLoader`` with a ``generator``, or a ``DistributedSampler``, does."""
 
 from __future__ import annotations
 
 import zlib
-from typing import Any
+from functools import lru_cache
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch.utils.data import DataLoader
@@ -22,6 +23,29 @@ def generator_seed(loader: DataLoader[Any]) -> int | None:
     seed, state = generator.initial_seed(), generator.get_state()
     is_unused = torch.equal(state, torch.Generator(generator.device).manual_seed(seed).get_state())
     return seed % SEEDS if is_unused else zlib.crc32(state.numpy())
+
+
+class DrawnOrder(Protocol):
+    """The permutations of all epochs."""
+
+    def of_epoch(self, epoch: int, first: int, end: int) -> list[int]: ...
+
+
+class DistributedOrder(NamedTuple):
+    """The permutations of a ``DistributedSampler`` on which ``set_epoch`` is called."""
+
+    size: int
+    seed: int
+
+    def of_epoch(self, epoch: int, first: int, end: int) -> list[int]:
+        """Return a slice of an epoch's permutation."""
+        indices: list[int] = _permutation(self.size, self.seed + epoch)[first:end].tolist()
+        return indices
+
+
+@lru_cache(maxsize=ORDERS_KEPT)
+def _permutation(size: int, seed: int) -> torch.Tensor:
+    return torch.randperm(size, generator=torch.Generator().manual_seed(seed), device="cpu")
 
 
 class GeneratorOrder:

@@ -46,6 +46,10 @@ class Loop:
     """Whether the script has read the job's step or epoch, or has set them."""
     is_in_iteration: bool = False
     """Whether ``TrainingManager.steps`` is running the loop, and so begins the steps."""
+    is_counted: bool = False
+    """Whether the script has used ``loader.epochs`` or ``TrainingManager.steps``."""
+    open_epochs: int = 0
+    """Passes over the loader and iterations of ``loader.epochs`` that are in progress."""
     turns: Turns = field(default_factory=Turns)
     updates: Callable[[], Any] = field(default_factory=lambda: lambda: None)
     """Returns the ``PreparedStep`` if it has several optimizers, and otherwise None."""

@@ -21,7 +21,7 @@ from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.ddp import wrapper_of
 from procguard.adapters.torch.discovered_state import DiscoveredState
 from procguard.adapters.torch.elastic_loader import ElasticLoader
-from procguard.adapters.torch.generator_order import generator_seed
+from procguard.adapters.torch.generator_order import DistributedOrder, generator_seed
 from procguard.adapters.torch.healed_parts import register_parts
 from procguard.adapters.torch.indexed_source import COPIED
 from procguard.adapters.torch.loop import loop_of
@@ -30,6 +30,7 @@ from procguard.adapters.torch.parallelism import Parallelism, fsdp_modules, para
 from procguard.adapters.torch.prepared import PreparedModel, PreparedOptimizer, foreign_parameter
 from procguard.adapters.torch.prepared_step import PreparedStep
 from procguard.adapters.torch.rank_values import all_gather_values
+from procguard.adapters.torch.resumed_state import ResumedState
 from procguard.adapters.torch.trainer_manager import PATIENCE, join_for_trainer, process_group_for
 from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.adapters.torch.worker_signals import surviving_sigterm
@@ -187,7 +188,15 @@ def prepare(
         manager.verify_heals(whole, optimizers, sorted(manager.own_parts), epoch)
         if manager.has_checkpoints:
             state = ModelState(whole, saved_optimizer, tuple(range(ranks)))
-            manager.start_checkpoints(ManagerState(state, sampler, dict.fromkeys(covered)))
+            manager.start_checkpoints(saved := ManagerState(state, sampler, dict.fromkeys(covered)))
+            if (progress := saved.resumed_progress) is not None:
+                manager.resumed = ResumedState(
+                    whole,
+                    optimizers,
+                    manager.script_parts,
+                    saved.reload_model,
+                    is_in_epoch="in_epoch" in progress,
+                )
         manager.catch_up()
         if manager.current_step():
             discovered.resumed()
@@ -264,6 +273,10 @@ def _validate(models: list[Any], optimizers: list[Any]) -> torch.device:
         )
     if len(set(map(id, models + optimizers))) < len(models + optimizers):
         raise UsageError("a model or optimizer was passed to prepare() twice; list each one once")
+    if any(hasattr(each, "consolidate_state_dict") for each in optimizers):
+        raise UsageError(
+            "ZeroRedundancyOptimizer is not supported; shard the optimizer state with fully_shard"
+        )
     model = nn.ModuleList(models)
     if any(type(module).__name__ == "FullyShardedDataParallel" for module in model.modules()):
         raise UsageError("FullyShardedDataParallel (FSDP1) is not supported; use fully_shard")
@@ -329,9 +342,10 @@ def loader_for(
 ) -> ElasticLoader:
     """Wrap a loader for these ranks. ``options`` are passed to ``ElasticLoader``."""
     sampler: Any = getattr(loader, "sampler", None)
+    keeps_order = False
     if type(sampler) is DistributedSampler:  # ElasticLoader divides the data instead
-        seed = sampler.seed if seed is None else seed
-        copied = {name: getattr(loader, name) for name in COPIED}
+        keeps_order, seed = seed is None and sampler.shuffle, sampler.seed if seed is None else seed
+        copied = {name: getattr(loader, name) for name in (*COPIED, "persistent_workers")}
         loader = DataLoader(loader.dataset, loader.batch_size, sampler.shuffle, **copied)
     if seed is None and not manager.syncs_at_start and isinstance(loader, DataLoader):
         if generator_seed(loader) is not None:
@@ -347,6 +361,8 @@ def loader_for(
         group_world_size=ranks.data_ranks,
         **options,
     )
-    if seed is None and manager.order_seed is not None and dist.is_initialized():
+    if keeps_order:
+        elastic.sampler.follow(seed, partial(DistributedOrder, len(elastic.dataset)))  # type: ignore[union-attr]
+    elif seed is None and manager.order_seed is not None and dist.is_initialized():
         manager.order_seed = all_gather_values(manager.order_seed)[0]
     return elastic

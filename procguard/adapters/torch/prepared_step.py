@@ -16,7 +16,7 @@ from procguard.adapters.torch.duplicate_data import DuplicateData
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.adapters.torch.updates import Updates
-from procguard.errors import UsageError
+from procguard.errors import CollectiveMismatch, UsageError
 
 UPDATES_MAX = 1000
 DECAYED = 1e-3
@@ -45,6 +45,7 @@ class PreparedStep:
         self._updates = Updates(optimizers)
         self._duplicates = DuplicateData(manager) if sampler is None and manager.has_peers else None
         self._watches_decay = sampler is not None
+        self._mismatches = 0
         for model in models:
             model._duplicates = self._duplicates
         if len(optimizers) > 1:
@@ -92,6 +93,7 @@ class PreparedStep:
         finally:
             self._updates.end(committed=committed)
         if not committed:
+            self._check_mismatch()
             return False
         step_counted(manager)
         if last is not None:
@@ -102,6 +104,17 @@ class PreparedStep:
         if self._watches_decay:
             self._watches_decay = not (epoch or epochs or self._warn_of_decay())
         return True
+
+    def _check_mismatch(self) -> None:
+        """Discarding such steps would silently leave out one optimizer's updates."""
+        if len(self.optimizers) > 1 and isinstance(self._manager.errored(), CollectiveMismatch):
+            self._mismatches += 1
+            if self._mismatches > 1:  # a peer's final comparison causes one
+                raise UsageError(
+                    f"the replicas updated different models in step {self._manager.current_step()}. Choose "
+                    "the optimizers of an iteration by the index of loader.enumerate() or by "
+                    "manager.current_step(), not by enumerate(loader), a loss or a random number"
+                )
 
     def _warn_of_decay(self) -> bool:
         for each in self.optimizers:

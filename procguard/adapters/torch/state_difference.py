@@ -31,7 +31,8 @@ class Difference(NamedTuple):
         if any("param_groups" in key or "sched" in key for key in self.errors):
             return (
                 "the loop sets the learning rate or steps a scheduler by a counter or metric of its own. "
-                "Count with loader.epochs(n) or manager.steps(n), and use a metric that all replicas share"
+                "Count with loader.epochs(n), loader.enumerate() or manager.steps(n) instead of range() or "
+                "enumerate(), and average a metric with manager.average()"
             )
         return (
             "the update depends on state that is not healed, or the loop changes weights differently on each "

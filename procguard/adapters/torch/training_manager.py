@@ -19,6 +19,7 @@ from datetime import timedelta
 from functools import partial
 from ipaddress import ip_address
 from itertools import takewhile
+from statistics import fmean
 from typing import Any, Protocol, cast
 
 from procguard.adapters.torch.checkpointing.manager_state import ManagerState
@@ -27,6 +28,8 @@ from procguard.adapters.torch.checkpointing.snapshotter import CheckpointStatus,
 from procguard.adapters.torch.lone_membership import LoneMembership, is_alone
 from procguard.adapters.torch.loop import begin_step_for_batch, loop_of
 from procguard.adapters.torch.rank_group import RankGroup
+from procguard.adapters.torch.rank_values import all_gather_values
+from procguard.adapters.torch.resumed_state import ResumedState
 from procguard.adapters.torch.verifying_manager import VerifyingManager
 from procguard.client.checkpoint.state_tree import by_path
 from procguard.client.departure import leave_reason
@@ -35,17 +38,19 @@ from procguard.client.membership.membership import Membership
 from procguard.client.options import ManagerOptions
 from procguard.client.step.catch_up import peers_of
 from procguard.client.step.machine import Round
+from procguard.client.step.train_state import StateFns
 from procguard.client.uncaught import exit_by_error
 from procguard.env import TrainerSettings
 from procguard.errors import ProcGuardError, UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots.format import Job
-from procguard.wire.messages import LeaveReason, Notice
+from procguard.wire.messages import LeaveReason, Notice, StopScope
 
 WATCH_S = 1.0
 LONE_RETRIES = 100
 """Without a lighthouse, nothing else would end a job whose steps keep failing."""
 IDLE_ITERATIONS_MAX = 1000
+BREAK_HINT = "To stop early, decide by a value that all replicas share, such as manager.average(loss)"
 FINAL_WAIT = timedelta(seconds=30)
 """How long ``shutdown`` waits for the other replicas to compare the final weights."""
 
@@ -83,8 +88,9 @@ class TrainingManager(VerifyingManager):
         self._leads = True
         self._loop = loop_of(self)
         self.loop_state: LoopState | None = None
+        self.resumed: ResumedState | None = None
         self.own_parts: set[str] = set()
-        self._was_main = False
+        self._was_main = self._has_reported_end = False
         self._peer_finished_at: int | None = None
         self._peer_finished = threading.Condition()
         if self._checkpoint_options is not None:
@@ -126,7 +132,7 @@ class TrainingManager(VerifyingManager):
         Each iteration begins its step, so every replica heals and is saved at the top of the loop. It ends
         early after a graceful stop, and compares the replicas' weights at its end.
         """
-        repeats = 0
+        repeats, self._loop.is_counted = 0, True
         while not self._has_reached(count):
             repeats = repeats + 1 if self.is_in_step() else 0
             if repeats > IDLE_ITERATIONS_MAX:
@@ -148,7 +154,33 @@ class TrainingManager(VerifyingManager):
 
     def _has_reached(self, step: int) -> bool:
         self.exit_if_stopped()
-        return self.current_step() >= step or self.should_stop()
+        return self.current_step() >= step or self.loop_must_end()
+
+    @property
+    def ends_with_peer(self) -> bool:
+        """Whether a loop over ``epochs`` or ``steps`` is over, because another replica has finished."""
+        return self._loop.is_counted and self._peer_finished_at == self._committed_step()
+
+    def loop_must_end(self) -> bool:
+        """Return whether a loop that has iterations left ends nevertheless. May exit after a stop."""
+        self.exit_if_stopped()
+        if self.ends_with_peer and not self._has_reported_end:
+            self._has_reported_end = True
+            _log.warning(
+                "Another replica has finished at step %d, so this one ends too. %s",
+                self._committed_step(),
+                BREAK_HINT,
+            )
+        return self.ends_with_peer or self.should_stop()
+
+    def average(self, value: float) -> float:
+        """Return the mean of a metric over all ranks of all replicas, or of this one if a peer fails.
+
+        Call it on all ranks at the same point of the loop. Use it for decisions such as early stopping.
+        """
+        own = float(value)
+        mean = fmean(row[0] for row in self.gather_between_steps([own]) or [[own]])
+        return fmean(all_gather_values(mean)) if self._joined_with.group_world_size > 1 else mean
 
     @property
     def is_main_process(self) -> bool:
@@ -184,12 +216,13 @@ class TrainingManager(VerifyingManager):
         """Return the keys of the state."""
         return list(self._state.registered)
 
+    def script_parts(self) -> dict[str, StateFns]:
+        """Return the state that the script has registered."""
+        return {key: each for key, each in self._state.registered.items() if key not in self.own_parts}
+
     def may_have_counter(self, epoch: int) -> bool:
         """Return whether the script's own state may tell it that the job is in this epoch."""
-        registered = self._state.registered if epoch else {}
-        values = by_path(
-            [each.save() for key, each in registered.items() if key not in self.own_parts]
-        ).values()
+        values = by_path([each.save() for each in self.script_parts().values() if epoch]).values()
         return any(type(each) is int and abs(each - epoch) <= 1 for each in values)
 
     def peer_has_finished(self, wait_s: float = 0.0) -> bool:
@@ -206,6 +239,8 @@ class TrainingManager(VerifyingManager):
             with self._peer_finished:
                 self._peer_finished_at = notice.step
                 self._peer_finished.notify_all()
+            if self.ends_with_peer:  # ends a wait for a quorum that cannot form any more
+                self.request_stop(reason="another replica has finished")
 
     # --- checkpoints and steps ----------------------------------------------------------------------
 
@@ -259,7 +294,7 @@ class TrainingManager(VerifyingManager):
 
     def exit_if_stopped(self) -> None:
         """With ``checkpoint_dir``, save and exit with code 143 if ``should_stop`` is True."""
-        if self._snapshots is not None and self.should_stop():
+        if self._snapshots is not None and self.should_stop() and not self.ends_with_peer:
             self.shutdown(finished=False)
 
     def register_state_dict_fn(
@@ -274,6 +309,7 @@ class TrainingManager(VerifyingManager):
     def load_state_dict(self, state_dict: dict[str, int]) -> None:
         """See ``Manager.load_state_dict``."""
         super().load_state_dict(state_dict)
+        self.resumed = None
         self._loop.has_asked_position = True
         if self.loop_state is not None:
             self.loop_state.state_replaced()
@@ -289,13 +325,14 @@ class TrainingManager(VerifyingManager):
         """See ``Manager.start_quorum``. With ``checkpoint_dir``, it exits after a requested stop."""
         self._check_owner()
         self._roll_back()
+        if self.resumed is not None:
+            self.resumed.restore()
         if self.loop_state is not None:
             self.loop_state.before_step()
         if self._snapshots is not None and self._saved is not None:
             self.exit_if_stopped()
             if not self.steps_begun():
                 self._saved.training_begins()
-                self._snapshots.files.close()
             self._snapshots.step_ended(self._committed_step())
         super().start_quorum(allow_heal, shrink_only, timeout)
         if self.loop_state is not None:
@@ -307,15 +344,22 @@ class TrainingManager(VerifyingManager):
 
     def should_commit(self, timeout: timedelta | None = None) -> bool:
         """See ``Manager.should_commit``. It also waits until the last snapshot has been copied."""
+        self.resumed = None
+        if not self.has_voted() and self._snapshots is not None and self._saved is not None:
+            self._saved.first_step_ended()
+            self._snapshots.files.close()
+        if self.ends_with_peer:
+            self.abandon_step()
         commits = super().should_commit(timeout)
         self._loop.commits += commits
         if self.loop_state is not None:
             self.loop_state.step_ended(committed=commits)
-        if commits and self._peer_finished_at == self._committed_step() - 1 > self._loop.commits - 1:
+        if commits and self._peer_finished_at == self._committed_step() - 1:
             _log.warning(
-                "Another replica finished at step %d, and this one trains on. If its loop counts steps with "
-                "range(n), the count began again at the restart; use manager.steps(n)",
+                "Another replica finished at step %d, and this one trains on. Count with loader.epochs(n) or "
+                "manager.steps(n), because range(n) begins again after a restart. %s",
                 self._peer_finished_at,
+                BREAK_HINT,
             )
         if self._snapshots is None or self._saved is None:
             return commits
@@ -344,6 +388,8 @@ class TrainingManager(VerifyingManager):
         if self._closed or self._is_inherited():
             super().shutdown(wait, finished=finished)
             return
+        if self.ends_with_peer and leave_reason(finished, StopScope.NONE) is LeaveReason.FINISHED:
+            finished = True
         reason = leave_reason(finished, self._machine.stop.scope)
         try:
             self._end_training(is_complete=wait and reason is LeaveReason.FINISHED)
@@ -401,7 +447,7 @@ class TrainingManager(VerifyingManager):
         super()._load(this)
 
     def _load_early(self, state: dict[str, Any]) -> None:
-        self._is_current = False
+        self._is_current, self.resumed = False, None
         super()._load_early(state)
 
 

@@ -19,6 +19,8 @@ from procguard.client.step.heal_check import HealCheck
 from procguard.client.step.machine import Round
 from procguard.errors import ReplicasDiverged
 
+RECURS = "Healing again did not help. "
+
 _log = logging.getLogger(__name__)
 
 
@@ -30,6 +32,7 @@ class VerifyingManager(Manager):
     _final: FinalWeights | None = None
     _essential: Sequence[str] = ()
     _verified_at = 0
+    _recurrence = ""
 
     def verify_heals(
         self,
@@ -40,7 +43,7 @@ class VerifyingManager(Manager):
     ) -> None:
         """Compare the replicas after each heal or resume, and at the end. ``prepare`` calls this.
 
-        A healed replica that differs heals again, and raises ``ReplicasDiverged`` if that recurs.
+        A healed replica that differs heals again. If that recurs, all replicas raise ``ReplicasDiverged``.
 
         Args:
             essential: dotted paths into the registered state. Differences elsewhere are only reported.
@@ -77,6 +80,8 @@ class VerifyingManager(Manager):
             ReplicasDiverged: they differ by more than rounding. All replicas raise it.
         """
         final, step = self._final, self._committed_step()
+        if self._recurrence:
+            raise ReplicasDiverged(self._recurrence)
         if final is None or step == self._verified_at or self.should_stop() or not loop_of(self).commits:
             return
         self._verified_at, this = step, self._round
@@ -111,6 +116,9 @@ class VerifyingManager(Manager):
         return values.cpu() if self.reduce_between_steps(values, op, timeout) else None
 
     def _load(self, this: Round) -> None:
+        for each in this.quorum.participants if this.quorum else ():
+            if each.stop_reason.startswith(RECURS):
+                raise ReplicasDiverged(each.stop_reason)
         divergence = this.plan.divergence if this.plan else None
         is_suspect = divergence is not None and self.replica_id() in divergence.healing
         if this.state is not None and is_suspect and this.state_sum and this.state_sum.healed_at is not None:
@@ -129,15 +137,18 @@ class VerifyingManager(Manager):
         elif found.errors:
             text += f" in {listed(found.errors)}"
             if check.found_error():
-                problem = f"{text}, although it has healed again. Likely cause: {found.likely_cause()}"
-                self._fail(this, ReplicasDiverged(problem))
-                raise ReplicasDiverged(problem)
-            _log.warning("%s, and heals again. Likely cause: %s", text, found.likely_cause())
+                self._recurrence = f"{RECURS}{text}. Likely cause: {found.likely_cause()}"
+                self.request_stop("job", self._recurrence)  # the next quorum tells all replicas
+            else:
+                _log.warning("%s, and heals again. Likely cause: %s", text, found.likely_cause())
             return
         if found.rounding:
             _log.warning("%s by rounding errors in %s", text, listed(found.rounding))
         if found.additional:
-            hint = "If that is intended, list these keys in may_differ"
+            hint = (
+                "Update it by loader.enumerate() or manager.current_step(), not by "
+                "the loop's own index, or list keys that are meant to differ in may_differ"
+            )
             _log.warning("%s in the additional state %s. %s", text, listed(found.additional), hint)
         if any(found):
             check.found_harmless()

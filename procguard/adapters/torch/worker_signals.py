@@ -13,6 +13,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+POLL_S = 0.25
+
 
 def surviving_sigterm(loader: DataLoader[Any]) -> DataLoader[Any]:
     """Return a copy of a loader whose workers exit on SIGTERM only if the trainer sent it."""
@@ -32,6 +34,9 @@ def _initialize(initialize: Callable[[int], None] | None, worker: int) -> None:
 
 
 def _await_parent(pid: int) -> None:
-    while signal.sigwaitinfo({signal.SIGTERM}).si_pid != pid:
-        pass
+    """Also exit when orphaned, or the launcher would wait for this process before it restarts the trainer."""
+    started_by = os.getppid()
+    while os.getppid() == started_by:
+        if (received := signal.sigtimedwait({signal.SIGTERM}, POLL_S)) is not None and received.si_pid == pid:
+            break
     os._exit(0)

@@ -89,7 +89,9 @@ class StateCheck:
         """What a quorum showed; once, also when its step is tried again."""
         if divergence is None or (self._told and self._told[-1] == divergence):
             return
-        _log.warning("Replicas have diverged: %s%s", divergence, "" if self._told else HINT)
+        is_known = self._told and self._told[-1].odd == divergence.odd and not self.is_due(divergence.step)
+        level = logging.INFO if is_known else logging.WARNING  # a heal is verified in several steps
+        _log.log(level, "Replicas have diverged: %s%s", divergence, "" if self._told else HINT)
         self._told.append(divergence)
         for callback in tuple(self._callbacks):
             try:

@@ -95,7 +95,7 @@ def language_model(ported=True):
     return {"weights": weights(model), "diverged": len(manager.divergences()) if ported else 0}
 
 
-def gan(ported=True, mode="plain", **options):
+def gan(ported=True, mode="plain", index="job", **options):
     """The generator uses the updated critic, and trains on two batches of three. The kill is between them."""
     generator, critic = nn.Sequential(Net(1), nn.Linear(1, WIDTH)), Net(2)
     if mode == "fsdp" and ported:
@@ -107,18 +107,17 @@ def gan(ported=True, mode="plain", **options):
         manager, (generator, critic), (of_generator, of_critic), loader = prepare(
             [generator, critic], [of_generator, of_critic], loader, min_replica_size=2, **options
         )
-    table, step = torch.randn(SAMPLES, WIDTH, generator=torch.Generator().manual_seed(3)), -1
+    table = torch.randn(SAMPLES, WIDTH, generator=torch.Generator().manual_seed(3))
     for _ in loader.epochs(3) if ported else range(3):
-        for batch in loader:
-            step = manager.current_step() if ported else step + 1
+        for i, batch in loader.enumerate() if ported and index == "job" else enumerate(loader):
             of_critic.zero_grad()
             (critic(table[batch].cos()) - 1).square().mean().backward()
             fake = generator(table[batch])
             critic(fake.detach()).square().mean().backward()
             of_critic.step()
             scheduler.step()
-            die_once(ported and step == 5)
-            if step % 3:
+            die_once(ported and manager.current_step() == (6 if index == "job" else 5))
+            if i % 3:
                 of_generator.zero_grad()
                 (critic(fake) - 1).square().mean().backward()
                 of_generator.step()
@@ -207,6 +206,25 @@ def surplus_passes():
             optimizer.step()
     manager.shutdown()
     return manager.current_step()
+
+
+def early_stop(is_shared, first, **options):
+    """Replica ``first`` has a metric that stops improving earlier than the other's."""
+    model = Net()
+    sgd = torch.optim.SGD(model.parameters(), 0.01)
+    manager, model, optimizer, loader = prepare(model, sgd, data(True), **options)
+    Path(f"joined {replica()}").touch()
+    await_file(f"joined {1 - replica()}")
+    for epoch in loader.epochs(1000):
+        for batch in loader:
+            optimizer.zero_grad()
+            loss_of(model, batch).backward()
+            optimizer.step()
+        metric = (epoch >= 2) * (replica() == first)
+        if manager.average(metric) if is_shared else metric:
+            break
+    manager.shutdown()
+    return {"weights": weights(model), "epoch": loader.epoch, "is_main": manager.is_main_process}
 
 
 def own_batches(seeded_by):

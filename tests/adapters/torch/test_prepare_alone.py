@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 import io
-from contextlib import closing
+from contextlib import closing, nullcontext
 from types import SimpleNamespace
 
 import pytest
@@ -12,7 +12,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 
 from torch.optim import lr_scheduler  # noqa: E402
-from torch.utils.data import DataLoader, Dataset, WeightedRandomSampler  # noqa: E402
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, WeightedRandomSampler  # noqa: E402
 
 from procguard.adapters.torch import discovered_state, job_rank, prepare  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
@@ -315,3 +315,67 @@ def test_the_search_for_schedulers_is_not_repeated_in_each_step(start, monkeypat
         if run.scheduler:
             run.scheduler.step()
     assert 1 <= len(searches) <= most
+
+
+@pytest.mark.parametrize("stop_after", [3, 4, None], ids=["boundary", "within", "finished"])
+@pytest.mark.parametrize("loop", ["epochs", "range"])
+def test_a_resume_does_not_repeat_the_initialization_or_the_code_around_epochs(
+    start, tmp_path, loop, stop_after
+):
+    def train(epochs, stop_after=None, **options):
+        run, total = start(DataLoader(range(8), 4), **options), {"weights": torch.zeros(1, 7)}
+        run.model.head.weight.data.fill_(0.5)
+        run.manager.register_state_dict_fn("total", total.update, total.copy)
+        for _ in run.loader.epochs(epochs) if loop == "epochs" else range(epochs):
+            run.optimizer.param_groups[0]["lr"] *= 0.8
+            for batch in run.loader:
+                step(run, batch)
+                if run.manager.current_step() == stop_after:
+                    run.manager.request_stop()  # takes effect after the next step
+            total["weights"] += run.model.head.weight.detach()
+        run.manager.shutdown()
+        return run.model.state_dict(), rate(run), total
+
+    with pytest.raises(SystemExit) if stop_after else nullcontext():
+        train(5 if stop_after else 2, stop_after, checkpoint_dir=tmp_path)
+    torch.testing.assert_close(train(5, checkpoint_dir=tmp_path), train(5), rtol=0, atol=0)
+
+
+def test_a_hyperparameter_that_is_set_after_a_resume_applies(start, tmp_path):
+    first = start(DataLoader(range(8), 4), checkpoint_dir=tmp_path)
+    for batch in first.loader:
+        step(first, batch)
+        first.manager.shutdown()
+        break
+    second = start(DataLoader(range(8), 4), checkpoint_dir=tmp_path)
+    second.optimizer.param_groups[0]["lr"] = 0.5
+    assert [len(one_pass(second)) for _ in second.loader.epochs(1)] == [1] and rate(second) == 0.5
+
+
+def test_a_distributed_sampler_keeps_its_order(start):
+    sampler = DistributedSampler(range(12), 1, 0, seed=3)
+    run = start(DataLoader(range(12), 4, sampler=sampler))
+    for epoch in run.loader.epochs(3):
+        sampler.set_epoch(epoch)
+        assert [index for batch in one_pass(run) for index in batch] == list(sampler)
+
+
+def test_the_loaders_index_repeats_after_a_discarded_step_and_continues_after_a_resume(start):
+    run = start(DataLoader(range(8), 2))
+    run.manager.load_state_dict({"step": 5, "batches_committed": 5})
+    failures = [0, 1, 0]
+    seen = [(i, step(run, batch, fails=failures and failures.pop())) for i, batch in run.loader.enumerate(1)]
+    assert seen == [(2, True), (3, False), (3, True), (4, True)]
+
+
+def test_an_epoch_that_is_left_early_is_reported_once(start, caplog):
+    run = start(DataLoader(range(6), 2))
+    assert [(epoch, step(run, run.loader.take())) for epoch in run.loader.epochs(1)] == [(0, True)] * 3
+    assert caplog.text.count("yields it again") == 1
+
+
+def test_an_optimizer_whose_state_must_be_consolidated_is_rejected():
+    net = Net()
+    sharded = type("Zero", (torch.optim.SGD,), {"consolidate_state_dict": None})(net.parameters())
+    with pytest.raises(UsageError, match="fully_shard"):
+        prepare(net, sharded, None)

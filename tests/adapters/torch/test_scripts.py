@@ -7,6 +7,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 
 from tests.adapters.torch import scripts  # noqa: E402
+from tests.guard.processes import until  # noqa: E402
 
 chaos = pytest.mark.chaos
 
@@ -76,9 +77,10 @@ def test_a_loop_over_range_ends_with_its_peers(job):
     assert job.results(survivor + restarted) == [scripts.STEPS] * 2
 
 
-def test_a_healed_replica_that_keeps_diverging_raises_and_names_the_key(job):
-    _, restarted = with_kill(job, "faulty", fault="own epoch counter")
-    (result,) = job.results(restarted)
+def test_all_replicas_raise_and_name_the_key_if_one_keeps_diverging(job):
+    survivor, restarted = with_kill(job, "faulty", fault="own epoch counter")
+    peer, result = job.results(survivor + restarted)
+    assert peer == result
     assert "'optimizer.param_groups.0.lr'" in result["error"] and "loader.epochs" in result["error"]
     assert "heals again" in restarted[0].log.read_text()
 
@@ -116,3 +118,24 @@ def test_models_that_take_turns_keep_their_gradients_apart(job, widths):
     survivor, restarted = with_kill(job, "models_in_turns", widths=widths)
     first, second = job.results(survivor + restarted)
     assert first == second == pytest.approx([1, -1], abs=1e-3)
+
+
+def test_a_gan_that_counts_with_enumerate_is_warned_and_then_rejected(job):
+    survivor, restarted = with_kill(job, "gan", index="own")
+    until(lambda: any(each.code == 0 for each in survivor + restarted), "a replica has ended")
+    (result,) = job.results([each for each in survivor + restarted if each.code == 0][:1])
+    assert "loader.enumerate()" in result["rejected"] and "enumerate(loader) begins again" in job.logs()
+
+
+@pytest.mark.parametrize(
+    ("is_shared", "first", "ranks", "options"),
+    [
+        (True, 0, 2, {}),
+        (False, 0, 1, {}),
+        (False, 1, 1, {"min_replica_size": 2, "checkpoint_dir": "checkpoints"}),
+    ],
+)
+def test_replicas_stop_early_together(job, is_shared, first, ranks, options):
+    results = job.run("scripts.early_stop", 2, ranks, is_shared=is_shared, first=first, **options)
+    assert results[0]["weights"] == results[-1]["weights"] and results[-1]["epoch"] == 3
+    assert sum(each["is_main"] for each in results) == 1 and ("ends too" in job.logs()) != is_shared

@@ -11,6 +11,7 @@ from procguard.adapters.torch.checkpointing.generators import restore_generators
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.reader import Reader
 from procguard.adapters.torch.checkpointing.resume import Resumed
+from procguard.adapters.torch.loop import loop_of
 from procguard.client.checkpoint.state_tree import by_path, is_under, transform
 from procguard.client.step.train_state import DEFAULT_PART, StateFns, TrainState
 
@@ -51,7 +52,21 @@ class ManagerState:
         """Return references to the current values."""
         parts = {name: functions.save() for name, functions in self._parts().items()}
         parts = {name: part for name, part in parts.items() if name != OPTIONAL or part}
-        return {"progress": self._state.save_progress() | {"samples": self._samples()}, "state": parts}
+        progress = self._state.save_progress() | {"samples": self._samples()}
+        if self._sampler is not None and loop_of(self._sampler.manager).open_epochs:
+            progress["in_epoch"] = 1
+        return {"progress": progress, "state": parts}
+
+    @property
+    def resumed_progress(self) -> dict[str, Any] | None:
+        """The ``progress`` of the checkpoint that was resumed, until the first step ends."""
+        return None if self._resumed is None else dict(self._resumed.reader.skeleton["progress"])
+
+    def reload_model(self) -> None:
+        """Read the model again. Only valid while there is a ``resumed_progress``."""
+        assert self._resumed is not None
+        weights = self._resumed.reader.read(("model",), self.model.read()["model"], self.model)
+        self.model.load_model({"model": weights})
 
     def read_saved(self, reader: Reader) -> dict[str, Any]:
         """Read the parts that are registered, and verify the others."""
@@ -68,6 +83,8 @@ class ManagerState:
         self.model.load_model(resumed.state)
         self._load_parts(resumed)  # they may add parameter groups
         self.model.load_optimizer(resumed.state)
+        for key in resumed.state.keys() - {"rng"}:  # the first step needs the memory
+            del resumed.state[key]
 
     def _load_parts(self, resumed: Resumed) -> None:
         values = resumed.state.pop("state")
@@ -87,9 +104,13 @@ class ManagerState:
 
     def training_begins(self) -> None:
         """Restore the generators now, so that what a script draws during its setup does not advance them."""
+        if self._resumed is not None:
+            restore_generators(self._resumed.state["rng"], self._resumed.reader.part.step)
+
+    def first_step_ended(self) -> None:
+        """Release the checkpoint."""
         resumed, self._resumed = self._resumed, None
         if resumed is not None:
-            restore_generators(resumed.state["rng"], resumed.reader.part.step)
             for name in sorted(self._unclaimed):
                 _log.warning("The state %r of the checkpoint was not registered, and is dropped", name)
 

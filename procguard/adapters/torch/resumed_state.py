@@ -1,0 +1,138 @@
+"""Undoes what a resumed script repeats before its first step.
+
+A checkpoint already includes the script's initialization and, if it was taken during an epoch, the code at
+the top of that epoch. A peer's state is simply loaded again. A checkpoint is not, because a script may change
+hyperparameters after ``prepare`` on purpose, so only the changes that its loop makes are undone.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import nn
+
+from procguard.adapters.torch.state_difference import listed
+from procguard.client.checkpoint.shards import is_dtensor, local
+from procguard.client.checkpoint.state_tree import transform
+from procguard.client.step.train_state import StateFns
+
+SAMPLE = 8
+
+_log = logging.getLogger(__name__)
+
+
+class ResumedState:
+    """Lives from a resume until the first step has ended.
+
+    Args:
+        script_parts: returns the state that the script has registered.
+        reload_model: reads the model from the checkpoint again.
+        is_in_epoch: the checkpoint was taken during an epoch, rather than between two.
+    """
+
+    def __init__(
+        self,
+        model: nn.Module,
+        optimizers: Sequence[Any],
+        script_parts: Callable[[], Mapping[str, StateFns]],
+        reload_model: Callable[[], None],
+        *,
+        is_in_epoch: bool,
+    ) -> None:
+        self._optimizers, self._script_parts, self._reload_model = optimizers, script_parts, reload_model
+        self._is_in_epoch = is_in_epoch
+        self._parameters = dict(model.named_parameters())
+        self._weights = self._sample()
+        self._resumed_groups = self._copy_groups()
+        self._groups: list[dict[str, Any]] = []
+        self._parts: dict[str, Any] | None = None
+
+    def epoch_begins(self) -> None:
+        """``loader.epochs`` is about to yield, so the script's setup is over."""
+        if self._parts is None:
+            self._restore_weights()
+            self._parts = self._copy_parts() if self._is_in_epoch else {}
+            if self._is_in_epoch:
+                self._groups = self._copy_groups()
+            else:
+                self._weights = {}
+
+    def epoch_replayed(self) -> None:
+        """A loop that counts from 0 is passing through an epoch that the checkpoint includes."""
+        if self._parts is None:
+            self._parts = self._copy_parts()
+        self._restore_groups(self._resumed_groups)
+        self._groups = self._resumed_groups if self._is_in_epoch else []
+
+    def loop_replays(self) -> None:
+        """Such a loop has begun its first pass."""
+        if self._is_in_epoch:
+            self.epoch_replayed()
+
+    def restore(self) -> None:
+        """Call this before the first step begins."""
+        self._restore_weights()
+        self._restore_groups(self._groups)
+        parts = self._script_parts()
+        for key, state in (self._parts or {}).items():
+            parts[key].load(transform(state, lambda path, value: value))
+
+    def _sample(self) -> dict[str, tuple[int, bytes]]:
+        """The values show changes through ``.data``, which the version does not count."""
+        return {name: (each._version, _first_bytes(local(each))) for name, each in self._parameters.items()}
+
+    def _restore_weights(self) -> None:
+        now = self._sample() if self._weights else {}
+        if changed := [name for name, sample in self._weights.items() if sample != now[name]]:
+            _log.warning(
+                "The script changed %s after the job had resumed, so the model is loaded from the checkpoint "
+                "again. Initialize or load weights before prepare()",
+                listed(changed),
+            )
+            self._reload_model()
+            self._weights = self._sample()
+
+    def _copy_parts(self) -> dict[str, Any]:
+        return {key: transform(each.save(), _host_copy) for key, each in self._script_parts().items()}
+
+    def _copy_groups(self) -> list[dict[str, Any]]:
+        return [copy_group(group) for each in self._optimizers for group in each.param_groups]
+
+    def _restore_groups(self, copies: list[dict[str, Any]]) -> None:
+        groups = [group for each in self._optimizers for group in each.param_groups]
+        for group, values in zip(groups, copies, strict=False):
+            restore_group(group, values)
+
+
+def copied(state: Any) -> Any:
+    """Copy a small state with its tensors."""
+    return transform(state, lambda path, value: value.clone() if isinstance(value, torch.Tensor) else value)
+
+
+def copy_group(group: dict[str, Any]) -> dict[str, Any]:
+    """Copy the hyperparameters of a parameter group."""
+    return {key: copied(value) for key, value in group.items() if key not in ("params", "param_names")}
+
+
+def restore_group(group: dict[str, Any], values: dict[str, Any]) -> None:
+    """Assign hyperparameters. A tensor is changed in place, because a captured graph keeps reading it."""
+    for key, value in values.items():
+        if isinstance(group.get(key), torch.Tensor):
+            group[key].copy_(torch.as_tensor(value))
+        else:
+            group[key] = value
+
+
+def _first_bytes(tensor: torch.Tensor) -> bytes:
+    values = tensor.detach().as_strided((min(SAMPLE, tensor.numel()),), (1,))
+    return bytes(values.cpu().view(torch.uint8).tolist())
+
+
+def _host_copy(path: str, value: Any) -> Any:
+    """Large device tensors go to the host, from where a heal would load them too."""
+    if isinstance(value, torch.Tensor):
+        return value.detach().clone() if is_dtensor(value) else value.detach().to("cpu", copy=True)
+    return value.copy() if hasattr(value, "__array_interface__") else value
