@@ -180,6 +180,23 @@ def test_two_replicas_on_one_device_get_nccls_reason(ranks):
     assert "Duplicate GPU" in errors and "CUDA_VISIBLE_DEVICES" in errors
 
 
+@pytest.mark.skipif(torch.__version__ < "2.14", reason="older releases may report it in the first collective")
+def test_a_replica_that_joins_on_a_device_in_use_is_rejected():
+    def step(rank, replica):
+        replica.start_quorum()
+        try:
+            return replica.should_commit()
+        except UsageError as error:
+            return str(error)
+
+    with closing(World([group_on(0) for _ in range(2)])) as world:
+        world.gather(0)
+        assert step(0, world.replicas[0])
+        world.gather()
+        committed, error = world.all_do(step)
+    assert committed is False and "CUDA_VISIBLE_DEVICES" in error
+
+
 def test_abort_while_a_peer_has_not_created_its_communicator(ranks, monkeypatch):
     first, second = groups = ranks.add(2)
     created, release = threading.Event(), threading.Event()

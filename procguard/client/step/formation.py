@@ -25,6 +25,7 @@ from procguard.errors import (
     CheckpointError,
     CollectiveAborted,
     CollectiveError,
+    DeviceConflict,
     QuorumForgone,
     QuorumTimeout,
     ReplicaQuarantined,
@@ -260,6 +261,8 @@ class Formation:
                 _log.info("%s; requesting a new quorum", error)
                 return False
             except CollectiveError as error:
+                if isinstance(error, DeviceConflict) and plan.is_behind:  # the others could never continue
+                    raise UsageError(str(error)) from None
                 self._failed_to_connect(this, quorum, error)
             else:
                 self._configured = quorum_id
