@@ -80,9 +80,9 @@ class EpochPasses:
             if schedule.epoch == epoch and not (has_warned or self._has_stopped()):
                 has_warned = True
                 _log.warning(
-                    "The loop left epoch %d before its end, so loader.epochs() yields it again for the remaining "
-                    "samples, and the code between epochs runs more often. Loop over the whole loader, or "
-                    "limit an epoch with a Subset or a sampler's num_samples",
+                    "The loop left epoch %d before its end, so loader.epochs() yields it again for the "
+                    "remaining samples, and the code between epochs runs more often. Loop over the whole "
+                    "loader, or limit an epoch with a Subset or a sampler's num_samples",
                     epoch,
                 )
         if self._follows_job:

@@ -18,6 +18,7 @@ from procguard.client.checkpoint.shards import local
 
 BLOCK = 1 << 18
 SAMPLE = 8
+LESSONS, HABIT_FACTOR = 3, 10.0
 NONFINITE = 1e30
 
 
@@ -25,7 +26,8 @@ class FinalWeights:
     """The parameters that ``optimizers`` train.
 
     A script may load its best or averaged weights on one replica after training. That replica is left out of
-    the comparison, which is why a few values are recorded after each update.
+    the comparison, which is why a few values are recorded after each update. Changes that the loop makes
+    after every update, such as a clamp, are part of the training.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Any]) -> None:
@@ -33,6 +35,8 @@ class FinalWeights:
         self._optimizers = [getattr(each, "optimizer", each) for each in optimizers]  # Accelerate wraps them
         self._updated: tuple[int, list[torch.Tensor]] | None = None
         self._hooks = [each.register_step_post_hook(self._record) for each in self._optimizers]
+        self._hooks += [each.register_step_pre_hook(self._learn_habit) for each in self._optimizers]
+        self._habit, self._lessons = (0, 0.0), 0
 
     def close(self) -> None:
         """Stop following the optimizers."""
@@ -56,7 +60,7 @@ class FinalWeights:
         }
         named = {name: each for name, each in named.items() if compares(name)}
         sketches = torch.full((2, len(named), 3), -math.inf, dtype=torch.float64, device="cpu")
-        if named and self._is_unchanged():
+        if named and self._is_as_trained():
             index = torch.arange(BLOCK, dtype=torch.float64, device="cpu")
             phases = torch.stack([index * index * factor % 1 for factor in (0.6180339887, 0.4142135623)])
             basis = (math.sqrt(2) * torch.cos(2 * math.pi * phases)).float()
@@ -85,14 +89,27 @@ class FinalWeights:
     def _record(self, *arguments: object) -> None:
         self._updated = None if torch.compiler.is_compiling() else self._sample()
 
-    def _is_unchanged(self) -> bool:
+    def _learn_habit(self, *arguments: object) -> None:
+        """Before the first few updates, measure what the loop itself does to the parameters after each."""
+        if not torch.compiler.is_compiling() and self._updated is not None and self._lessons < LESSONS:
+            self._lessons += 1
+            changes, distance = self._change()
+            self._habit = max(self._habit[0], changes), max(self._habit[1], distance)
+
+    def _change(self) -> tuple[int, float]:
+        """Return the in-place changes since the last update, and how far the sampled values have moved."""
+        assert self._updated is not None
+        (changes, before), (present, now) = self._updated, self._sample()
+        if [(each.dtype, each.device) for each in before] != [(each.dtype, each.device) for each in now]:
+            return present - changes, math.inf
+        moved = [(one - other).abs().nan_to_num(0.0).sum() for one, other in zip(before, now, strict=True)]
+        return present - changes, float(sum(moved))
+
+    def _is_as_trained(self) -> bool:
         if self._updated is None:
             return False
-        (changes, before), (present, now) = self._updated, self._sample()
-        return (changes, len(before)) == (present, len(now)) and all(
-            (one.dtype, one.device) == (other.dtype, other.device) and torch.allclose(one, other, 0, 0, True)
-            for one, other in zip(before, now, strict=True)
-        )
+        changes, distance = self._change()
+        return changes in (0, self._habit[0]) and distance <= HABIT_FACTOR * self._habit[1] < math.inf
 
 
 def _sketch(parameter: torch.Tensor, basis: torch.Tensor) -> torch.Tensor:

@@ -140,12 +140,14 @@ def faulty(fault):
             if fault == "own epoch counter":
                 sgd.param_groups[0]["lr"] = 0.05 / (1 + count)
             for batch in loader:
-                die_once(manager.current_step() == 5 and fault != "own rate")
+                die_once(manager.current_step() == 5 and fault not in ("own rate", "own noise"))
                 optimizer.zero_grad()
                 loss_of(model, batch).backward()
                 if replica() and fault in ("rounding", "own rate"):
                     model.head.weight.grad *= 1 + (1e-6 if fault == "rounding" else 0.1)
                 optimizer.step()
+                if fault == "own noise":
+                    model.head.weight.data.mul_(1 - 0.01 * (1 + replica()))
                 own["seen"] += replica() if fault == "own state" else 0
             if fault == "own metric":
                 plateau.step(epoch * (-1 if replica() else 1))

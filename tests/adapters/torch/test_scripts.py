@@ -85,8 +85,9 @@ def test_all_replicas_raise_and_name_the_key_if_one_keeps_diverging(job):
     assert "heals again" in restarted[0].log.read_text()
 
 
-def test_all_replicas_raise_if_their_final_weights_differ(job):
-    for result in job.run("scripts.faulty", 2, fault="own rate"):
+@pytest.mark.parametrize("fault", ["own rate", "own noise"])
+def test_all_replicas_raise_if_their_final_weights_differ(job, fault):
+    for result in job.run("scripts.faulty", 2, fault=fault):
         assert "'head.weight'" in result["error"]
 
 
