@@ -12,10 +12,15 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from torch.utils.data import RandomSampler
 
 from procguard.adapters.torch.batch_order import ORDERS_KEPT, BatchOrder, Place
 from procguard.adapters.torch.seeding import derived_seed, seeded
 from procguard.errors import UsageError
+
+ENDLESS, LENGTH_MAX = 1 << 28, 1 << 32
+"""Above the first, samples with replacement are drawn as needed. Above the second, an epoch is too large."""
+BLOCK = 1 << 12
 
 
 class _Epoch(NamedTuple):
@@ -53,6 +58,18 @@ class CustomOrder:
                     "itself; pass a sampler over the whole dataset"
                 )
         self._length = len(sampler)
+        self._is_endless = (
+            type(sampler) is RandomSampler and self._sampler.replacement and self._length > ENDLESS
+        )
+        if self._is_endless and batch_size is not None:
+            self.batch_size, self.size, self.has_equal_batches = batch_size, self._length, True
+            self._checksum = zlib.crc32(repr(self._slice(0, 0, BLOCK)).encode())
+            return
+        if self._length > LENGTH_MAX:
+            raise UsageError(
+                f"{self._name} has {self._length:,} items per epoch, which every rank would hold in memory; "
+                "make the epochs shorter and loop over more of them"
+            )
         first = self._draw(0)
         self._epochs = {0: first}
         self._checksum = first.checksum()
@@ -81,6 +98,11 @@ class CustomOrder:
         return self._slice(epoch, *self._epoch(epoch).bounds[batch : batch + 2])
 
     def _slice(self, epoch: int, first: int, end: int) -> list[int]:
+        if self._is_endless:
+            end, size = min(end, self._length), len(self._sampler.data_source)
+            seeds = [[self._seed, epoch, block] for block in range(first // BLOCK, -(-end // BLOCK))]
+            drawn = np.concatenate([np.random.RandomState(each).randint(size, size=BLOCK) for each in seeds])
+            return list(map(int, drawn[first % BLOCK :][: end - first]))
         indices: list[int] = self._epoch(epoch).indices[first:end].tolist()
         return indices
 

@@ -21,6 +21,7 @@ from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.ddp import wrapper_of
 from procguard.adapters.torch.discovered_state import DiscoveredState
 from procguard.adapters.torch.elastic_loader import ElasticLoader
+from procguard.adapters.torch.elastic_sampler import ElasticSampler
 from procguard.adapters.torch.generator_order import DistributedOrder, generator_seed
 from procguard.adapters.torch.healed_parts import register_parts
 from procguard.adapters.torch.indexed_source import COPIED
@@ -361,8 +362,8 @@ def loader_for(
         group_world_size=ranks.data_ranks,
         **options,
     )
-    if keeps_order:
-        elastic.sampler.follow(seed, partial(DistributedOrder, len(elastic.dataset)))  # type: ignore[union-attr]
+    if keeps_order and seed is not None and isinstance(elastic.sampler, ElasticSampler):
+        elastic.sampler.follow(seed, partial(DistributedOrder, len(elastic.dataset)))
     elif seed is None and manager.order_seed is not None and dist.is_initialized():
         manager.order_seed = all_gather_values(manager.order_seed)[0]
     return elastic

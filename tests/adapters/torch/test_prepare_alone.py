@@ -12,7 +12,7 @@ import pytest
 torch = pytest.importorskip("torch", reason="PyTorch is not installed")
 
 from torch.optim import lr_scheduler  # noqa: E402
-from torch.utils.data import DataLoader, Dataset, DistributedSampler, WeightedRandomSampler  # noqa: E402
+from torch.utils.data import DataLoader, Dataset, DistributedSampler, RandomSampler, WeightedRandomSampler  # noqa: E402
 
 from procguard.adapters.torch import discovered_state, job_rank, prepare  # noqa: E402
 from procguard.errors import UsageError  # noqa: E402
@@ -379,3 +379,16 @@ def test_an_optimizer_whose_state_must_be_consolidated_is_rejected():
     sharded = type("Zero", (torch.optim.SGD,), {"consolidate_state_dict": None})(net.parameters())
     with pytest.raises(UsageError, match="fully_shard"):
         prepare(net, sharded, None)
+
+
+def test_an_endless_sampler_is_drawn_as_needed(start):
+    def batches(size, first=0):
+        run = start(DataLoader(range(40), size, sampler=RandomSampler(range(40), True, 10**10)))
+        run.manager.load_state_dict({"step": first, "batches_committed": first})
+        return [batch.tolist() for _ in run.manager.steps(3) if step(run, batch := run.loader.take())]
+
+    whole = batches(3000)
+    assert batches(3000, first=2) == whole[2:] and set(whole[0]) == set(range(40))
+    assert batches(6000)[0] == whole[0] + whole[1]
+    with pytest.raises(UsageError, match="items per epoch"):
+        start(DataLoader(range(40), 2, sampler=WeightedRandomSampler([1.0] * 40, 10**10)))
