@@ -125,14 +125,16 @@ def _credibility(states: States, ranks: Collection[int], call: Call | None) -> t
 
 def _mismatch(states: States) -> Diagnosis | None:
     calls: dict[tuple[int, str, tuple[int, ...]], dict[int, Call]] = {}
-    blocked = {name for _, name, _ in blocked_calls(states)}
     members = group_members(states)
+    aborted = [state.rank for state in states.values() if state.aborted_in_background]
+    blocked = {name for _, name, _ in blocked_calls(states)}
+    # The peers of an aborted rank may be examined before they notice.
+    blocked |= {name for name, ranks in members.items() if not set(aborted).isdisjoint(ranks)}
     for state in states.values():
         for name, group in (state.groups or {}).items():
             for call in group.calls if name in blocked else ():
                 key = call.number, name, group.members or members[name]
                 calls.setdefault(key, {})[state.rank] = call
-    aborted = [state.rank for state in states.values() if state.aborted_in_background]
     for (number, name, group_ranks), by_rank in sorted(calls.items()):
         variants: dict[str, list[int]] = {}
         for rank, call in by_rank.items():
@@ -160,7 +162,10 @@ def _mismatch(states: States) -> Diagnosis | None:
         rank, *more = variants[usual]
         call, group = by_rank[rank], (states[rank].groups or {})[name]
         is_suspect = call.backend == "gloo" and call.name in SAME_INPUTS_IN_GLOO and call.is_unusual
-        if is_suspect and not more and number == group.last and set(aborted) & set(group.members):
+        # The sender of a gather or broadcast can complete it and enter the next collective.
+        functions = (frame.function for each in unrecorded for frame in library_frames(states[each].stack))
+        may_complete = call.name != "all_reduce" and any(call.name in function for function in functions)
+        if is_suspect and not more and unrecorded and group.last - number <= may_complete:
             consequence = f"unlike its earlier calls, and {describe_ranks(aborted)} aborted"
             return Diagnosis(f"mismatched collectives: {called[usual]}, {consequence}", (rank,))
     return None

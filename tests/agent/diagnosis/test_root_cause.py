@@ -286,3 +286,13 @@ def test_watchdog_exit_blames_the_absent_rank_only_if_the_main_thread_was_waitin
     assert failed(exited, loading(1), waiting(2)).culprits == (1,)
     found = failed(replace(exited, stack=LOADING, exit_call=WAITING[:1]), waiting(1))
     assert (found.culprits, "data.py:88" in found.summary) == ((0,), True)
+
+
+def test_sender_of_a_larger_tensor_is_blamed_even_if_its_own_call_completed():
+    stack = (WAITING[0], Frame(TORCH, 1, "all_gather"))
+    aborted = RankState(0, "a", stack, exit="SIGABRT", aborted_in_background=True)
+    odd, following = Call(40, "all_gather", "Float[5]", is_unusual=True), Call(41, "barrier", is_pending=True)
+    for calls in ((odd,), (odd, following)):
+        sender = RankState(1, "a", LOADING, {"0": Group((0, 1), calls[-1].number, calls)})
+        assert failed(aborted, sender).culprits == (1,)
+    assert failed(replace(aborted, stack=LOADING), sender).culprits == (0,)
