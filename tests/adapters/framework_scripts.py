@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from pathlib import Path
 
 import accelerate
@@ -17,6 +18,7 @@ from torch.utils.data import DataLoader, TensorDataset
 from procguard.adapters.accelerate import Accelerator
 from procguard.adapters.lightning import ProcGuardStrategy
 from procguard.adapters.transformers import ProcGuardTrainer
+from tests.adapters.torch.programs import await_file
 
 EPOCHS, SAMPLES, STEP_SIZE = 4, 32, 8
 KILL_AT = 9
@@ -48,6 +50,20 @@ def flat(model):
     return torch.cat([each.detach().flatten() for each in model.parameters()]).tolist()
 
 
+def pace(owner):
+    """Have a survivor that may train alone wait until the restarted replica is about to catch up."""
+    if os.environ.get("REPLICA_GROUP_ID") == "1" and owner.manager.num_participants() == 1:
+        await_file("started again" if Path("killed").exists() else "started")
+        time.sleep(1.0)
+
+
+def options_of(ported):
+    """With "fixed", the survivor trains alone, so the restarted replica first rehearses a step."""
+    if ported and os.environ["REPLICA_GROUP_ID"] == "0":
+        Path("started again" if Path("killed").exists() else "started").touch()
+    return {"global_batch_size": STEP_SIZE} if ported == "fixed" else {"min_replica_size": 2, "replicas": 2}
+
+
 def lightning_recipe(ported):
     layer, data = regression()
 
@@ -60,7 +76,11 @@ def lightning_recipe(ported):
             self.penalty = self.current_epoch / 2
             self.trainer.optimizers[0].param_groups[0]["momentum"] *= 0.5  # must not be applied twice
 
+        def on_train_batch_start(self, batch, batch_idx):
+            self.trainer.optimizers[0].param_groups[0]["weight_decay"] = self.global_step / 100
+
         def training_step(self, batch, batch_idx):
+            pace(self.trainer.strategy)
             kill_writer_once(self.global_step)
             output = self.layer(batch[0])
             loss = (output - batch[1]).square().mean() + self.penalty * output.square().mean()
@@ -77,7 +97,7 @@ def lightning_recipe(ported):
     module, size = Module(), batch_size(ported)
     best = ModelCheckpoint(filename="{epoch}-{loss:.3f}", monitor="loss")
     trainer = lightning.Trainer(
-        strategy=ProcGuardStrategy(2, replicas=2) if ported else "auto",
+        strategy=ProcGuardStrategy(**options_of(ported)) if ported else "auto",
         accelerator="cpu",
         devices=STEP_SIZE // size // 2 or 1,
         max_epochs=EPOCHS,
@@ -100,6 +120,9 @@ class Warmup(transformers.TrainerCallback):
     def on_epoch_begin(self, args, state, control, model, optimizer, **kwargs):
         model.penalty = int(state.epoch or 0) / 2
         optimizer.param_groups[0]["momentum"] *= 0.5
+
+    def on_step_begin(self, args, state, control, optimizer, **kwargs):
+        optimizer.param_groups[0]["weight_decay"] = state.global_step / 100
 
     def on_step_end(self, args, state, control, **kwargs):
         self.steps += 1
@@ -125,6 +148,7 @@ def transformers_recipe(ported):
             return 5
 
         def forward(self, inputs, labels):
+            pace(trainer)
             kill_writer_once(trainer.state.global_step)
             output = self.layer(inputs)
             return {"loss": (output - labels).square().mean() + self.penalty * output.square().mean()}
@@ -143,7 +167,7 @@ def transformers_recipe(ported):
         disable_tqdm=True,
     )
     model, warmup = Model(), Warmup()
-    kind, options = (ProcGuardTrainer, {"min_replica_size": 2, "replicas": 2}) if ported else (None, {})
+    kind, options = (ProcGuardTrainer, options_of(ported)) if ported else (None, {})
     trainer = (kind or transformers.Trainer)(
         model,
         arguments,
@@ -152,9 +176,9 @@ def transformers_recipe(ported):
         callbacks=[warmup],
         **options,
     )
-    trainer.train()
+    loss = trainer.train().training_loss
     totals = [trainer.state.num_input_tokens_seen, trainer.state.total_flos, warmup.steps]
-    return {"weights": flat(model), "totals": totals}
+    return {"weights": flat(model), "totals": totals, "loss": loss}
 
 
 def accelerate_recipe(ported):

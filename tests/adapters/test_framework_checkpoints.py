@@ -11,14 +11,17 @@ pytest.importorskip("lightning")
 pytest.importorskip("transformers")
 pytest.importorskip("accelerate")
 
+import lightning
 import torch
 import transformers
 
 from procguard.adapters.accelerate import Accelerator
+from procguard.adapters.lightning import ProcGuardStrategy
 from procguard.adapters.torch.training_manager import TrainingManager
+from procguard.adapters.transformers import ProcGuardTrainer
 from procguard.snapshots import keeper
 from procguard.snapshots.directory import CheckpointDirectory
-from tests.adapters import framework_checkpoints
+from tests.adapters import framework_checkpoints, framework_scripts
 from tests.adapters.torch.checkpointing.runs import Runs, assert_equals_reference
 from tests.nursery import Nursery
 
@@ -94,6 +97,66 @@ def test_transformers_does_not_end_the_epoch_that_a_stop_interrupts(tmp_path, mo
         framework_checkpoints.with_transformers(tmp_path, 10, at(2, lambda manager: manager.request_stop()))
     framework_checkpoints.with_transformers(tmp_path, 10, lambda manager: None)
     assert ended == [5, 10]
+
+
+def decaying_with_lightning(directory, stop_at, ported):
+    layer, data = framework_scripts.regression()
+
+    class Module(lightning.LightningModule):
+        def on_train_epoch_start(self):
+            self.trainer.optimizers[0].param_groups[0]["lr"] *= 0.8
+
+        def training_step(self, batch, batch_idx):
+            if self.global_step == stop_at:
+                self.trainer.strategy.manager.request_stop()
+            return (self.layer(batch[0]) - batch[1]).square().mean()
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    module = Module()
+    module.layer = layer
+    lightning.Trainer(
+        strategy=ProcGuardStrategy(checkpoint_dir=directory) if ported else "auto",
+        accelerator="cpu",
+        max_epochs=4,
+        callbacks=[lightning.pytorch.callbacks.EMAWeightAveraging(decay=0.9)],
+        **dict.fromkeys(("logger", "enable_checkpointing", "enable_progress_bar"), False),
+    ).fit(module, torch.utils.data.DataLoader(data, 8))
+    return framework_scripts.flat(module)
+
+
+def decaying_with_transformers(directory, stop_at, ported):
+    layer, data = framework_scripts.regression()
+
+    class Model(torch.nn.Module):
+        def forward(self, inputs, labels):
+            if trainer.state.global_step == stop_at:
+                trainer.manager.request_stop()
+            return {"loss": (self.layer(inputs) - labels).square().mean() + self.penalty}
+
+    model, warmup = Model(), framework_scripts.Warmup()
+    model.layer = layer
+    quiet = {"use_cpu": True, "report_to": [], "disable_tqdm": True, "save_strategy": "no"}
+    trainer = (ProcGuardTrainer if ported else transformers.Trainer)(
+        model,
+        transformers.TrainingArguments(
+            directory, max_steps=16, train_sampling_strategy="sequential", **quiet
+        ),
+        train_dataset=[{"inputs": inputs, "labels": labels} for inputs, labels in data],
+        optimizers=(torch.optim.SGD(model.parameters(), 0.1, momentum=0.9), None),
+        callbacks=[warmup],
+        **({"checkpoint_dir": directory / "checkpoints"} if ported else {}),
+    )
+    return [trainer.train().training_loss, warmup.steps, *framework_scripts.flat(model)]
+
+
+@pytest.mark.parametrize("train", [decaying_with_lightning, decaying_with_transformers])
+@pytest.mark.parametrize("stop_at", [4, 6, 7])
+def test_epoch_hooks_and_averages_continue_after_a_stop(tmp_path, train, stop_at):
+    with pytest.raises(SystemExit):
+        train(tmp_path, stop_at, ported=True)
+    assert train(tmp_path, None, ported=True) == pytest.approx(train(tmp_path, None, ported=False))
 
 
 def test_lightning_reports_its_own_exit_on_sigterm_as_unfinished(tmp_path, monkeypatch):

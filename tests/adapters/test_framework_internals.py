@@ -82,7 +82,7 @@ def test_overridden_methods_exist_upstream(framework, modules):
     assert overrides
     missing = {name for base, name in overrides if not hasattr(base, name)}
     # Optional public hooks: Lightning looks two up with hasattr(), and older Transformers lacks the third.
-    assert missing <= {"parallel_devices", "get_resumed_dataloader", "is_distributed"}
+    assert missing <= {"parallel_devices", "get_resumed_dataloader", "is_distributed", "count_work"}
 
 
 def test_private_attributes_exist_upstream(framework, modules):

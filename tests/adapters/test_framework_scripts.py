@@ -35,15 +35,15 @@ def compare(cluster, tmp_path, monkeypatch):
     """Return the results of the plain process and of all ranks, after comparing their weights."""
     job = Job(*cluster, tmp_path)
 
-    def compare(recipe, ranks):
-        victim, survivor = (job.start(recipe, replica, ranks, ported=True) for replica in (0, 1))
+    def compare(recipe, ranks, ported=True):
+        victim, survivor = (job.start(recipe, replica, ranks, ported=ported) for replica in (0, 1))
         (tmp_path / "plain").mkdir()
         monkeypatch.chdir(tmp_path / "plain")
         plain = getattr(framework_scripts, recipe)(ported=False)
         job.wait(victim[:1])
         assert victim[0].code == -9, job.logs()
         job.kill(victim)
-        results = job.results(survivor + job.start(recipe, 0, ranks, ported=True))
+        results = job.results(survivor + job.start(recipe, 0, ranks, ported=ported))
         for result in results:
             assert result["weights"] == pytest.approx(plain["weights"], abs=1e-5)
         return plain, results
@@ -77,6 +77,13 @@ def test_transformers_totals_callbacks_and_logs(compare, tmp_path, ranks):
     assert all(result["totals"] == plain["totals"] for result in results), (plain, results)
     assert steps_of_the_only_run(tmp_path / "logs", "train/loss") == [*range(1, 17)]
     assert not (tmp_path / "runs").exists()
+
+
+@pytest.mark.parametrize("recipe", ["lightning_recipe", "transformers_recipe"])
+def test_hooks_run_for_the_step_that_follows_a_rehearsal(compare, tmp_path, recipe):
+    plain, results = compare(recipe, ranks=1, ported="fixed")
+    assert all(each.get("loss") == pytest.approx(plain.get("loss")) for each in results)
+    assert not any("diverged" in log.read_text() for log in tmp_path.glob("*.log"))
 
 
 def test_accelerate_schedule_and_trigger(compare):

@@ -20,6 +20,8 @@ from procguard.adapters.accelerate.seeding import last_seed, separate_generators
 from procguard.adapters.accelerate.train_loader import TrainLoader
 from procguard.adapters.torch import PreparedModel, TrainingManager, prepare
 from procguard.adapters.torch.checkpoint_directory import is_complete, resume_from, staged
+from procguard.adapters.torch.generator_order import generator_seed
+from procguard.adapters.torch.kept_gradients import KeptGradients
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.prepared import foreign_parameter
 from procguard.adapters.torch.trainer_manager import PATIENCE, CheckpointWriter, Succession
@@ -88,6 +90,7 @@ class Accelerator(accelerate.Accelerator):
         self._resumed: dict[str, list[Any]] | None = {}
         """Until the first step, the saved states of the objects that are not prepared yet."""
         self._data: TrainLoader | None = None
+        self._gradients = KeptGradients()
         self._manager: TrainingManager | None = None
         self._reducer: PreparedModel
         self._writer: CheckpointWriter
@@ -197,7 +200,9 @@ class Accelerator(accelerate.Accelerator):
         parts = self.gradient_accumulation_steps
         reject_accumulation(self._options["global_batch_size"], "gradient_accumulation_steps", parts)
         seed = self.dataloader_config.data_seed
-        options: dict[str, Any] = {"seed": last_seed.value if seed is None else seed} | self._options
+        if seed is None and generator_seed(self._data.source) is None:
+            seed = last_seed.value
+        options: dict[str, Any] = {"seed": seed} | self._options
         manager, self._reducer, _, elastic = prepare(
             trained[0] if len(trained) == 1 else nn.ModuleList(trained),
             self._own_optimizers[0].optimizer,
@@ -224,6 +229,7 @@ class Accelerator(accelerate.Accelerator):
         if self._resumed is not None:
             self._end_resume()
         if not self.manager.is_in_step():
+            self._gradients = KeptGradients()
             self._writer.flush()
         self._loader.elastic.sampler.begin()
         self._writer.elect()
@@ -245,7 +251,14 @@ class Accelerator(accelerate.Accelerator):
                 "passed to prepare(); prepare it before other loaders, and take new batches for each step"
             )
         sampler = self._loader.elastic.sampler
-        super().backward(loss if sampler.global_batch is None else loss / sampler.batches_in_step, **kwargs)
+        if sampler.global_batch is None:
+            super().backward(loss, **kwargs)
+            return
+        kept, self._gradients = self._gradients, KeptGradients()
+        kept.restore()
+        super().backward(loss / sampler.batches_in_step, **kwargs)
+        if not sampler.has_all_batches:
+            self._gradients = KeptGradients(self._parameters())
 
     def commit_step(self) -> bool:
         """Commit the step in progress, and return whether the last step committed. Optimizers call this."""

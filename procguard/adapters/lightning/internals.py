@@ -24,8 +24,10 @@ from lightning.pytorch.loops.optimization.automatic import Closure
 from lightning.pytorch.loops.progress import _BaseProgress
 from lightning.pytorch.strategies import ParallelStrategy, SingleDeviceStrategy
 from lightning.pytorch.trainer import call
+from torch import Tensor
 
 from procguard.adapters.lightning.checkpoint_file import OURS, WholeFiles
+from procguard.client.checkpoint.shards import local
 
 STEPPED = "batches_that_stepped"
 """What loggers count."""
@@ -37,6 +39,8 @@ NOT_HEALED = ("loops", "hyper_parameters", "hparams_name", "hparams_type", "data
 METRICS = "callback_metrics"
 """In what heals others, the last ones: of a validation that the newcomer was not there for."""
 VALIDATED = "validation_metrics"
+REPLACED = "replaced_weights"
+"""What a hook saves in place of the module's weights, as weight averaging does."""
 
 
 class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
@@ -187,14 +191,20 @@ class TrainingLoops:
 
     def resuming_state(self) -> dict[str, Any]:
         """What a built-in checkpoint holds besides the model and the optimizer."""
-        return {name: part for name, part in self.healing_state().items() if name not in TRAINED}
+        state, live = self.healing_state(), self._trainer.strategy.lightning_module_state_dict()
+        replaced = {
+            name: each for name, each in state["state_dict"].items() if not _is_same(each, live.get(name))
+        }
+        return {name: part for name, part in state.items() if name not in TRAINED} | {REPLACED: replaced}
+
+    @property
+    def resumes_within_epoch(self) -> bool:
+        return self._resumed is not None
 
     def resume(self, state: dict[str, Any]) -> None:
         """Load the result of ``resuming_state`` or ``healing_state`` before the first epoch."""
         self._at_step = self._counters()
-        if "state_dict" not in state:
-            state = state | {"state_dict": self._trainer.strategy.lightning_module_state_dict()}
-        self._load(state)
+        self.load(state)
         epochs = state[OURS][EPOCHS]["total"]
         self._resumed = state[OURS] if epochs["started"] > epochs["processed"] else None
 
@@ -205,13 +215,24 @@ class TrainingLoops:
     def heal(self, state: dict[str, Any]) -> None:
         """Load a peer's state within an epoch. If the peer is in another epoch, call that epoch's hooks."""
         epoch = self.epochs_done
-        self._load(state)
+        self.load(state)
         if self.epochs_done != epoch:
             call._call_callback_hooks(self._trainer, "on_train_epoch_start")
             call._call_lightning_module_hook(self._trainer, "on_train_epoch_start")
-            self._load(state)  # it already includes what the hooks change
+            self.load(state)  # it already includes what the hooks change
 
-    def _load(self, state: dict[str, Any]) -> None:
+    def start_batch_again(self, batch: Any, ahead: int) -> None:
+        """Call the hooks that precede a batch, which comes so many before the present one."""
+        arguments = "on_train_batch_start", batch, self._epoch.batch_idx - ahead
+        call._call_callback_hooks(self._trainer, *arguments)
+        call._call_lightning_module_hook(self._trainer, *arguments)
+
+    def load(self, state: dict[str, Any]) -> None:
+        """Load the result of ``resuming_state`` or ``healing_state``, and call no hook."""
+        if "state_dict" not in state:
+            live = self._trainer.strategy.lightning_module_state_dict()
+            live.update(state.get(REPLACED, {}))
+            state = state | {"state_dict": live}
         trainer, connector = self._trainer, self._trainer._checkpoint_connector
         for callback in trainer.checkpoint_callbacks:  # all write to the same place
             if "dirpath" in (theirs := state["callbacks"].get(callback.state_key, {})):
@@ -359,6 +380,12 @@ def set_version(logger: Any, version: int | str) -> None:
     elif opened is not None:
         logger._experiment = None
         opened.close()
+
+
+def _is_same(value: Any, other: Any) -> bool:
+    """Return whether two values of a state dict are views of one tensor."""
+    are_tensors = isinstance(value, Tensor) and isinstance(other, Tensor)
+    return are_tensors and local(value).data_ptr() == local(other).data_ptr()
 
 
 def _progress(loop: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:

@@ -16,6 +16,8 @@ from itertools import repeat
 from math import inf
 from typing import Any
 
+from torch.utils.data import DataLoader
+
 from procguard.adapters.lightning.checkpoint_file import OURS, is_written
 from procguard.adapters.lightning.internals import METRICS, TRAINED, VALIDATED, TrainingLoops, share_folder
 from procguard.adapters.lightning.job_metrics import average_metrics
@@ -26,6 +28,7 @@ from procguard.adapters.lightning.step_count import count_steps
 from procguard.adapters.lightning.train_loader import TrainLoader
 from procguard.adapters.torch import TrainingManager
 from procguard.adapters.torch.checkpointing.model_state import ModelState
+from procguard.adapters.torch.generator_order import generator_seed
 from procguard.adapters.torch.lone_membership import is_alone
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.rank_values import all_gather_values
@@ -76,7 +79,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         replicas: The expected number of replicas, from which ``estimated_stepping_batches`` is computed
             without ``global_batch_size``. Defaults to the number that the launcher started.
         pg: The process group. Defaults to NCCL on a GPU and Gloo otherwise.
-        seed: The seed for shuffling. It must be the same on all replicas.
+        seed: The seed for shuffling. It must be the same on all replicas. With 0, a loader that has a
+            ``generator`` follows that.
         global_batch_size: Samples per step over all replicas, however many are alive. It replaces
             ``accumulate_grad_batches``, and Lightning counts one batch per step.
         seed_micro_batches: Seed the random number generators for each batch, so that dropout does not depend
@@ -122,6 +126,8 @@ class ProcGuardStrategy(ReplicaStrategy):
         """What ``training_step`` is to have instead of what the loop gives it."""
         self._is_repeating = False
         """Whether this step has been voided, and is taken again."""
+        self._has_healed = False
+        """Whether a peer's state was loaded after the hooks of the current batch."""
         self._logged_replicas = 0
         self._resumed: dict[str, Any] | None = None
 
@@ -209,7 +215,10 @@ class ProcGuardStrategy(ReplicaStrategy):
         self.manager.verify_heals(
             self.lightning_module, self.optimizers, ESSENTIAL, lambda: self._loaders[0].loader.epoch
         )
-        self.manager.catch_up()
+        if not self.manager.catch_up() and self._loops.resumes_within_epoch:
+            self._replica.undo_epoch_hooks(
+                self.manager, StateFns(self._loops.load, self._loops.resuming_state)
+            )
         self._is_in_epochs = True
         self._trainer.should_stop |= self._trainer.global_step >= self._last_step
 
@@ -244,7 +253,9 @@ class ProcGuardStrategy(ReplicaStrategy):
         if not self._trainer.training:
             return dataloader  # each replica validates on all there is, and finds the same
         parts = self._trainer.accumulate_grad_batches
-        elastic = self._replica.loader(self.manager, dataloader, self._seed, parts)
+        has_generator = isinstance(dataloader, DataLoader) and generator_seed(dataloader) is not None
+        seed = self._seed or (None if has_generator else 0)
+        elastic = self._replica.loader(self.manager, dataloader, seed, parts)
         if elastic.is_streaming and self._trainer.reload_dataloaders_every_n_epochs:
             raise UsageError(
                 "reloading an IterableDataset loses its position; set reload_dataloaders_every_n_epochs=0"
@@ -282,6 +293,9 @@ class ProcGuardStrategy(ReplicaStrategy):
         return all(each.loader.sampler.has_all_batches for each in self._loaders)
 
     # --- the step -----------------------------------------------------------------------------------
+
+    def on_train_batch_start(self, batch: Any, batch_idx: int) -> None:
+        self._has_healed = False
 
     def training_step(self, *args: Any, **kwargs: Any) -> Any:
         if self._batch is not None:
@@ -387,7 +401,10 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._batch, ahead = None, self._trainer.accumulate_grad_batches
         while True:
             batch, ahead = self._loops.fetch(), ahead - 1
+            if self._has_healed:  # the hooks ran for an earlier step
+                self._loops.start_batch_again(batch, ahead)
             if self._has_global_batch or self._has_all_batches:
+                self._has_healed = False
                 return batch
             self._loops.accumulate(batch, ahead, optimizer)
 
@@ -407,6 +424,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._log_directories.load_state_dict(state[LOGGERS])
         (self._loops.heal if self._is_in_epochs else self._loops.resume)(state)
         self._writer.healed()
+        self._has_healed = True
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: Any, storage_options: Any = None) -> None:
         if is_sharded(self.lightning_module):

@@ -15,6 +15,7 @@ from procguard.adapters.torch.elastic_loader import ElasticLoader
 from procguard.adapters.torch.parallelism import Parallelism, fsdp_modules, parallelism_of
 from procguard.adapters.torch.preparation import broadcast_unsharded, join_replica, loader_for
 from procguard.adapters.torch.prepared import PreparedModel
+from procguard.adapters.torch.resumed_state import ResumedState
 from procguard.adapters.torch.trainer_manager import join_for_trainer, process_group_for
 from procguard.adapters.torch.training_manager import TrainingManager
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
@@ -34,6 +35,7 @@ class TrainerReplica:
         self.global_batch_size: int | None = loader["global_batch_size"]
         self.rank, self.ranks = 0, 1
         self.parallelism = Parallelism(0, 1)
+        self._saved: ManagerState | None = None
 
     def connect_ranks(self, device: torch.device) -> None:
         """Initialize ``torch.distributed`` if the replica has several ranks."""
@@ -75,7 +77,7 @@ class TrainerReplica:
         return DistributedDataParallel(manager, model)
 
     def loader(
-        self, manager: TrainingManager, loader: Any, seed: int, batches_per_step: int
+        self, manager: TrainingManager, loader: Any, seed: int | None, batches_per_step: int
     ) -> ElasticLoader:
         """Divide the data among the replicas and the data-parallel ranks of an inspected model."""
         options = {"seed": seed, "batches_per_step": batches_per_step} | self._loader
@@ -85,7 +87,21 @@ class TrainerReplica:
         self, manager: TrainingManager, model: ModelState, loader: ElasticLoader, name: str, rest: StateFns
     ) -> None:
         """Resume from ``checkpoint_dir``. ``rest`` is the framework's state without ``model``."""
-        manager.start_checkpoints(ManagerState(model, loader.sampler, {DEFAULT_PART: (name, rest)}))
+        self._saved = ManagerState(model, loader.sampler, {DEFAULT_PART: (name, rest)})
+        manager.start_checkpoints(self._saved)
+
+    def undo_epoch_hooks(self, manager: TrainingManager, rest: StateFns) -> None:
+        """Have the first step undo what changes from now on, if the job has resumed within an epoch.
+
+        The framework is about to begin that epoch again, and the checkpoint already includes its hooks.
+        """
+        saved, self._saved = self._saved, None
+        if saved is not None and saved.resumed_progress is not None:
+            model, parts = saved.model, {DEFAULT_PART: rest}
+            manager.resumed = ResumedState(
+                model.model, [model.optimizer], lambda: parts, saved.reload_model, is_in_epoch=True
+            )
+            manager.resumed.epoch_begins()
 
     @property
     def _is_prepared(self) -> bool:

@@ -26,10 +26,16 @@ class Epochs(TrainerCallback):
     def __init__(self, trainer: Any, steps: int) -> None:
         self._trainer = trainer
         self._steps = steps
-        self._has_begun = self._has_ended = False
+        self.has_begun = self._has_ended = False
+        self.needs_step_hooks = False
+        """Whether a peer's state was loaded after the last ``on_step_begin``."""
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        self._has_begun = True
+        self.has_begun = True
+
+    def on_epoch_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        if state.global_step % self._steps:
+            self._trainer.on_epoch_resumed()
 
     def state(self) -> dict[str, Any]:
         """Return what ``healed`` takes on another replica."""
@@ -37,7 +43,8 @@ class Epochs(TrainerCallback):
 
     def healed(self, peer: dict[str, Any], step_before: int) -> bool:
         """Call ``on_epoch_begin`` if the peer began an epoch that this replica has not, and return if so."""
-        if not self._has_begun:  # Trainer is about to begin the epoch
+        self.needs_step_hooks = True
+        if not self.has_begun:  # Trainer is about to begin the epoch
             return False
         trainer, had_ended = self._trainer, self._has_ended
         self._has_ended = peer["has_ended"]
@@ -50,6 +57,7 @@ class Epochs(TrainerCallback):
         return True
 
     def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+        self.needs_step_hooks = False
         if self._has_ended:
             self._has_ended = False
             return self._trainer.callback_handler.on_epoch_begin(args, state, control)
@@ -71,5 +79,6 @@ class Epochs(TrainerCallback):
         """Comes before the other callbacks, which would evaluate and save once more."""
         manager = self._trainer.manager
         is_interrupted = manager.should_stop() and state.global_step < state.max_steps
+        is_interrupted = is_interrupted and state.global_step % self._steps != 0
         if self._has_ended or (is_interrupted and manager.has_checkpoints):  # the resumed run ends the epoch
             raise ToldBefore

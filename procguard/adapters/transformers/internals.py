@@ -19,7 +19,7 @@ from procguard.adapters.torch import ElasticLoader, TrainingManager
 from procguard.adapters.torch.checkpoint_directory import staged
 from procguard.adapters.torch.trainer_manager import PATIENCE, CheckpointWriter
 from procguard.adapters.torch.trainer_replica import TrainerReplica
-from procguard.adapters.transformers.epochs import ToldBefore
+from procguard.adapters.transformers.epochs import Epochs, ToldBefore
 from procguard.adapters.transformers.totals import JobTotals
 
 COUNTED_FROM = ("_initial_global_step", "_globalstep_last_logged")
@@ -40,6 +40,9 @@ class BaseTrainer(Trainer):
     _replica: TrainerReplica
     _writer: CheckpointWriter
     _totals: JobTotals
+    _epochs: Epochs
+    control: Any
+    _total_loss_scalar: float
     _own_folder: str | None = None
 
     def count_items(self, batches: list[Any], device: Any) -> Any:
@@ -60,6 +63,13 @@ class BaseTrainer(Trainer):
             self.current_flos += operations
         else:
             self._totals.operations += operations
+
+    def own_losses(self) -> tuple[float, int]:
+        """Return the sum of this process's training losses, and the number of its steps."""
+        if not self._epochs.has_begun:
+            return 0.0, 0
+        steps = self.state.global_step - self._initial_global_step
+        return self._total_loss_scalar + self._tr_loss.item(), steps
 
     def _track_num_input_tokens(self, inputs: Any) -> None:
         """``JobTotals`` counts them instead."""
@@ -136,6 +146,8 @@ class BaseTrainer(Trainer):
         self._writer.finish(self._replica.arguments.get("timeout", PATIENCE))
         if self._manager is not None:
             self._manager.finish_checkpoints()  # before the best model replaces the last one
+        loss, steps = self.own_losses()
+        self._total_loss_scalar += self._totals.mean_loss() * steps - loss  # Trainer divides by its own steps
         limit, self.args.save_total_limit = self.args.save_total_limit, None
         try:
             return super()._finalize_training(*args)

@@ -18,6 +18,22 @@ class JobTotals:
         self._trainer = trainer
         self._step: torch.Tensor | None = None
         self.operations = 0.0
+        self._missed = 0.0, 0
+        """The sum of the losses and the number of the steps that this process did not take."""
+
+    def state_dict(self) -> dict[str, Any]:
+        (loss, steps), (missed_loss, missed_steps) = self._trainer.own_losses(), self._missed
+        return {"operations": self.operations, "loss": loss + missed_loss, "steps": steps + missed_steps}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Call this after the ``TrainerState`` was loaded."""
+        loss, steps = self._trainer.own_losses()
+        self.operations, self._missed = state["operations"], (state["loss"] - loss, state["steps"] - steps)
+
+    def mean_loss(self) -> float:
+        """Return the mean training loss, continuing the sum that this replica last loaded."""
+        state = self.state_dict()
+        return float(state["loss"] / max(1, state["steps"]))
 
     def begin_step(self, batches: list[Any], *, contributes: bool) -> None:
         """Start to sum the work of a step. ``should_commit`` waits for the result."""

@@ -43,12 +43,13 @@ from procguard.adapters.transformers.refusals import refuse_what_cannot_work
 from procguard.adapters.transformers.totals import JobTotals
 from procguard.adapters.transformers.weights import Weights
 from procguard.client.step.train_state import DEFAULT_PART, StateFns
+from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
 PROGRESS = "progress of the trainer"
 """Its key in what heals others; with blanks, which no part of a model has in its name."""
 CALLBACKS = "state of the callbacks"
-OPERATIONS = "operations to store"
+TOTALS = "totals of the job"
 EPOCHS = "state of the epoch"
 TRAINED = ("model", "optimizer")
 ESSENTIAL = [f"{DEFAULT_PART}.{name}" for name in (*TRAINED, "schedule")]
@@ -72,8 +73,8 @@ class ProcGuardTrainer(BaseTrainer):
         *args: Passed to ``Trainer``.
         min_replica_size: The minimum number of replicas required to commit a step.
         replicas: The expected number of replicas, which determines the epoch length and the learning rate
-            schedule. Required unless ``TrainingArguments`` sets ``max_steps`` or you pass
-            ``global_batch_size``.
+            schedule. Required unless the launcher announces it, ``TrainingArguments`` sets ``max_steps``, or
+            you pass ``global_batch_size``.
         pg: The process group. Defaults to NCCL on a GPU and Gloo otherwise.
         manager: Additional ``Manager`` arguments, such as ``timeout`` or ``check_state_every``.
         global_batch_size: Samples per step over all replicas, however many are alive. It replaces
@@ -114,7 +115,7 @@ class ProcGuardTrainer(BaseTrainer):
         """The batches of this step that have not had their forward pass."""
         self._is_nested = False
         """Whether ``training_step`` was called by this class rather than by Trainer's loop."""
-        self._writes = True
+        self._writes, self._has_caught_up = True, False
         super().__init__(*args, **kwargs)
 
     @property
@@ -137,7 +138,7 @@ class ProcGuardTrainer(BaseTrainer):
             )
         self._upcoming, self._totals, self._callbacks = [], JobTotals(self), CallbackState(self)
         self._manager = manager = replica.join(
-            self._heal, self._healing_state, self.args.device, [PROGRESS, CALLBACKS, OPERATIONS]
+            self._heal, self._healing_state, self.args.device, [PROGRESS, CALLBACKS, TOTALS, EPOCHS]
         )
         self._writer = CheckpointWriter(
             manager, partial(is_complete, manager), self._take_rank, all_ranks=replica.ranks > 1
@@ -175,6 +176,8 @@ class ProcGuardTrainer(BaseTrainer):
         replica.inspect(self.model)
         self._loader = replica.loader(self.manager, dataloader, seed, args.gradient_accumulation_steps)
         order = self._loader.sampler.order
+        if max_steps <= 0 and self._replicas is None and TrainerSettings.read().num_replica_groups:
+            self._replicas = self.manager.expected_replicas
         step_size = replica.global_batch_size or order.share_size * (self._replicas or 1)
         if self._loader.is_streaming and max_steps <= 0:
             raise UsageError("the length of a stream is unknown; set max_steps in TrainingArguments")
@@ -217,7 +220,13 @@ class ProcGuardTrainer(BaseTrainer):
             replica.start_checkpoints(self.manager, trained, self._loader, "transformers", rest)
         self.manager.exclude_from_state_check(buffer_keys(self.model, "model"))
         self.manager.verify_heals(self.model, [self.optimizer], ESSENTIAL, lambda: self._loader.epoch)
-        self.manager.catch_up()
+        self._has_caught_up = self.manager.catch_up()
+
+    def on_epoch_resumed(self) -> None:
+        """Called before ``on_epoch_begin`` is repeated for an epoch that the job has begun."""
+        if not (self._has_caught_up or self.manager.steps_begun()):
+            rest = StateFns(self._resume, partial(self._healing_state, TRAINED))
+            self._replica.undo_epoch_hooks(self.manager, rest)
 
     def get_batch_samples(self, epoch_iterator: Any, num_batches: int, device: Any) -> tuple[list[Any], Any]:
         """Start a step and load its batches. With a fixed global batch, Trainer receives only the first."""
@@ -250,7 +259,10 @@ class ProcGuardTrainer(BaseTrainer):
             if self.manager.should_stop():  # nobody may ever come to another one
                 raise Stopped
             model.zero_grad()
-            loss = self._finish_batches(model, self.get_batch_samples(None, 0, self.args.device)[1], [])
+            _, count = self.get_batch_samples(None, 0, self.args.device)
+            if self._epochs.needs_step_hooks:  # they ran for an earlier step
+                self.control = self.callback_handler.on_step_begin(self.args, self.state, self.control)
+            loss = self._finish_batches(model, count, [])
         self._reducer.step_counted()
         self._totals.commit_step()
         self._callbacks.step_committed()
@@ -306,7 +318,7 @@ class ProcGuardTrainer(BaseTrainer):
         parts = {name: part.state_dict() for name, part in self._parts().items() if name not in without}
         return parts | {
             PROGRESS: progress_of(self),
-            OPERATIONS: self._totals.operations,
+            TOTALS: self._totals.state_dict(),
             EPOCHS: self._epochs.state(),
         }
 
@@ -317,7 +329,8 @@ class ProcGuardTrainer(BaseTrainer):
                 part.load_state_dict(state[name])
         own = {name: getattr(self.state, name) for name in FROM_ARGUMENTS}
         take_over(self, state[PROGRESS])
-        self._totals.operations = state.get(OPERATIONS, 0.0)
+        if TOTALS in state:
+            self._totals.load_state_dict(state[TOTALS])
         for name, value in own.items():
             setattr(self.state, name, value)
 
@@ -332,7 +345,7 @@ class ProcGuardTrainer(BaseTrainer):
         for name, part in self._parts().items():
             part.load_state_dict(state[name])
         take_over(self, state[PROGRESS])
-        self._totals.operations = state[OPERATIONS]
+        self._totals.load_state_dict(state[TOTALS])
 
     def _parts(self) -> dict[str, Any]:
         parts = {"model": Weights(self.model), "optimizer": self.optimizer, "schedule": self.lr_scheduler}

@@ -36,7 +36,7 @@ def setup(lighthouse, monkeypatch):
     """Prepare a line on 12 samples in batches of 2, each time in a new job."""
     made = []
 
-    def setup(kind=Accelerator, **options):
+    def setup(kind=Accelerator, data=None, **options):
         monkeypatch.setenv("PROCGUARD_LIGHTHOUSE", lighthouse)
         monkeypatch.setenv("PROCGUARD_JOB_ID", uuid.uuid4().hex)
         accelerator = kind(cpu=True, **options)
@@ -44,7 +44,7 @@ def setup(lighthouse, monkeypatch):
         torch.manual_seed(0)
         model = torch.nn.Linear(1, 1)
         sgd = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.5)
-        parts = model, sgd, DataLoader(range(12), 2), torch.optim.lr_scheduler.ExponentialLR(sgd, 0.9)
+        parts = model, sgd, data or DataLoader(range(12), 2), torch.optim.lr_scheduler.ExponentialLR(sgd, 0.9)
         names = "model", "optimizer", "loader", "scheduler"
         return SimpleNamespace(
             accelerator=accelerator, **dict(zip(names, accelerator.prepare(*parts), strict=True))
@@ -226,3 +226,20 @@ def test_loops_that_would_train_differently_are_rejected(setup):
         train(run, [0])
     with pytest.raises(UsageError, match=r"gradient_accumulation_steps=2.*global_batch_size=4"):
         setup(gradient_accumulation_steps=2, global_batch_size=4)
+
+
+def test_the_generator_of_the_loader_sets_the_order(setup):
+    def shuffled():
+        return DataLoader(range(12), 2, shuffle=True, generator=torch.Generator().manual_seed(5))
+
+    run = setup(data=shuffled())
+    assert next(iter(run.loader)).tolist() == next(iter(shuffled())).tolist()
+
+
+def test_a_fixed_global_batch_keeps_gradients_that_the_loop_clears_for_each_batch(setup):
+    plain, run, zeroing = (setup(global_batch_size=6) for _ in range(3))
+    train(plain, range(2))
+    train(run, range(2), run.model.zero_grad)
+    assert_same(run, plain)
+    with pytest.raises(UsageError, match="zero_grad"):
+        train(zeroing, range(2), lambda: zeroing.model.zero_grad(set_to_none=False))

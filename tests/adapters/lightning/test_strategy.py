@@ -631,3 +631,16 @@ def test_estimated_stepping_batches_is_the_number_of_steps(tmp_path, strategy, l
     training.fit(module, batches(), batches())
     assert module.total == training.global_step == module.validated_at == steps
     assert training.estimated_stepping_batches == steps
+
+
+def test_the_generator_of_the_loader_sets_the_order(tmp_path):
+    class Recording(OneCycle):
+        def on_train_batch_start(self, batch, batch_idx):
+            self.recent.append(batch.tolist())
+
+    def shuffled():
+        return DataLoader(range(SAMPLES), 3, shuffle=True, generator=torch.Generator().manual_seed(5))
+
+    module, plain = Recording(), shuffled()
+    trainer(tmp_path, max_epochs=1).fit(module, shuffled())
+    assert module.recent == [batch.tolist() for batch in plain]

@@ -1,0 +1,27 @@
+"""``KeptGradients``: carries gradients between micro-batches for a loop that does not accumulate."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import torch
+
+from procguard.errors import UsageError
+
+
+class KeptGradients:
+    """The gradients that ``parameters`` have now."""
+
+    def __init__(self, parameters: Iterable[torch.Tensor] = ()) -> None:
+        self._kept = [(each, each.grad, each.grad._version) for each in parameters if each.grad is not None]
+
+    def restore(self) -> None:
+        """Put back those that the loop has set to None. Raises ``UsageError`` if it has zeroed them."""
+        for parameter, gradient, version in self._kept:
+            if gradient._version != version and not gradient.any():
+                raise UsageError(
+                    "the gradients were zeroed between the batches of one step, which global_batch_size "
+                    "accumulates; clear them with optimizer.zero_grad()"
+                )
+            if parameter.grad is None:
+                parameter.grad = gradient
