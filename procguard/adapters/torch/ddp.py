@@ -25,6 +25,7 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from procguard.adapters.torch.backward_end import NO_BACKWARD, after_backward, current_backward
 from procguard.adapters.torch.bucket import Bucket, buckets_of, layout_of, pad
 from procguard.adapters.torch.launch_order import LaunchOrder
+from procguard.adapters.torch.leftovers import Leftovers
 from procguard.adapters.torch.loop import begin_step_after_backward, lacks_step, loop_of
 from procguard.adapters.torch.nonfinite import FiniteCheck
 from procguard.adapters.torch.parallelism import (
@@ -108,6 +109,7 @@ class DistributedDataParallel(nn.Module):
         self._backward = NO_BACKWARD
         """The last backward pass that produced a gradient, until the gradients are reduced."""
         self._arrived: set[int] = set()
+        self._leftovers = Leftovers()
         self._torch_wrappers = ddp_modules(module)
         self._overlaps = not self._torch_wrappers
         """Whether a gradient is final when its hook runs. torch's DDP writes gradients after backward."""
@@ -183,6 +185,8 @@ class DistributedDataParallel(nn.Module):
             self._statistics.apply()
             if self._order is not None:
                 self._order.commit()
+            if self._tracks_use:
+                self._leftovers.committed(self._reduced)
         if self._gave_frozen:
             for parameter in self._reduced:
                 if not parameter.requires_grad:
@@ -217,6 +221,7 @@ class DistributedDataParallel(nn.Module):
 
     def _ready(self, parameter: torch.Tensor) -> None:
         """A gradient is complete."""
+        self._leftovers.used(parameter)
         if self._is_accumulating():
             return
         if id(parameter) not in self._places and wrapper_of(parameter) not in (None, self):
@@ -363,7 +368,11 @@ class DistributedDataParallel(nn.Module):
         if lacks_step(self._manager):
             begin_step_after_backward(self._manager)
         reduction, self._reduction = self._reduction or self._new_reduction(), None
+        if not self.has_reduced():
+            self._leftovers.drop(self._reduced)
         reduction.finish()
+        if self._tracks_use and not self._torch_wrappers:  # torch's DDP writes gradients without hooks
+            self._leftovers.reduced(self._reduced)
         self._finished = reduction
         self._gave_frozen = reduction.gives_frozen
         self._reduced_in = self._manager.steps_begun()

@@ -259,7 +259,11 @@ class Reduction:
             return  # a reduction was lost, and with it the step
         wanted: dict[Hashable, torch.Tensor] = {}
         for number, bucket in enumerate(self._buckets):
-            if bucket.may_have_unused(contributed=not self.gives_frozen):
+            # A rehearsal has no contributor, and the training loop expects gradients after backward.
+            if (
+                bucket.may_have_unused(contributed=not self.gives_frozen)
+                and not self._manager.is_rehearsing()
+            ):
                 wanted["uses", number] = bucket.use_counts()
         is_urgent = bool(wanted) or not self._can_be_late or (check is not None and check.expects_exclusion)
         if self._measures_order:

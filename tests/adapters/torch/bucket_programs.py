@@ -54,6 +54,21 @@ def interrupted(steps):
     return {"weights": weights(model), "faults_left": len(faults)}
 
 
+def kept_gradients():
+    """The parameters are used always, in the first step, in a failed attempt, and never."""
+    model = nn.ParameterList([torch.ones(1) for _ in range(4)])
+    sgd = torch.optim.SGD(model.parameters(), lr=1.0, weight_decay=0.5)
+    manager, _, optimizer, _ = prepare(model, sgd, None)
+    for used in ([0, 1], [0, 2], [0], [0]):
+        optimizer.zero_grad(set_to_none=False)
+        if 2 in used:
+            manager.report_error(RuntimeError("injected"))
+        sum(0 * model[index] for index in used).backward()
+        optimizer.step()
+    manager.shutdown()
+    return weights(model)
+
+
 class Shuffled(nn.Module):
     """Its blocks run in the given order. The root owns the first and the last layer."""
 
@@ -94,4 +109,5 @@ def traffic(mode, order):
 if __name__ == "__main__":
     ddp.FIRST_BUCKET_MB = ddp.SMALL_BUCKET_MB = 1e-4
     programs.interrupted, programs.traffic = interrupted, traffic
+    programs.kept_gradients = kept_gradients
     serve(programs.main)

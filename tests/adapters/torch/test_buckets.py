@@ -57,6 +57,10 @@ def test_each_gradient_is_sent_once_and_as_soon_as_it_is_ready(job, mode, order)
         torch.testing.assert_close(torch.tensor(result["weights"]), expected, rtol=0, atol=1e-5)
 
 
+def test_a_failed_step_leaves_no_gradient_that_weight_decay_would_follow(job):
+    assert job.run("kept_gradients", ranks=2) == [[0.125, 0.125, 1.0, 1.0]] * 2
+
+
 def test_an_order_holds_only_in_the_quorum_that_committed_it():
     order = LaunchOrder()
     assert order.begin(5, 3) is None
