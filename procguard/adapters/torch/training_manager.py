@@ -91,6 +91,7 @@ class TrainingManager(VerifyingManager):
         self.resumed: ResumedState | None = None
         self.own_parts: set[str] = set()
         self._was_main = self._has_reported_end = False
+        self._last_committed: Round | None = None
         self._peer_finished_at: int | None = None
         self._peer_finished = threading.Condition()
         if self._checkpoint_options is not None:
@@ -197,7 +198,9 @@ class TrainingManager(VerifyingManager):
         failed = {
             (each.replica_id, each.incarnation) for each in self.failures() if not each.left_in_good_order
         }
-        ahead = takewhile(lambda each: each.replica_id != self.replica_id(), self.members())
+        last = self._last_committed if self.ends_with_peer else None  # the peer has decided by that step
+        members = self.members() if last is None else self._members_of(last)
+        ahead = takewhile(lambda each: each.replica_id != self.replica_id(), members)
         return not self._round.is_trial and all(
             (each.replica_id, each.incarnation) in failed for each in ahead
         )
@@ -351,7 +354,8 @@ class TrainingManager(VerifyingManager):
         if self.ends_with_peer:
             self.abandon_step()
         commits = super().should_commit(timeout)
-        self._loop.commits += commits
+        if commits:
+            self._loop.commits, self._last_committed = self._loop.commits + 1, self._round
         if self.loop_state is not None:
             self.loop_state.step_ended(committed=commits)
         if commits and self._peer_finished_at == self._committed_step() - 1:

@@ -286,8 +286,11 @@ class Replica(StepDriver):
         if self._round is None:
             return ()
         self.wait_quorum()
-        quorum, plan = self._round.quorum, self._plan()
-        assert quorum is not None
+        return self._members_of(self._round)
+
+    def _members_of(self, this: Round) -> tuple[Participant, ...]:
+        quorum, plan = this.quorum, this.plan
+        assert quorum is not None and plan is not None
         ranks = dict.fromkeys((*plan.contributors, *range(plan.replica_world_size)))
         return tuple([quorum.participants[rank] for rank in ranks if rank not in plan.waiting])
 
