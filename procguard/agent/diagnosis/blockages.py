@@ -67,7 +67,7 @@ def group_members(states: States) -> dict[str, tuple[int, ...]]:
 
 def blocked_calls(states: States) -> Iterator[tuple[int, str, Call]]:
     """Yield the first collective of each group that a rank could not complete, with rank and group name."""
-    for state in states.values():
+    for state in (state for state in states.values() if state.is_waiting or not state.is_exiting):
         for name, group in (state.groups or {}).items():
             if pending := next((call for call in group.calls if call.is_pending), None):
                 yield state.rank, name, pending

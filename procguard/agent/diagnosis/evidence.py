@@ -191,7 +191,8 @@ class RankState(msgspec.Struct, frozen=True):
         if self.is_exiting and not stack:
             return False
         below = library_frames(stack)
-        return self.has_pending_call or self.wait is not None or any(_WAITS.search(f.file) for f in below)
+        is_pending = self.has_pending_call and not self.is_exiting  # Gloo retires completed calls late
+        return is_pending or self.wait is not None or any(_WAITS.search(f.file) for f in below)
 
     @property
     def cause(self) -> Caught | None:

@@ -80,16 +80,22 @@ def _with_unseen_errors(states: States, world_size: int) -> States:
     Scripts discard the collective's error, replace it with their own, or enforce a timeout of their own.
     """
     lowest: dict[str, int] = {}
+    abandoned: set[tuple[str, int]] = set()
     for state in states.values():
         for name, group in (state.groups or {}).items():
             lowest[name] = min(group.last, lowest.get(name, group.last))
+            if state.has_departed and not state.error:
+                abandoned.add((name, group.last + 1))
+
+    def has_failed(name: str, call: Call) -> bool:
+        """Gloo raises the error before it retires the call, so a failed call may still look pending."""
+        is_over = not call.is_pending or (name, call.number) in abandoned
+        return is_over and call.backend == "gloo" and call.name in NEED_ALL_RANKS
 
     def was_blocked(state: RankState) -> bool:
         latest = ((name, call) for name, group in (state.groups or {}).items() for call in group.calls[-1:])
         return (state.by_watchdog and state.is_waiting and not state.cause) or any(
-            state.mentions_timeout
-            if call.is_pending
-            else call.backend == "gloo" and call.name in NEED_ALL_RANKS
+            has_failed(name, call) or (call.is_pending and state.mentions_timeout)
             for name, call in latest
             if call.number == lowest[name] + 1
         )

@@ -296,3 +296,11 @@ def test_sender_of_a_larger_tensor_is_blamed_even_if_its_own_call_completed():
         sender = RankState(1, "a", LOADING, {"0": Group((0, 1), calls[-1].number, calls)})
         assert failed(aborted, sender).culprits == (1,)
     assert failed(replace(aborted, stack=LOADING), sender).culprits == (0,)
+
+
+def test_calls_that_gloo_has_not_retired_yet_do_not_shift_the_blame():
+    replaced = replace(waiting(0), error="ValueError: the step failed", exit="exit code 1")
+    assert failed(replaced, replace(loading(1), has_succeeded=True)).culprits == (1,)
+    assert failed(replaced, replace(loading(1), error=LOST, is_exiting=True)).culprits == (0,)
+    hung_at_exit = replace(waiting(1), stack=LOADING, is_exiting=True)
+    assert stalled(RankState(0, "a", has_succeeded=True), hung_at_exit).culprits == (1,)
