@@ -1,9 +1,9 @@
-"""The coordinator: it knows who is a member and alive, forms quorums, and publishes failures.
+"""The lighthouse: tracks members, forms quorums and publishes failure notifications.
 
-Open ``core`` first: ``step(event, now) -> effects`` decides everything, without I/O. Its parts are
-``member_list`` (how members end), ``join_requests``, ``leases`` and ``quorum/`` (who trains together);
-``members`` has the table of a member's states. ``incidents/`` keeps what failures cost, ``rendezvous/``
-serves elastic agents. ``service`` is the loop around the core, ``cli`` the command ``procguard-lighthouse``.
+Start with ``core``, where ``step(event, now) -> effects`` makes every decision without I/O. It delegates to
+``member_list`` (failures and departures), ``join_requests``, ``leases`` and ``quorum/``. ``members`` holds
+the state transition table, ``incidents/`` records the cost of failures, and ``rendezvous/`` serves elastic
+agents. ``service`` is the event loop around the core, and ``cli`` is the ``procguard-lighthouse`` command.
 """
 
 from __future__ import annotations

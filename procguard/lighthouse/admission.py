@@ -1,9 +1,9 @@
-"""Admission rules: what a Hello leads to, given who sends it and who has its replica id already. Pure.
+"""Admission rules: decide the result of a Hello from its sender and the current holder of its ID. Pure.
 
-A Hello *without* a claim asks to join, and may get a new incarnation. One *with* a claim says "I am this
-incarnation already" and never gets a new one. A listener repeats its trainer's claim after a reconnect or a
-restart of the lighthouse; if that could start a new incarnation, a trainer that hangs would count as alive
-because its listener is.
+A Hello *without* a claim is a request to join and may get a new incarnation. A Hello *with* a claim asserts
+an existing incarnation and never gets a new one. A listener repeats its trainer's claim after a reconnect or
+a lighthouse restart. If that could start a new incarnation, a hung trainer would count as alive because its
+listener is.
 """
 
 from __future__ import annotations
@@ -17,38 +17,40 @@ from procguard.wire.snapshot_messages import MemberState
 JOBS_MAX = 1_000
 MEMBERS_MAX = 10_000
 RANKS_MAX = 1_024
-"""Of one replica group: its quorum request tells of them all, and must fit into a frame."""
+"""Per replica group. A group's quorum request lists all of its ranks and must fit into one frame."""
 
 
 class Admission(Enum):
-    """What a Hello leads to."""
+    """The result of a Hello."""
 
     JOIN = auto()
-    """A new incarnation."""
+    """Assign a new incarnation."""
     RESUME = auto()
-    """Nothing new: the same process in the same incarnation."""
+    """The same process reconnects with the same incarnation."""
     JOIN_GROUP = auto()
-    """A further rank of a member that is there already."""
+    """Add a rank to an existing member."""
     ADOPT = auto()
-    """A member with the incarnation it claims, which an earlier start of the lighthouse gave."""
+    """Accept the claimed incarnation, which was assigned before the lighthouse restarted."""
     SUPERSEDE_AND_JOIN = auto()
-    """The end of the holder, which is suspect or lacks this rank, and a new incarnation for the sender."""
+    """Fail the holder, which is suspect or lacks this rank, and assign the sender a new incarnation."""
     SUPERSEDE_AND_ADOPT = auto()
-    """The end of the holder, which is an earlier incarnation of the claimant. The lighthouse knows it from
-    the claims of others, or from a Hello that was delayed."""
+    """Fail the holder, which is an earlier incarnation of the sender, and accept the claim.
+
+    The lighthouse learned of the holder from other members' claims or from a delayed Hello.
+    """
     REJOIN = auto()
-    """An order to join anew: the incarnation it claims has ended."""
+    """Tell the sender to rejoin, because its claimed incarnation has ended."""
     ID_IN_USE = auto()
-    """A rejection: another live process has the replica id."""
+    """Reject the sender, because another live process has the replica ID."""
 
 
 def admit(hello: Hello, holder: Member | None, last_notice: Notice | None, epoch: int) -> Admission:
-    """Decide what a Hello leads to.
+    """Decide the result of a Hello.
 
     Args:
-        holder: the member with that replica id, if there is one.
-        last_notice: of the greatest incarnation of that replica id that is known to have ended.
-        epoch: of this start of the lighthouse.
+        holder: the member that has this replica ID, if any.
+        last_notice: the notification for the latest incarnation of this ID that is known to have ended.
+        epoch: the lighthouse's current epoch.
     """
     live = holder if holder is not None and holder.live else None
     if hello.claim is None:
@@ -56,7 +58,7 @@ def admit(hello: Hello, holder: Member | None, last_notice: Notice | None, epoch
     claimed = hello.claim.incarnation
     if live is not None and _has_its_slot(hello, live) and claimed <= live.incarnation:
         return Admission.RESUME if claimed == live.incarnation else Admission.REJOIN
-    given_here = claimed.epoch >= epoch  # then it would be known, had it not ended
+    given_here = claimed.epoch >= epoch  # assigned in this epoch but no longer known, so it has ended
     if given_here or (last_notice is not None and claimed <= last_notice.incarnation):
         return Admission.REJOIN
     if live is None:
@@ -74,7 +76,7 @@ def _admit_newcomer(hello: Hello, live: Member | None) -> Admission:
         return Admission.JOIN
     if _has_its_slot(hello, live):
         return Admission.RESUME
-    gathering = bool(live.slots) and not live.has_asked  # a group that has asked for a quorum was complete
+    gathering = bool(live.slots) and not live.has_asked  # a group that has requested a quorum was complete
     is_same_run = live.group_run == hello.group_run
     if gathering and hello.group_rank not in live.slots:
         # Ranks that have trained together never combine with a new process. They differ by one round at most.
@@ -93,7 +95,7 @@ def _has_its_slot(hello: Hello, live: Member) -> bool:
 
 
 def rejection(admission: Admission, hello: Hello, holder: Member | None) -> Rejected | None:
-    """The rejection that an admission comes to, if it does."""
+    """Return the rejection that results from an admission, or None."""
     if admission is Admission.ID_IN_USE:
         assert holder is not None
         return id_in_use(hello, holder)
@@ -105,7 +107,7 @@ def rejection(admission: Admission, hello: Hello, holder: Member | None) -> Reje
 
 
 def id_in_use(hello: Hello, holder: Member) -> Rejected:
-    """Another live process has the replica id. Names it, or the one with the same rank in a group."""
+    """Reject a duplicate replica ID, naming the process that holds it (in a group, the same rank)."""
     slot = holder.slots.get(hello.group_rank) or next(iter(holder.slots.values()))
     which = f"rank {slot.group_rank} of " if holder.group_world_size > 1 else ""
     text = f"{which}replica_id {holder.replica_id!r} is in use by a running process"
@@ -113,7 +115,7 @@ def id_in_use(hello: Hello, holder: Member) -> Rejected:
 
 
 def other_size(hello: Hello, holder: Member) -> Rejected:
-    """The ranks of a group disagree on its size."""
+    """Reject a rank that disagrees with its group about the group's size."""
     return _rejected(
         Rejection.UNSUPPORTED,
         f"group_world_size is {hello.group_world_size}, but other ranks of replica_id {holder.replica_id!r} "
@@ -122,7 +124,7 @@ def other_size(hello: Hello, holder: Member) -> Rejected:
 
 
 def unsupported(hello: Hello) -> Rejected | None:
-    """The rejection of a Hello with values that no lighthouse accepts, or None."""
+    """Reject a Hello with values that are never valid. Return None for a valid one."""
     if "\0" in hello.job_id:
         return _rejected(Rejection.UNSUPPORTED, "job_id must not contain a NUL character")
     if not hello.group_rank < hello.group_world_size <= RANKS_MAX:
@@ -135,17 +137,17 @@ def unsupported(hello: Hello) -> Rejected | None:
 
 
 def reported_dead(cause: Cause) -> Rejected:
-    """An obituary of this very process came first."""
+    """Reject a process whose exit report arrived before its Hello."""
     return _rejected(Rejection.BURIED, f"this process was reported dead: {cause}")
 
 
 def full(what: str, limit: int) -> Rejected:
-    """The lighthouse has no room for another job or member."""
+    """Reject a job or member that exceeds the lighthouse's limit."""
     return _rejected(Rejection.FULL, f"the lighthouse has reached its limit of {limit} {what}")
 
 
 def min_replicas_conflict(job_id: str, asked: int, holds: int) -> Rejected:
-    """Members of one job ask for different ``min_replicas``."""
+    """Reject a member whose ``min_replicas`` differs from its job's."""
     return _rejected(
         Rejection.MIN_REPLICAS_CONFLICT,
         f"min_replicas is {asked}, but job {job_id!r} uses {holds}; set the same value on all replicas",

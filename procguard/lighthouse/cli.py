@@ -1,10 +1,10 @@
-"""The command ``procguard-lighthouse``: reads the settings, stores the epoch, binds the ports, runs the loop.
+"""The ``procguard-lighthouse`` command: loads settings, stores the epoch, binds the ports and runs the loop.
 
-SIGINT and SIGTERM end it with exit code 0. An error is one message on stderr that names the setting and the
-remedy, and exit code 2.
+It exits with code 0 on SIGINT and SIGTERM. On an error, it prints one message to stderr that names the
+setting and the fix, and exits with code 2.
 
-Command lines for torchft's lighthouse work, too: flags may be spelled with underscores, ``--bind`` may
-contain the port, and torchft's two polling intervals are accepted and ignored, which is logged.
+Command lines for torchft's lighthouse also work: flags may use underscores, ``--bind`` may include the port,
+and torchft's two polling intervals are ignored with a log message.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ from procguard.transport.zmq.key_files import read_server
 from procguard.wire.codec import WIRE
 from procguard.wire.messages import Settings
 
-logger = logging.getLogger("procguard.lighthouse")  # under python -m, __name__ is another
+logger = logging.getLogger("procguard.lighthouse")  # __name__ is "__main__" under python -m
 
 
 _TICKS = ("quorum_tick_ms", "failure_tick_ms")
-"""torchft's polling intervals. Nothing is polled here."""
+"""torchft's polling intervals. This lighthouse is event-driven and ignores them."""
 
 
 class _CannotStart(click.ClickException):
@@ -62,7 +62,7 @@ def _with_hyphens(name: str) -> str:
 
 
 def _setting(key: str, text: str) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """The flag of one configuration key: type and default are the model's, and None is "not given"."""
+    """Build the option for a configuration key from the model's type and default. None means not given."""
     field = LighthouseConfig.model_fields[key]
     default = field.default
     kind = type(default) if isinstance(default, int) else str
@@ -142,10 +142,10 @@ def main(config: Path | None, **flags: object) -> None:
 
 
 def _serve(config: LighthouseConfig) -> None:
-    """Run until a signal says stop."""
+    """Run the lighthouse until it receives a stop signal."""
     run_promptly()
     WIRE.prepare()
-    gc.freeze()  # a collection need not look at what was imported: 5 ms that members might wait for
+    gc.freeze()  # exclude imported objects from garbage collection, which could delay members by 5 ms
     with contextlib.ExitStack() as stack:
         keys = read_server(config.keys) if config.keys else None
         state = _open_state(config)
@@ -176,10 +176,10 @@ def _serve(config: LighthouseConfig) -> None:
 
 
 def _open_state(config: LighthouseConfig) -> EpochFile | None:
-    """Open the state directory. It is an error if one that was set cannot be used, else a warning."""
+    """Open the state directory. An unusable one is an error if it was configured, and a warning otherwise."""
     if config.state_dir is not None:
         return _opened(config.state_dir)
-    if config.port == 0:  # another port at each start, so there is nobody to recognize
+    if config.port == 0:  # the port changes on every start, so no member can reconnect
         return None
     directory = default_directory(config.port, os.environ)
     if directory is None:
@@ -239,7 +239,7 @@ def _stop_signals(wake: Callable[[], None]) -> Iterator[list[int]]:
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, receive)
-    for number in (signal.SIGUSR1, signal.SIGUSR2):  # a scheduler's notice to the trainers beside it
+    for number in (signal.SIGUSR1, signal.SIGUSR2):  # a scheduler's preemption signals are for trainers
         signal.signal(number, signal.SIG_IGN)
     yield received
 

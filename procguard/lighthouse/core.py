@@ -1,13 +1,13 @@
-"""The state machine of the lighthouse: ``step(event, now) -> effects``. No clock, socket, file or randomness.
+"""The lighthouse's state machine: ``step(event, now) -> effects``. No clock, socket, file or randomness.
 
-A message changes what is known of its sender. What follows for other members is decided when the batch of
-messages ends: all its failures are published in one notice a job, and the quorum is decided once, however
-many have asked. Deadlines are checked only when a turn ends, after the inbox was read: a member whose
-heartbeat is in the inbox has not failed.
+A message only updates the state of its sender. The consequences for other members are decided at the end of
+the message batch: each job publishes its failures in one notification and decides its quorum once, regardless
+of the number of requests. Deadlines are checked only at the end of a turn (one loop iteration), after the
+inbox was read, so a member whose heartbeat is still queued does not time out.
 
-The parts: ``join_requests`` lets members in, ``leases`` finds those that are silent, ``member_list`` knows
-them all and ends them, ``quorum.requests`` forms quorums, ``rendezvous`` the rounds of elastic agents,
-``health`` handles replicas that are alive but prevent commits, and ``outcome`` records how each job ends.
+``join_requests`` admits members, ``leases`` detects silent ones, ``member_list`` stores and terminates them,
+``quorum.requests`` forms quorums, ``rendezvous`` forms the rounds of elastic agents, ``health`` handles
+replicas that are alive but prevent commits, and ``outcome`` records how each job ends.
 """
 
 from __future__ import annotations
@@ -64,16 +64,16 @@ BEACON_INTERVAL_S = 0.5
 
 
 class Core:
-    """All jobs of one lighthouse.
+    """The state of all jobs on one lighthouse.
 
     Args:
-        epoch: number of this start, greater than that of any earlier one.
-        now: seconds on the monotonic clock that every later ``now`` is of.
+        epoch: the generation number of this start, greater than that of any earlier start.
+        now: monotonic time in seconds. Every later ``now`` must come from the same clock.
 
     Attributes:
-        members: read by the simulator and by tests.
-        timers: likewise.
-        counters: of what happened since the start, by name; the loop adds its own.
+        members: exposed for the simulator and tests.
+        timers: exposed for the simulator and tests.
+        counters: event counts since the start, by name. The service loop adds its own.
     """
 
     def __init__(self, options: LighthouseOptions, epoch: int, now: float) -> None:
@@ -120,11 +120,11 @@ class Core:
 
     @property
     def epoch(self) -> int:
-        """Number of this lighthouse's start."""
+        """The generation number of this lighthouse start."""
         return self._ids.epoch
 
     def step(self, event: Event, now: float) -> tuple[Effect, ...]:
-        """Take in one event; ``now`` is monotonic seconds and never goes back."""
+        """Process one event and return its effects. ``now`` is in monotonic seconds and must not decrease."""
         if self._outbox.put_off and not (type(event) is BatchEnded and self.members.changed_jobs):
             self._outbox.catch_up()
         if type(event) is MessageReceived:
@@ -147,15 +147,15 @@ class Core:
 
     @property
     def awaits_end(self) -> bool:
-        """Whether something of the last messages waits for ``BatchEnded`` or ``TurnEnded``."""
+        """Whether recent messages left work pending for ``BatchEnded`` or ``TurnEnded``."""
         return bool(self.members.changed_jobs) or self._outbox.holds_back
 
     def next_deadline(self) -> float:
-        """When ``TurnEnded`` is due next, at the latest; it may turn out that nothing was."""
+        """Return the latest time for the next ``TurnEnded``. It may turn out that no timer is due then."""
         return self.timers.next()
 
     def snapshot(self, job_id: str, now: float) -> Snapshot:
-        """The state of one job, or of all when ``job_id`` is empty."""
+        """Return the state of one job, or of all jobs if ``job_id`` is empty."""
         self._outbox.catch_up()
         jobs = [job for job in self.members.jobs.values() if job_id in ("", job.job_id)]
         for job in jobs:
@@ -189,7 +189,7 @@ class Core:
             return
         member = slot.member
         job = self.members.jobs[member.job_id]
-        is_all = job.job_id not in self.members.changed_jobs  # nothing is about to be published
+        is_all = job.job_id not in self.members.changed_jobs  # no notification is pending
         asked_at = resync.asked_at if is_all else 0.0
         self._outbox.send(
             peer, job.notices.since(resync.seq, self.epoch, resync.epoch == self.epoch, asked_at)
@@ -223,7 +223,7 @@ class Core:
         self._outbox.log(text, level=logging.WARNING)
 
     def _end_turn(self, now: float) -> None:
-        """Check the deadlines, then conclude the last batch."""
+        """Handle expired timers, then finish the last batch."""
         beacon_due = False
         for timer, subject in self.timers.expired(now):
             if timer is Timer.BEACON:
@@ -263,7 +263,7 @@ class Core:
             self._leases.expire(timer, subject, now)
 
     def _end_batch(self, now: float) -> None:
-        """Publish the notices of each job in which something has changed, and decide its quorum."""
+        """Publish the notifications of each changed job and decide its quorum."""
         for job_id in tuple(self.members.changed_jobs):
             del self.members.changed_jobs[job_id]
             job = self.members.jobs[job_id]
@@ -279,7 +279,7 @@ class Core:
         self._outbox.release_acks()
 
     def _beacon(self, now: float) -> None:
-        """Tell listeners how many notices there were, and members why they wait for a quorum."""
+        """Publish each job's notification sequence number, and tell waiting members why no quorum forms."""
         for job in list(self.members.jobs.values()):
             self.members.forget_ended(job, now)
             if job.members:

@@ -1,16 +1,18 @@
-"""The state directory of the lighthouse: it stores the epoch, so that each start has a greater one.
+"""The lighthouse's state directory, which stores the epoch so that it increases with every start.
 
-``epoch = max(stored + 1, wall clock in ms)``. The file helps if the clock was set back, the clock if the file
-was lost. The epoch is on disk before the ports are bound, so no message carries one that a crash could lose.
+``epoch = max(stored + 1, wall clock in ms)``. The file protects against a clock that was set back, and the
+clock against a lost file. The epoch is on disk before the ports are bound, so no message carries an epoch
+that a crash could lose.
 
-The directory is locked while the lighthouse runs. Two lighthouses on one directory would give the same
-incarnations to different processes.
+The directory is locked while the lighthouse runs, because two lighthouses that shared it would assign the
+same incarnation to different processes.
 
-A file that cannot be parsed is renamed, never overwritten, and the start counts as a restart. A file of a
-newer version is left alone, and the lighthouse does not start.
+An unparsable file is renamed, never overwritten, and the start counts as a restart. A file from a newer
+version is left untouched, and the lighthouse does not start.
 
-A restart on a full disk must not be taken for a first start, after which newcomers may train alone: there the
-lighthouse goes on with an epoch that is not stored, and the clock keeps the next start from using it again.
+A restart on a full disk must not be treated as a first start, after which new replicas may train on their
+own. In that case the lighthouse continues without storing its epoch, and the clock prevents the next start
+from reusing it.
 """
 
 from __future__ import annotations
@@ -33,32 +35,31 @@ FILE_BYTES_MAX = 4096
 
 
 def default_directory(port: int, environ: Mapping[str, str]) -> Path | None:
-    """The state directory of a lighthouse on ``port`` if none is set; None if the user has no home."""
+    """Return the default state directory for ``port``, or None if the user has no home directory."""
     base = environ.get("XDG_STATE_HOME", "")
-    if not os.path.isabs(base):  # the XDG specification: a relative one is to be ignored
+    if not os.path.isabs(base):  # the XDG specification requires ignoring relative paths
         base = os.path.expanduser("~/.local/state")
     return Path(base, "procguard", f"lighthouse-{port}") if os.path.isabs(base) else None
 
 
 class EpochFile:
-    """A locked state directory, with the epoch of this start on disk.
+    """A locked state directory that stores the current epoch.
 
     Args:
-        directory: made if it does not exist.
-        wall_clock_ms: milliseconds since 1970.
+        directory: created if it does not exist.
+        wall_clock_ms: Unix time in milliseconds.
 
     Raises:
-        StateError: the directory cannot be used, or not be written to at a first start; says why, and what
-            to do.
+        StateError: the directory is unusable, or is not writable on a first start.
     """
 
     epoch: int
     restarted: bool
-    """An earlier start stored its epoch here."""
+    """Whether an earlier start stored its epoch here."""
     set_aside: Path | None = None
-    """Where a file that could not be parsed was moved to."""
+    """The new path of a file that could not be parsed."""
     unsaved: StateError | None = None
-    """Why the epoch of a restart is not on disk."""
+    """The error that prevented storing the epoch on a restart."""
 
     def __init__(self, directory: Path, wall_clock_ms: int) -> None:
         self._directory = directory
@@ -81,7 +82,7 @@ class EpochFile:
             raise
 
     def persist(self, epoch: int) -> None:
-        """Make ``epoch`` the stored one, durably. Raises ``StateError``."""
+        """Store ``epoch`` durably. Raises ``StateError``."""
         content = json.dumps({"version": VERSION, "epoch": epoch}).encode() + b"\n"
         with self._or_state_error():
             replace_file(self.path, content, mode=0o644, sync=True, sync_folder=True)
@@ -100,10 +101,10 @@ class EpochFile:
             ) from None
 
     def _read(self, wall_clock_ms: int) -> int | None:
-        """The stored epoch; None if there is none, or none that can be parsed."""
+        """Return the stored epoch, or None if the file is missing or unparsable."""
         with self._or_state_error():
             try:
-                # A FIFO of this name must not make us wait for a writer.
+                # Opening must not block if the path is a FIFO.
                 with opened(self.path, os.O_RDONLY) as file:
                     content = os.read(file, FILE_BYTES_MAX + 1)
             except FileNotFoundError:
@@ -127,7 +128,7 @@ class EpochFile:
                 f"{VERSION}); upgrade ProcGuard, or use a different --state-dir"
             )
         epoch = stored.get("epoch") if version == VERSION else None
-        # The greatest epoch has no next one: only a damaged file, or a lying peer, brings us there.
+        # The maximum epoch cannot be incremented. Only a corrupt file or a false claim by a peer produces it.
         return epoch if type(epoch) is int and 0 < epoch < EPOCH_MAX else None
 
     def _renamed(self, wall_clock_ms: int) -> Path:
@@ -147,6 +148,6 @@ class EpochFile:
 
 
 def first_epoch(wall_clock_ms: int, stored: int | None = None) -> int:
-    """The epoch of a start, given the stored one."""
-    clock = wall_clock_ms if wall_clock_ms < EPOCH_MAX else 0  # a clock beyond the year 2109 says nothing
+    """Return the epoch for a new start, given the stored epoch."""
+    clock = wall_clock_ms if wall_clock_ms < EPOCH_MAX else 0  # ignore a clock beyond the year 2109
     return max((stored or 0) + 1, clock)

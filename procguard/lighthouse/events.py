@@ -1,7 +1,7 @@
-"""What goes into the lighthouse's core and what comes out: its options, events and effects.
+"""The options, input events and output effects of the lighthouse's core.
 
-Events go in by ``Core.step``, effects come out as its return value. Both are plain values, so that tests, the
-service and the simulator drive the same core. A Struct is made in a quarter of the time of a NamedTuple.
+``Core.step`` takes an event and returns effects. Both are plain values, so tests, the service and the
+simulator drive the same core. They are Structs, which are four times as fast to create as NamedTuples.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from procguard.wire.protocol import Message
 
 
 class LighthouseOptions(NamedTuple):
-    """How a lighthouse is set up."""
+    """The configuration of the core."""
 
     settings: Settings
     min_replicas: int
     notice_port: int
     restarted: bool
-    """An earlier lighthouse used the same state directory: its members may be about to come back."""
+    """Whether an earlier lighthouse used the same state directory, so that its members may reconnect."""
     health: HealthOptions = HealthOptions()
 
 
@@ -35,7 +35,7 @@ class MessageReceived(Struct, frozen=True):
     peer: bytes
     message: Message
     operator: str = ""
-    """The operator who sent it, proved by a key; empty for everybody else."""
+    """The name of the sender if it authenticated with an operator key, otherwise empty."""
 
 
 class TopicSubscribed(Struct, frozen=True):
@@ -45,13 +45,13 @@ class TopicSubscribed(Struct, frozen=True):
 
 
 class TopicUnsubscribed(Struct, frozen=True):
-    """The topic has no subscriber any more."""
+    """The topic has lost its last subscriber."""
 
     topic: bytes
 
 
 class BatchEnded(Struct, frozen=True):
-    """A batch of messages was read and the inbox holds more: deadlines must wait, all else is decided."""
+    """A batch of messages was read, and more may be queued. Everything except deadlines is processed."""
 
 
 class TurnEnded(Struct, frozen=True):
@@ -68,7 +68,7 @@ Event = MessageReceived | TopicSubscribed | TopicUnsubscribed | BatchEnded | Tur
 
 
 class SendMessage(Struct, frozen=True):
-    """Send one message to some connections. It is encoded once."""
+    """Send a message to several connections, encoding it only once."""
 
     peers: tuple[bytes, ...]
     message: Message
@@ -102,7 +102,7 @@ Effect = SendMessage | Publish | PersistEpoch | Log
 
 
 class Outbox:
-    """Effects of the current step, and counters of what happened since the start."""
+    """The effects of the current step, and event counters since the start."""
 
     def __init__(self) -> None:
         self.effects: list[Effect] = []
@@ -111,12 +111,12 @@ class Outbox:
         self.put_off: list[tuple[Callable[..., None], tuple[Any, ...]]] = []
 
     def send(self, peer: bytes, message: Message) -> None:
-        """Send to one connection; an empty address is nobody's."""
+        """Send a message to one connection. Do nothing if the address is empty."""
         if peer:
             self.effects.append(SendMessage((peer,), message))
 
     def acknowledge(self, peer: bytes, message: Message) -> None:
-        """Send once the notices of this batch are published: the survivors come first."""
+        """Send a message after this batch's notifications, because notifying the survivors is more urgent."""
         self._acks.append(SendMessage((peer,), message))
 
     def log(self, text: str, job_id: str = "", replica_id: str = "", level: int = logging.INFO) -> None:
@@ -137,28 +137,30 @@ class Outbox:
         self.effects.append(Log(level, text, job_id, replica_id, {**fields, **more}))
 
     def later(self, work: Callable[..., None], *arguments: Any) -> None:
-        """Do this when the next step begins, unless that tells what follows from a batch of messages: nobody
-        need wait for it."""
+        """Defer work until the next step, so that it delays no member.
+
+        A step that publishes the results of a message batch defers it further.
+        """
         self.put_off.append((work, arguments))
 
     def catch_up(self) -> None:
-        """Do what was put off, in its order."""
+        """Run the deferred work in order."""
         while self.put_off:
             work, arguments = self.put_off.pop(0)
             work(*arguments)
 
     @property
     def holds_back(self) -> bool:
-        """Whether there are acknowledgements, or work, for later."""
+        """Whether any acknowledgments or deferred work are pending."""
         return bool(self._acks or self.put_off)
 
     def release_acks(self) -> None:
-        """Let the acknowledgements follow what is in the outbox."""
+        """Append the pending acknowledgments to the effects."""
         self.effects += self._acks
         self._acks.clear()
 
     def take(self) -> tuple[Effect, ...]:
-        """Empty the outbox."""
+        """Remove and return the effects."""
         effects = tuple(self.effects)
         self.effects.clear()
         return effects

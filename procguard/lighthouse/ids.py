@@ -1,6 +1,6 @@
-"""Incarnations and quorum ids: pairs ``(epoch, number)``, none of which is given twice.
+"""Generates incarnations and quorum IDs, which are unique ``(epoch, number)`` pairs.
 
-Each start has an epoch of its own, greater than any before, and counts from 1 in it.
+Each lighthouse start has a greater epoch than any before, and counts from 1 within it.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from procguard.lighthouse.events import Outbox, PersistEpoch
 from procguard.wire.messages import EPOCH_MAX, QUORUM_NUMBER_BITS
 
 EPOCHS_RESERVED = 1 << 32
-"""No member's claim raises the epoch so far that fewer than these are left."""
+"""A member's claim is ignored if it would leave fewer than this many unused epochs."""
 NUMBER_MAX = (1 << QUORUM_NUMBER_BITS) - 1
 
 
 class IdSequence:
-    """Gives ids, and raises the epoch where the next id would not be new."""
+    """Generates IDs, and raises the epoch when the next ID might not be unique."""
 
     def __init__(self, epoch: int, outbox: Outbox) -> None:
         assert 0 < epoch <= EPOCH_MAX
@@ -25,7 +25,7 @@ class IdSequence:
         self._last_number = 0
 
     def next(self) -> tuple[int, int]:
-        """``(epoch, number)``, never given before."""
+        """Return a new ``(epoch, number)``."""
         if self._last_number >= NUMBER_MAX:
             self._raise_epoch(self.epoch + 1, "its ID range is exhausted")
             self._last_number = 0
@@ -33,7 +33,7 @@ class IdSequence:
         return self.epoch, self._last_number
 
     def observe(self, epoch: int, replica_id: str) -> None:
-        """Learn an epoch that a member has seen. A later one than ours was given by another lighthouse."""
+        """Raise the epoch above one that a member has seen, if another lighthouse issued a later one."""
         if epoch <= self.epoch:
             return
         if epoch > EPOCH_MAX - EPOCHS_RESERVED:

@@ -1,10 +1,9 @@
-"""Join requests: what follows from a Hello, by which a process joins, resumes, or comes back after a restart.
+"""Handles the Hello with which a process joins, resumes, or reconnects after a lighthouse restart.
 
-``admission`` has the rules. Here they are applied to the member list.
+This module applies the rules in ``admission`` to the member list.
 
-A lighthouse that has restarted knows nobody. Members then claim their incarnation and their last quorum, and
-are adopted with both. The other members of that quorum are awaited for a while, and have failed if they do
-not come back.
+A restarted lighthouse knows no members. Each member claims its incarnation and its last quorum, and the
+lighthouse adopts both. The other members of that quorum are marked as failed unless they reconnect in time.
 """
 
 from __future__ import annotations
@@ -58,8 +57,7 @@ class JoinRequests:
         self._subscribed: dict[bytes, None] = {}
         """Topics that have a subscriber."""
         self._welcomes: dict[bytes, tuple[bytes, Hello]] = {}
-        """By topic, the connection and the Hello of a listener that is welcomed once its subscription is
-        seen."""
+        """The connection and Hello of each listener whose Welcome waits for its subscription, by topic."""
 
     # --- joining
 
@@ -81,7 +79,7 @@ class JoinRequests:
         self._admit(peer, hello, job, now)
 
     def _rejection(self, hello: Hello) -> Rejected | None:
-        """Check what does not depend on who has the replica id."""
+        """Run the checks that do not depend on the current holder of the replica ID."""
         if hello.token in self._members.dead_tokens:
             return admission.reported_dead(self._members.dead_tokens[hello.token])
         unsupported = admission.unsupported(hello)
@@ -132,7 +130,7 @@ class JoinRequests:
         slot = member.slots.get(hello.group_rank) or self._new_slot(member, hello, now)
         self._update(slot, hello, peer)
         self._leases.grant(slot, now)
-        if hello.min_replicas or len(job.members) == 1:  # the only one; what an earlier run wished is over
+        if hello.min_replicas or len(job.members) == 1:  # a sole member resets an earlier run's value
             job.min_replicas = self._min_replicas(hello)
         if hello.claim and hello.claim.quorum:
             self._learn_quorum(job, hello.claim.quorum, member, now)
@@ -140,9 +138,10 @@ class JoinRequests:
         self._welcome(peer, hello, member)
 
     def _new_member(self, hello: Hello, now: float) -> Member:
-        """Add a member with the incarnation that the Hello claims, or else with a new one."""
+        """Add a member with its claimed incarnation, or with a new one if there is no claim."""
         incarnation = hello.claim.incarnation if hello.claim else Incarnation(*self._ids.next())
-        awaits_ranks = hello.claim is not None and hello.group_world_size > 1  # they must come back, too
+        # Its other ranks must reconnect.
+        awaits_ranks = hello.claim is not None and hello.group_world_size > 1
         state = MemberState.SUSPECT if awaits_ranks else MemberState.ALIVE
         member = Member(hello.job_id, hello.replica_id, incarnation, state, now)
         member.group_run, member.group_world_size = hello.group_run, hello.group_world_size
@@ -152,7 +151,7 @@ class JoinRequests:
         return member
 
     def _new_slot(self, member: Member, hello: Hello, now: float) -> Slot:
-        """Add a rank to its member, which has joined once all its ranks have."""
+        """Add a rank to its member. The member has joined once all of its ranks have."""
         slot = member.slots[hello.group_rank] = Slot(member, hello, now)
         self._members.by_token[hello.token] = slot
         came_back = hello.claim is not None
@@ -169,10 +168,10 @@ class JoinRequests:
         return slot
 
     def _update(self, slot: Slot, hello: Hello, peer: bytes) -> None:
-        """Record who speaks for a rank. A new listener replaces the one before.
+        """Record the listener that represents a rank. A new listener replaces the previous one.
 
-        A Hello of one that has ended may still be under way, on a connection of its own. If it counted, the
-        other ranks of the group would be sent to an address where nobody serves the group any more.
+        A Hello from a listener that has exited may still be in flight on its own connection. Accepting it
+        would direct the group's other ranks to an address that no longer serves the group.
         """
         if hello.topic:
             is_heard, other_is_heard = hello.topic in self._subscribed, slot.topic in self._subscribed
@@ -188,9 +187,9 @@ class JoinRequests:
             slot.member.group_address = hello.group_address
 
     def _take_back(self, slot: Slot) -> None:
-        """Have an earlier listener speak for a rank again, if one is still there.
+        """Restore an earlier listener of a rank, if one is still subscribed.
 
-        Two are started when one has died, and the Hello of the one that is to stay may arrive first.
+        Two listeners are started when one dies, and the Hello of the one that stays may arrive first.
         """
         while slot.earlier:
             speaker = slot.earlier.pop()
@@ -203,7 +202,10 @@ class JoinRequests:
     # --- the answer
 
     def _welcome(self, peer: bytes, hello: Hello, member: Member) -> None:
-        """Answer a Hello; a listener only once its subscription is seen, so that it misses no notice."""
+        """Answer a Hello.
+
+        A listener is answered only after it subscribes, so that it misses no notification.
+        """
         topic = hello.topic
         if topic and topic not in self._subscribed:
             self._welcomes[topic] = peer, hello
@@ -218,7 +220,7 @@ class JoinRequests:
         self._outbox.send(peer, welcome)
 
     def subscribed(self, topic: bytes) -> None:
-        """Note that a topic has a subscriber, and welcome the listener that waits for this."""
+        """Record that a topic has a subscriber, and send a Welcome that was waiting for it."""
         self._subscribed[topic] = None
         drop_oldest(self._subscribed, TOPICS_MAX)
         if topic not in self._welcomes:
@@ -230,7 +232,7 @@ class JoinRequests:
             self._send_welcome(peer, slot.member)
 
     def unsubscribed(self, topic: bytes) -> None:
-        """Note that a topic has no subscriber any more: its listener has ended."""
+        """Record that a topic has lost its subscriber, which means that its listener has exited."""
         self._subscribed.pop(topic, None)
         slot = self._members.by_topic.get(topic)
         if slot is not None:
@@ -265,21 +267,24 @@ class JoinRequests:
                 self._learn_member(job, replica_id, incarnation, claimant, now)
 
     def _learn_standing(self, job: Job, quorum: QuorumClaim, now: float) -> None:
-        """Learn whether the quorum stands, by the latest formation that any member claims."""
+        """Restore the standing quorum, if any, from the latest formation that a member claims."""
         job.previous, job.standing = quorum, None
         if quorum.formation:
             job.standing = StandingQuorum(quorum, self._options.settings, now)
             job.standing.is_told = any(job.has_ended(*member) for member in quorum.members)
 
     def _call_off(self, job: Job, quorum: QuorumClaim) -> None:
-        """Have those who are still in a quorum ask, for there was a later one."""
+        """Invalidate a standing quorum that a later one has replaced, so that its members request another."""
         if quorum.formation:
             job.notices.regroup(Regroup(quorum.quorum_id, quorum.formation, 0, is_over=True))
 
     def _learn_member(
         self, job: Job, replica_id: str, incarnation: Incarnation, claimant: Member, now: float
     ) -> None:
-        """Learn of an incarnation, which may have been superseded already, or may still come back."""
+        """Record an incarnation from a claimed quorum.
+
+        It may be superseded already, or may still reconnect.
+        """
         holder = job.members.get(replica_id)
         superseded = Cause(CauseKind.SUPERSEDED)
         if holder is not None and holder.live:
@@ -300,7 +305,7 @@ class JoinRequests:
         self._timers.start(Timer.RETURN, member, now, return_timeout_s(self._options.settings))
 
     def expire(self, member: Member, now: float) -> None:
-        """End a member that has not come back with all its ranks."""
+        """Fail a member that has not reconnected with all of its ranks."""
         self._members.end(member, Trigger.NOT_RETURNED, Cause(CauseKind.LOST_IN_RESTART), now)
 
 

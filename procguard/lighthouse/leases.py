@@ -1,8 +1,8 @@
-"""Leases: a rank counts as alive until a deadline, which each of its heartbeats moves.
+"""Leases: a rank counts as alive until a deadline that each of its heartbeats extends.
 
-Silence is not the only sign. A lost connection makes a rank suspect, and it fails unless it is heard again
-within ``disconnect_grace``. Heartbeats may also say that the process is stopped, or show no progress; each of
-these has a timeout of its own.
+A lost connection also makes a rank suspect, and the rank fails unless it reconnects within
+``disconnect_grace``. Heartbeats may also report that the process is stopped or makes no progress. Each of
+these conditions has its own timeout.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from procguard.wire.snapshot_messages import MemberState
 
 _SUSPECT = MemberState.SUSPECT
 RETURN_S_MAX = 12.0
-"""A listener that hears nothing connects afresh every 10 s at the latest."""
+"""A listener that receives nothing reconnects at least every 10 s."""
 INTERVALS_TOGETHER = 2
-"""Members whose last heartbeats are no further apart have fallen silent together."""
+"""Members whose last heartbeats are at most this many intervals apart went silent together."""
 RECHECK_S = 1.0
 """How often a postponed eviction is reconsidered."""
 
 
 class Leases:
-    """Renews the leases of ranks, and ends members whose rank has lost its lease."""
+    """Renews the leases of ranks, and fails a member when one of its ranks loses its lease."""
 
     def __init__(self, settings: Settings, members: MemberList, timers: Timers, outbox: Outbox) -> None:
         self._settings = settings
@@ -40,12 +40,12 @@ class Leases:
         """Returns whether a silent or stopped member must not be evicted yet."""
 
     def grant(self, slot: Slot, now: float) -> None:
-        """Give a rank that said Hello a lease."""
+        """Grant a lease to a rank that sent a Hello."""
         self._recover(slot, Trigger.HELLO, now)
         self._start(slot, now)
 
     def heartbeat(self, peer: bytes, beat: Heartbeat, now: float) -> None:
-        """Handle ``Heartbeat``. This is nearly all that a lighthouse does: it must stay cheap."""
+        """Handle ``Heartbeat``. This is the lighthouse's hot path and must stay cheap."""
         slot = self._members.find(peer, beat.token)
         if slot is None:
             return
@@ -81,7 +81,7 @@ class Leases:
             self._progress(slot, beat, now)
 
     def connection_lost(self, topic: bytes, now: float) -> None:
-        """Suspect the rank whose listener subscribed to this topic: its connection is gone."""
+        """Mark the rank whose listener subscribed to this topic as suspect."""
         slot = self._members.by_topic.get(topic)
         if slot is None or not slot.member.live:
             return
@@ -94,7 +94,7 @@ class Leases:
         self._members.changed(slot.member.job_id)
 
     def expire(self, timer: Timer, slot: Slot, now: float) -> None:
-        """End the member of a rank that was silent, unconnected, stopped or stalled for too long."""
+        """Fail the member of a rank that was silent, disconnected, stopped or stalled for too long."""
         text = ""
         if timer is Timer.STALLED:  # another rank may have paused or progressed, or its heartbeats were lost
             due = None if slot.suspect else slot.member.watchdog.deadline(slot.progress_timeout_s)
@@ -112,7 +112,7 @@ class Leases:
             text = f"none for {now - slot.heartbeat_at:.3f} s"
         elif timer is Timer.GRACE:
             trigger, kind = Trigger.GRACE_EXPIRED, CauseKind.CONNECTION_LOST
-        elif timer is Timer.STOPPED or slot.stopped:  # a stopped process makes no progress: name the cause
+        elif timer is Timer.STOPPED or slot.stopped:  # report a stall of a stopped process as a stop
             trigger, kind = Trigger.STOPPED, CauseKind.STOPPED
         else:
             assert timer is Timer.STALLED
@@ -126,11 +126,13 @@ class Leases:
             slot.member.transition(Trigger.SILENT_TOGETHER, now)
         self._timers.start(timer, slot, now, RECHECK_S)
 
-    # --- a standing quorum out of reach
+    # --- an unreachable standing quorum
 
     def _is_out_of_reach(self, slot: Slot, now: float) -> bool:
-        """Whether all members of a standing quorum fell silent together. Then the way to them is cut, and
-        they may be training on."""
+        """Return whether all members of a standing quorum went silent together.
+
+        That indicates a network partition, so they may still be training.
+        """
         job = self._members.jobs[slot.member.job_id]
         standing = job.standing
         if standing is None or standing.is_told or not standing.may_go_on(now):
@@ -143,7 +145,7 @@ class Leases:
         )
 
     def _hold(self, slot: Slot, now: float) -> None:
-        """Suspect it until one of them is heard again, or none can be training any more."""
+        """Keep the rank suspect until a member of its quorum reconnects or the quorum's lease expires."""
         job = self._members.jobs[slot.member.job_id]
         assert job.standing is not None
         if not job.standing.is_held:
@@ -159,8 +161,11 @@ class Leases:
         self._members.changed(job.job_id)
 
     def _release(self, job: Job, now: float) -> None:
-        """One is heard again. The others may be heard later, by as much as they were cut off: their packets
-        are sent again, or they connect afresh, at intervals that have grown meanwhile."""
+        """Extend the leases of a standing quorum's ranks, because one of them has reconnected.
+
+        The others may take as long again as they were cut off, since their retransmission and reconnect
+        intervals have grown in the meantime.
+        """
         assert job.standing is not None
         job.standing.is_held = False
         for slot in self._standing_ranks(job):
@@ -194,7 +199,10 @@ class Leases:
         self._timers.leases.start(slot, now, max(length_s, slot.min_timeout_s) + more_s)
 
     def _recover(self, slot: Slot, trigger: Trigger, now: float) -> None:
-        """Note that a rank is heard. Its member is alive again once no rank of it is suspect or missing."""
+        """Clear a rank's suspicion.
+
+        Its member is alive again once none of its ranks is suspect or missing.
+        """
         member = slot.member
         standing = self._members.jobs[member.job_id].standing
         if standing is not None and standing.is_held and standing.has(member.replica_id, member.incarnation):

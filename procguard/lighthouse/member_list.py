@@ -1,8 +1,8 @@
-"""The member list: the members of all jobs, how they end, and when they are forgotten.
+"""Stores the members of all jobs, records their failures and departures, and eventually forgets them.
 
-An incarnation ends once, with one notice, whoever learns of it: every way out of membership goes through
-``end``. Three messages state an end, and are handled here: ``Leave`` of the member itself, ``Obituary`` of
-whoever saw its process exit, ``Kill`` of an operator. ``leases`` finds the members that end without a word.
+Every exit from membership goes through ``end``, so an incarnation ends exactly once, with one notification.
+This module handles the three messages that end one: ``Leave`` from the member, ``Obituary`` (an exit report)
+from a process that saw it exit, and ``Kill`` from an operator. ``leases`` detects silent failures.
 """
 
 from __future__ import annotations
@@ -39,23 +39,23 @@ from procguard.wire.protocol import KIND_OF
 
 ENDED_KEPT_MAX = 1_000
 ENDED_KEPT_S = 3600.0
-"""So many members of a job that failed or left are remembered, for so long."""
+"""How many failed or departed members are kept per job, and for how long."""
 ENDED_JOBS_MAX = 100
-"""Where there are more jobs than these, one without members is not kept for the sake of its incidents."""
+"""Above this number of jobs, a job without members is not kept for its incident history."""
 DEAD_TOKENS_MAX = 1_000
 TEXT_MAX = 4096
 
 
 class MemberList:
-    """Members by job and name, their ranks by token and by listener topic.
+    """Indexes members by job and replica ID, and their ranks by token and listener topic.
 
     Attributes:
-        jobs: by job id.
-        by_token: ranks by the token of their process.
+        jobs: jobs by job ID.
+        by_token: ranks by process token.
         by_topic: ranks by the topic that their listener subscribes to.
-        changed_jobs: ids of the jobs whose notices and quorum are due, in the order of the changes.
+        changed_jobs: IDs of the jobs with pending notifications or quorum decisions, in order of change.
         dead_tokens: processes that were reported dead, with the cause.
-        launches: the record of each job.
+        launches: the outcome record of each job.
     """
 
     def __init__(self, ids: IdSequence, timers: Timers, outbox: Outbox, launches: Launches) -> None:
@@ -69,17 +69,17 @@ class MemberList:
         self._timers = timers
         self._outbox = outbox
 
-    # --- who is known
+    # --- lookup and registration
 
     def find(self, peer: bytes, token: bytes) -> Slot | None:
-        """Find a rank by its token. An unknown process is asked to say Hello."""
+        """Return the rank with this token. If there is none, request a Hello from the sender."""
         slot = self.by_token.get(token)
         if slot is None:
             self._outbox.send(peer, HelloWanted(self._ids.epoch))
         return slot
 
     def add(self, member: Member) -> None:
-        """Add a member, in place of an earlier one of its name."""
+        """Add a member, replacing any earlier member with the same replica ID."""
         members = self.jobs[member.job_id].members
         earlier = members.get(member.replica_id)
         if earlier is not None:
@@ -92,21 +92,21 @@ class MemberList:
         self.by_topic[topic] = slot
 
     def changed(self, job_id: str) -> None:
-        """Let the notices and the quorum of a job be looked at when the batch ends."""
+        """Schedule a job's notifications and quorum decision for the end of the batch."""
         self.changed_jobs[job_id] = None
 
     def tell_to_rejoin(self, peer: bytes, slot: Slot, claimed: Incarnation) -> None:
-        """Tell a process that the incarnation it speaks for has ended."""
+        """Notify a process that its claimed incarnation has ended."""
         cause = self.jobs[slot.member.job_id].cause_of_end(slot.member.replica_id, claimed)
         self._outbox.send(peer, Rejoin(slot.token, claimed, cause))
 
-    # --- how members end
+    # --- failures and departures
 
     def leave(self, peer: bytes, leave: Leave, now: float) -> None:
         """Handle ``Leave``."""
         slot = self.by_token.get(leave.token)
         if slot is None and leave.incarnation.epoch < self._ids.epoch:
-            # A restarted lighthouse does not know yet whose token this is.
+            # A restarted lighthouse does not know this token yet.
             self._outbox.send(peer, HelloWanted(self._ids.epoch))
             return
         if slot is not None and slot.member.live and slot.member.incarnation == leave.incarnation:
@@ -114,7 +114,8 @@ class MemberList:
             self.launches.departed(slot.member, leave.reason)
             text = "after an error" if leave.reason is LeaveReason.FAILED else slot.member.stop_reason
             if leave.reason in (LeaveReason.STOPPED, LeaveReason.JOB_STOPPED):
-                text = text or "before the end of training"  # peers take a departure without text as the end
+                # Without text, peers assume that training has finished.
+                text = text or "before the end of training"
             self.end_rank(slot, Trigger.LEAVE, Cause(CauseKind.LEFT, text=text), now)
         elif slot is not None and not slot.member.live:  # it was evicted after its last step
             slot.member.step = max(slot.member.step, leave.step)
@@ -131,7 +132,7 @@ class MemberList:
             self.end_rank(slot, Trigger.STALLED, Cause(CauseKind.STALLED, text=blocked.text), now)
 
     def obituary(self, peer: bytes, obituary: Obituary, now: float) -> None:
-        """Handle ``Obituary``. The token is remembered: a Hello of that process may still be under way."""
+        """Handle an exit report. The token is remembered, because the process's Hello may be in flight."""
         cause = obituary.cause
         if cause.kind is CauseKind.OPERATOR:
             self._outbox.counters["obituaries in an operator's name"] += 1
@@ -144,7 +145,7 @@ class MemberList:
             self.launches.departed(member, LeaveReason.FAILED)
             if member.live:
                 self.end_rank(slot, trigger, cause, now)
-            elif (standing := self.jobs[member.job_id].standing) is not None:  # had failed by its silence
+            elif (standing := self.jobs[member.job_id].standing) is not None:  # it had already timed out
                 standing.ended(member.replica_id, member.incarnation, cause.kind)
         if obituary.token:
             self.dead_tokens[obituary.token] = cause
@@ -152,7 +153,7 @@ class MemberList:
         self._outbox.acknowledge(peer, Ack(KIND_OF[Obituary], obituary.token))
 
     def _named_by(self, obituary: Obituary) -> list[Slot]:
-        """Find ranks by token, or else by process: after an exec, one process may be another member."""
+        """Find ranks by token, or else by process. After an exec, one process can be a different member."""
         if obituary.token:
             slot = self.by_token.get(obituary.token)
             return [slot] if slot else []
@@ -164,7 +165,7 @@ class MemberList:
         return [slot for slot in slots if slot.process[1:] == dead[1:]]
 
     def operator_asks(self, peer: bytes, asks: Kill | Drain, operator: str, now: float) -> None:
-        """Handle ``Kill`` and ``Drain``. Both concern the incarnation that they name and no later one."""
+        """Handle ``Kill`` and ``Drain``. Both apply only to the incarnation that they name."""
         if not operator:
             self._outbox.counters[f"{type(asks).__name__.lower()}s asked for without an operator's key"] += 1
             result = OperatorResult.NOT_ALLOWED
@@ -187,7 +188,7 @@ class MemberList:
         return OperatorResult.DONE
 
     def stop_wanted(self, member: Member, scope: StopScope, reason: str = "") -> None:
-        """Have the next quorum tell a member, or all of its job, that they end."""
+        """Schedule a member, or its whole job, to stop. The next quorum carries the request."""
         member.stops, member.stop_reason, member.stop_told_at = scope, reason, None
         self.changed(member.job_id)
         who = f"Replica {member.replica_id} is" if scope is StopScope.GROUP else "All replicas are"
@@ -205,7 +206,7 @@ class MemberList:
     def end(
         self, member: Member, trigger: Trigger, cause: Cause, now: float, slot: Slot | None = None
     ) -> None:
-        """End an incarnation, and give notice of it. ``slot``: the rank that ended, if it was one."""
+        """End an incarnation and queue its notification. ``slot`` is the rank that caused it, if any."""
         member.transition(trigger, now)
         member.cause = cause
         member.request = None
@@ -236,7 +237,7 @@ class MemberList:
             self._outbox.alert("replica_failed", text, member.job_id, member.replica_id, step)
 
     def note_incidents(self, job: Job, batch: NoticeBatch, last: QuorumClaim | None, now: float) -> None:
-        """Begin an incident for each notice that was published. ``last``: the job's quorum at that time."""
+        """Open an incident for each published notification. ``last`` is the job's quorum at that time."""
         live = [member for member in job.members.values() if member.live]
         told_count = sum(bool(slot.topic) and not slot.suspect for m in live for slot in m.slots.values())
         for notice in batch.notices:
@@ -253,11 +254,13 @@ class MemberList:
         if batch.notices and not live:
             job.incidents.all_ended(batch.notices[-1].left, now)
 
-    # --- how they are forgotten
+    # --- cleanup
 
     def forget_ended(self, job: Job, now: float) -> None:
-        """Forget members that ended long ago, the oldest of too many, and a job without members. One that has
-        failed is kept until the next day, for whoever asks in the morning what happened."""
+        """Forget members that ended long ago or exceed the limit, and delete a job without members.
+
+        A job that had a failure is kept for a day, so that an operator can still inspect it.
+        """
         ended = sorted((m for m in job.members.values() if not m.live), key=lambda m: m.state_since)
         surplus = len(ended) - ENDED_KEPT_MAX
         for index, member in enumerate(ended):
@@ -265,7 +268,7 @@ class MemberList:
                 self._forget(member)
                 del job.members[member.replica_id]
         if not job.members:
-            job.incidents.all_ended(in_good_order=True, now=now)  # whoever comes now begins another run
+            job.incidents.all_ended(in_good_order=True, now=now)  # the next member starts a new run
             if len(self.jobs) > ENDED_JOBS_MAX or not job.incidents.may_be_asked_for(now):
                 del self.jobs[job.job_id]
 
@@ -283,6 +286,6 @@ class MemberList:
 
 
 def drop_oldest(table: dict[bytes, Any], count_max: int) -> None:
-    """Drop the oldest entry of a table that has one too many."""
+    """Drop the oldest entry if the table exceeds ``count_max``."""
     if len(table) > count_max:
         del table[next(iter(table))]

@@ -1,10 +1,9 @@
-"""Records of jobs, members and their ranks, and the table of a member's state transitions.
+"""The records of jobs, members and ranks, and the transition table of member states.
 
-The table is complete. A transition that is not in it is a bug of the lighthouse and fails an assertion;
-whatever a peer can cause is in it.
+The table covers every transition that a peer can cause. Any other is a lighthouse bug and fails an assertion.
 
-A member is a replica group, which lives and fails as one: it is suspect while any of its ranks is, and when
-one rank ends, the member ends. What belongs to a process rather than to the group is in the rank's ``Slot``.
+A member is a replica group and fails as a unit: it is suspect while any of its ranks is, and ends when any
+rank ends. Per-process state is in the rank's ``Slot``.
 """
 
 from __future__ import annotations
@@ -44,11 +43,11 @@ if TYPE_CHECKING:
 
 SPEAKERS_REMEMBERED_MAX = 8
 STEPS_OVERDUE = 10
-"""A member that has not asked for a quorum for so many of its longest steps is overdue."""
+"""A member is overdue after this many times its longest step without a quorum request."""
 
 
 class Trigger(Enum):
-    """What happened to a member."""
+    """An event that can change a member's state."""
 
     HELLO = auto()
     HEARTBEAT = auto()
@@ -97,16 +96,16 @@ TRANSITIONS: dict[tuple[MemberState, Trigger], MemberState] = {
 
 
 class Speaker(NamedTuple):
-    """A listener that speaks for a rank, as its Hello names it."""
+    """A listener that represents a rank, as described by its Hello."""
 
     topic: bytes
     peer: bytes
     group_address: str
-    """Where it serves the rank's group; empty if it does not."""
+    """The address of its group server, or empty if it runs none."""
 
 
 class Slot:
-    """One rank of a member: its process, and the listener that speaks for it. Compared by identity."""
+    """One rank of a member: its process and its listener. Compared by identity."""
 
     __slots__ = (
         "compute_us",
@@ -142,7 +141,7 @@ class Slot:
         self.listener_peer = b""
         self.topic = b""
         self.earlier: deque[Speaker] = deque(maxlen=SPEAKERS_REMEMBERED_MAX)
-        """Listeners that another one has replaced, the last one last."""
+        """Listeners that were replaced, oldest first."""
         self.suspect = False
         self.min_timeout_s = self.min_grace_s = 0.0
         """Lower bounds for this rank's heartbeat timeout and disconnect grace period."""
@@ -156,12 +155,12 @@ class Slot:
         """When its heartbeats resumed after a silence, or its process after SIGSTOP."""
         self.compute_us = self.nonfinite_steps = 0
         self.saved: tuple[SavedState, float] | None = None
-        """With the time at which it was received."""
+        """The last reported snapshot and checkpoint state, and when it was received."""
         self.healed_at = -inf
         """When its state transfer last made progress."""
 
     def update(self, hello: Hello, peer: bytes) -> None:
-        """Record what a Hello says of the process; a listener's also says where that is reached."""
+        """Record the process details from a Hello and, if a listener sent it, the listener's address."""
         self.process = hello.process
         self.progress_timeout_s = hello.progress_timeout_s
         if hello.topic:
@@ -225,38 +224,40 @@ class Member:
         self.state = state
         self.state_since = now
         self.slots: dict[int, Slot] = {}
-        """By group rank. Empty for a member that is known from another's claim only."""
+        """Ranks by group rank. Empty if the member is known only from another member's claim."""
         self.group_run = ""
         self.group_world_size = 1
         self.group_address = ""
-        """Where rank 0 serves its group; empty as long as it has not said so."""
+        """The address of rank 0's group server, or empty until it is reported."""
         self.step = 0
-        """By its last heartbeat or request."""
+        """The step in its last heartbeat or request."""
         self.step_seen = 0
-        """The same, when it was last looked at."""
+        """The value of ``step`` at the last check."""
         self.cause: Cause | None = None
         """Why it failed or left."""
         self.request: Participant | None = None
-        """The quorum request that waits for an answer."""
+        """The pending quorum request."""
         self.request_peer = b""
-        """The connection of the last quorum request, which the answer goes to."""
+        """The connection of the last quorum request, to which the answer is sent."""
         self.has_asked = False
         """It has requested a quorum at least once."""
         self.idle_since = now
-        """Since when it has had no request waiting and was seen to take no step, while it has none."""
+        """When it last had a pending request or was seen to take a step. Only valid without a request."""
         self.longest_step_s = 0.0
         """The longest step between an answer and the next request, which may be several steps later."""
         self.answered_round = 0
         self.answer: Quorum | None = None
         self.answered_at = now
         self.answered_to = b"", 0
-        """The connection over which the answer was last sent, and the epoch that it named: a member that has
-        seen a later one does not believe it."""
+        """The connection and epoch of the last answer sent.
+
+        A member that has seen a later epoch ignores that answer.
+        """
         self.stops = StopScope.NONE
-        """What is to end after its next step, by its own wish or an operator's."""
+        """What stops after its next step, at its own request or an operator's."""
         self.stop_reason = ""
         self.stop_told_at: int | None = None
-        """The step at which all its ranks read so in a quorum, or it did not wait for one."""
+        """The step at which a quorum told all its ranks to stop, or at which it stopped without a quorum."""
         self.health = MemberHealth()
         self.watchdog = Watchdog(now)
         self.has_auto_timeout = False
@@ -277,12 +278,12 @@ class Member:
 
     @property
     def is_regathering(self) -> bool:
-        """It rejoins in place, and some of its ranks are still missing."""
+        """Whether it is rejoining without a restart, and some of its ranks are still missing."""
         return self.rounds > 0 and not self.has_asked and not self.complete
 
     @property
     def compute_s(self) -> float:
-        """The usual compute time of its slowest rank. 0: unknown."""
+        """The typical compute time of its slowest rank, or 0 if unknown."""
         return max([slot.compute_us for slot in self.slots.values()], default=0) / 1e6
 
     @property
@@ -300,7 +301,7 @@ class Member:
         return len(self.slots) == self.group_world_size
 
     def transition(self, trigger: Trigger, now: float) -> None:
-        """Change the state as the table says."""
+        """Apply the transition in ``TRANSITIONS``."""
         state = TRANSITIONS.get((self.state, trigger))
         assert state is not None, f"{self.replica_id}: no transition from {self.state.name} on {trigger.name}"
         if state is not self.state:
@@ -308,38 +309,38 @@ class Member:
             self.state_since = now
 
     def starts_asking(self, asks: Participant, now: float) -> None:
-        """Note that it has a request waiting from now on."""
+        """Update the longest step time when a new quorum request arrives."""
         steps = max(1, asks.step - self.step_seen)
         self.longest_step_s = max(self.longest_step_s, (now - self.idle_since) / steps)
 
     @property
     def stop_to_tell(self) -> StopScope:
-        """What is to end after its next step, if it may not know that yet."""
+        """The scope of a scheduled stop that the member may not know about yet."""
         return self.stops if self.stop_told_at is None else StopScope.NONE
 
     @property
     def is_leaving(self) -> bool:
-        """It knows that its last step was the last one, and saves a checkpoint perhaps."""
+        """Whether it knows that it has taken its last step. It may still be saving a checkpoint."""
         return self.stops is not StopScope.NONE and self.stop_told_at is not None and self.request is None
 
     def stops_asking(self, now: float) -> None:
-        """Note that it has none any more: it was answered, or has given up."""
+        """Clear the pending request, which was answered, withdrawn or has expired."""
         self.request = None
         self.idle_since, self.step_seen = now, self.step
 
     def note_step(self, now: float) -> None:
-        """Note whether it has taken steps since it was last looked at: it may do so without asking."""
+        """Reset the idle time if the step has changed. In a standing quorum, steps need no requests."""
         if self.step != self.step_seen and self.request is None:
             self.idle_since, self.step_seen = now, self.step
 
     def overdue(self, now: float, join_timeout_s: float) -> bool:
-        """It has not asked for so long that a majority is counted without it."""
+        """Return whether it has been idle for so long that it no longer counts toward a majority."""
         limit_s = max(join_timeout_s, STEPS_OVERDUE * self.longest_step_s)
         return self.request is None and now - self.idle_since > limit_s
 
 
 class Job:
-    """A namespace with its own members, quorum and notices; jobs on one lighthouse never meet."""
+    """A namespace with its own members, quorum and notifications, isolated from other jobs."""
 
     def __init__(self, job_id: str, min_replicas: int, stall_timeout_s: float = 0.0) -> None:
         self.job_id = job_id
@@ -349,35 +350,37 @@ class Job:
         self.incidents = IncidentLog()
         self.health = JobHealth(Progress(stall_timeout_s))
         self.launch: Launch | None = None
-        """The latest one."""
+        """The latest launch."""
         self.previous: QuorumClaim | None = None
         """The last quorum."""
         self.claimed = False
-        """``previous`` is known from its members' claims, not formed by this start of the lighthouse."""
+        """Whether ``previous`` was learned from members' claims after a lighthouse restart."""
         self.called_off = False
-        """Members of the claimed quorum that did not ask have been told that it is over."""
+        """Whether the claimed quorum's members without a request were told that it is invalid."""
         self.formed_at = 0.0
         """When ``previous`` was formed or, if claimed, learned."""
         self.standing: StandingQuorum | None = None
-        """``previous``, if its members go on in it without asking."""
+        """The state of ``previous`` if it is a standing quorum, which members reuse without requests."""
         self.formations = 0
-        """Counts the standing ones."""
+        """The number of standing quorums formed."""
         self.shrink_only = False
-        """The last quorum takes no newcomer in."""
+        """Whether the last quorum admits no new replicas."""
         self.divergence: Divergence | None = None
-        """The last time that states of replicas differed."""
+        """The most recent divergence of replica states."""
         self.diverged_at = 0.0
         self.waiting: Waiting | None = None
         """What the next quorum waits for, as last decided."""
         self.requests_missing = 0
-        """So many more members must ask before requests alone can change the last decision. A thousand
-        requests that come one by one therefore cost three decisions, not a thousand."""
+        """How many more requests are needed before requests alone can change the last decision.
+
+        A thousand requests that arrive one by one therefore cost three decisions, not a thousand.
+        """
         self.join_timeout_expired = False
-        """``join_timeout`` has just expired: for the next decision only."""
+        """Whether ``join_timeout`` has just expired. Applies to the next decision only."""
 
     @property
     def stands(self) -> bool:
-        """Whether the last quorum stands, and no member of it has asked since."""
+        """Whether the last quorum is a standing quorum that can still complete steps."""
         return self.standing is not None and not self.standing.is_over
 
     def live(self) -> list[Member]:
@@ -410,12 +413,12 @@ class Job:
                 progress.disturb()
 
     def has_ended(self, replica_id: str, incarnation: Incarnation) -> bool:
-        """Whether that incarnation is known to have failed or left."""
+        """Return whether this incarnation is known to have failed or left."""
         last = self.notices.last_of(replica_id)
         return last is not None and incarnation <= last.incarnation
 
     def cause_of_end(self, replica_id: str, incarnation: Incarnation) -> Cause:
-        """Why an incarnation that has ended did, as far as that is remembered."""
+        """Return why an incarnation ended. If that is no longer known, report it as superseded."""
         last = self.notices.last_of(replica_id)
         if last is not None and last.incarnation == incarnation:
             return last.cause

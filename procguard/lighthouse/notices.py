@@ -1,8 +1,9 @@
-"""The log of a job's failure notices, from which a listener that missed some can catch up.
+"""The log of a job's failure notifications, from which a listener can recover those that it missed.
 
-PUB sockets may lose messages. Each batch therefore has a sequence number, and the log gives again all batches
-after one. When a listener is further behind than the log reaches, it gets the last notice of every replica id
-instead. That is enough: a listener applies each ``(replica_id, incarnation)`` once, however often it gets it.
+PUB sockets can drop messages, so each batch has a sequence number, and the log can replay the batches after a
+given number. A listener that is further behind than the log reaches gets the last notification of every
+replica ID instead. Duplicates are harmless, because a listener applies each ``(replica_id, incarnation)``
+once.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from procguard.wire.messages import Notice, NoticeBatch, Regroup
 
 BATCHES_MAX = 256
 REPLICAS_MAX = 10_000
-"""Replica ids whose last notice is remembered."""
+"""The maximum number of replica IDs whose last notification is kept."""
 
 
 class NoticeLog:
-    """Notices of one job since this start of the lighthouse."""
+    """The notifications of one job since the lighthouse started."""
 
     def __init__(self) -> None:
         self.seq = 0
@@ -26,12 +27,12 @@ class NoticeLog:
         self._recent: deque[tuple[float, NoticeBatch]] = deque(maxlen=BATCHES_MAX)
         self._last: dict[str, Notice] = {}
         self._regroup: Regroup | None = None
-        """The last one. It also ends what earlier ones have ended."""
+        """The latest ``Regroup``, which supersedes all earlier ones."""
         self._regroup_seq = 0
-        """The number of its batch; 0 until it is published."""
+        """The sequence number of the batch that carried it, or 0 until it is published."""
 
     def add(self, notice: Notice) -> None:
-        """Put a notice into the next batch."""
+        """Add a notification to the next batch."""
         self._pending.append(notice)
         self._last.pop(notice.replica_id, None)
         self._last[notice.replica_id] = notice
@@ -39,12 +40,12 @@ class NoticeLog:
             del self._last[next(iter(self._last))]
 
     def regroup(self, regroup: Regroup) -> None:
-        """Put the end of a standing quorum into the next batch, unless that of a later one says it."""
+        """Add the end of a standing quorum to the next batch, unless a later ``Regroup`` supersedes it."""
         if self._regroup is None or regroup.order >= self._regroup.order:
             self._regroup, self._regroup_seq = regroup, 0
 
     def flush(self, epoch: int, now: float) -> NoticeBatch | None:
-        """The batch to publish now; None if there is nothing new."""
+        """Return the batch to publish, or None if there is nothing new."""
         is_new = self._regroup is not None and not self._regroup_seq
         if not self._pending and not is_new:
             return None
@@ -57,7 +58,7 @@ class NoticeLog:
         return batch
 
     def since(self, seq: int, epoch: int, same_epoch: bool, asked_at: float = 0.0) -> NoticeBatch:
-        """One batch with everything that a listener needs which has read up to batch ``seq``."""
+        """Return one batch with everything that a listener has missed after batch ``seq``."""
         kept_from = self.seq - len(self._recent)
         if same_epoch and kept_from <= seq <= self.seq:
             missed = [batch for _, batch in self._recent if batch.seq > seq]
@@ -68,11 +69,11 @@ class NoticeLog:
         return NoticeBatch(epoch, self.seq, tuple(notices), self._regroup if is_new else None, asked_at)
 
     def last_of(self, replica_id: str) -> Notice | None:
-        """The last notice of a replica id: of its greatest incarnation that has ended."""
+        """Return the notification for the latest ended incarnation of a replica ID."""
         return self._last.get(replica_id)
 
     def newest(self, count_max: int) -> list[tuple[float, Notice]]:
-        """The last notices, newest first, each with the time at which it was published."""
+        """Return the most recent notifications with their publication times, newest first."""
         newest: list[tuple[float, Notice]] = []
         for when, batch in reversed(self._recent):
             newest += [(when, notice) for notice in reversed(batch.notices)]

@@ -1,7 +1,7 @@
-"""The page of a lighthouse: a process of its own, so that no visitor costs the lighthouse's loop anything.
+"""Runs the dashboard in a separate process, so that HTTP requests never slow down the lighthouse's loop.
 
-It asks the lighthouse as ``procguard status`` does, and ends when the lighthouse has ended, however it did.
-One that is killed (by the kernel, when memory is short) is started again.
+The dashboard queries the lighthouse like ``procguard status``, and exits when the lighthouse exits for any
+reason. It is restarted if a signal kills it, for example from the OOM killer.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ BACKLOG = 128
 END_S = 3.0
 RESTART_S = 1.0
 PORT_WAIT_S = 2.0
-"""So long the page of an earlier lighthouse, which was killed, may still have the port."""
+"""How long to wait for the dashboard of a killed lighthouse to release the port."""
 
 
 @contextlib.contextmanager
 def page_process(config: LighthouseConfig, port: int, folder: Path | None) -> Iterator[None]:
-    """Serve the page while it lasts, if one is asked for.
+    """Serve the dashboard for the duration of the context, if it is enabled.
 
     Args:
-        port: of the lighthouse.
-        folder: where the page's token is kept; None: nowhere.
+        port: the lighthouse's port.
+        folder: the directory that stores the API token, or None to not store it.
 
     Raises:
-        ConfigError: it cannot be served.
+        ConfigError: the dashboard cannot be served.
     """
     if not config.http_port:
         yield
@@ -71,19 +71,19 @@ def page_process(config: LighthouseConfig, port: int, folder: Path | None) -> It
 
 
 class _Page:
-    """The process, and a thread that waits for its end."""
+    """The dashboard process, and a thread that waits for it to exit."""
 
     def __init__(self, command: Sequence[str], listener: int) -> None:
         self._command, self._listener = command, listener
         self._is_over = threading.Event()
         self._lock = threading.Lock()
-        """Held while it is started, and while the end begins."""
+        """Serializes restarts with shutdown."""
         self._process = self._started()
         self._thread = threading.Thread(target=self._keep, name="procguard-page", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
-        """End it."""
+        """Terminate the process, and kill it after a timeout."""
         with self._lock:
             self._is_over.set()
             self._process.terminate()
@@ -96,15 +96,18 @@ class _Page:
             self._command,
             stdin=subprocess.DEVNULL,
             pass_fds=[self._listener],
-            start_new_session=True,  # a terminal's Ctrl-C is for the lighthouse alone
+            start_new_session=True,  # Ctrl-C in a terminal must reach only the lighthouse
         )
 
     def _keep(self) -> None:
-        """Who ends by itself has said why, and would do so again."""
+        """Restart the process after a signal.
+
+        If it exits by itself, it logged why and would only exit again.
+        """
         while (code := self._process.wait()) < 0 and not self._is_over.is_set():
             _log.warning("The dashboard process was killed by %s; restarting it", signal_name(-code))
             self._is_over.wait(RESTART_S)
-            # Without memory for it the loop finds the dead one again, a moment later.
+            # If the start fails for lack of memory, the next iteration retries.
             with self._lock, contextlib.suppress(OSError):
                 if not self._is_over.is_set():
                     self._process = self._started()

@@ -1,28 +1,29 @@
-"""The lighthouse's loop: wait for messages, read them, let time pass, and perform what the core decides.
+"""The lighthouse's event loop: reads messages, tracks time and performs the core's effects.
 
-The loop knows nothing of members, leases or quorums. Its subject is time, and what may be concluded from it:
+The loop knows nothing about members, leases or quorums. Each iteration is called a turn. Its timing rules
+are:
 
-- *Messages come before deadlines.* Deadlines are checked as of the moment at which the inbox was last read,
-  and after all of it was handled, so that no member whose heartbeat is in the inbox has failed.
-- *A flood of messages does not stop time.* An inbox that never ends is read for half a heartbeat interval;
-  then deadlines are checked all the same. What has no deadline, above all a failure, is published after each
-  batch. No member fails because of the flood: transports take turns between connections, so a heartbeat waits
-  for the other connections and not for the whole flood, and a lease lasts at least three intervals.
-- *A stall of the loop is nobody's silence.* When a turn begins more than a heartbeat interval late, or goes
-  on for longer than that, this process was held up (stopped, suspended, starved of CPU), and the core is told
-  before it checks a deadline. A wait lasts half an interval at most, so each stall is noticed before a lease
-  could expire in it.
-- *Telling comes first.* A turn's first frame is a batch of its own: what follows from it is told before the
-  loop looks for more. Then the loop rests until the next frame comes, for some milliseconds at most: members
-  that have just been told need the CPU, too. Whatever can wait, such as log lines, is done after that.
-- *Many heartbeats, few turns.* Members beat together, when the beacon comes. After two heartbeats within half
-  a millisecond the loop lets more of them collect for one, until they are over.
+- *Messages come before deadlines.* Deadlines are checked after all received messages were handled, and as of
+  the time of the last read. A member whose heartbeat is queued therefore never times out.
+- *A message flood does not block timers.* The inbox is read for at most half a heartbeat interval before
+  deadlines are checked. Effects that need no deadline, especially failure notifications, are published after
+  each batch. A flood fails no member: transports serve connections fairly, so a heartbeat waits only for its
+  connection's turn, and a lease lasts at least three intervals.
+- *A stall of the loop does not count against members.* If a turn starts more than a heartbeat interval late
+  or lasts longer than that, this process was stopped, suspended or starved of CPU. The core learns of the
+  stall before it checks deadlines. A wait lasts at most half an interval, so every stall is detected before
+  it could expire a lease.
+- *Notifications come first.* The first frame of a turn is its own batch, whose effects are sent before more
+  is read. The loop then waits a few milliseconds at most for the next frame, because the notified members
+  need the CPU too. Less urgent work, such as logging, follows.
+- *Heartbeats are batched.* Members send heartbeats together when the beacon arrives. After two heartbeats
+  within half a millisecond, the loop reads once per millisecond until the burst ends.
 
-No peer can end the loop. A frame that is no valid message is dropped and counted. When a step fails (an
-``assert`` of the core, a bug), its event is lost; the error is logged with its traceback, counted, shown in
-each ``Snapshot``, and the loop goes on. To stop would take down all jobs because of, at worst, a wrong record
-of one member, which its next Hello corrects. Errors that no peer causes, such as a broken transport, are
-raised.
+No peer can terminate the loop. Invalid frames are dropped and counted. If a step raises because of a bug,
+such as a failed ``assert`` in the core, its event is lost. The error is logged with its traceback, counted
+and shown in each ``Snapshot``, and the loop continues. Stopping would take down all jobs over what is at
+worst one member's incorrect record, which its next Hello corrects. Errors that peers cannot cause, such as a
+broken transport, propagate.
 """
 
 from __future__ import annotations
@@ -70,17 +71,17 @@ from procguard.wire.protocol import Message
 from procguard.wire.snapshot_messages import SnapshotRequest
 
 BATCH_COUNT_MAX = 250
-"""Frames read in one batch: about a millisecond's work, for which a notice may have to wait."""
+"""Frames per batch. This is about a millisecond of work, by which a notification may be delayed."""
 NOISY_BATCH_COUNT_MAX = 50
 """The limit after an invalid frame, which takes several times as long as a heartbeat."""
 INTERVALS_PER_WAIT_MAX = 0.5
 INTERVALS_PER_READ_MAX = 0.5
 FAST_RATE_PER_S = 2_000
 COLLECT_S = 0.001
-"""How long heartbeats collect when they come fast."""
+"""How long to let heartbeats accumulate during a burst."""
 LOG_INTERVAL_S = 1.0
 REST_S = 0.003
-"""For members to take in what they were told."""
+"""How long the loop idles so that members can process what it has sent."""
 REFUSALS_KEPT_MAX = 100
 FILES_RUN_OUT = (
     "The lighthouse is using %d of %d file descriptors (three per trainer process). Trainers that cannot "
@@ -94,15 +95,15 @@ logger = logging.getLogger(__name__)
 
 
 class Service:
-    """Drives one core over one transport.
+    """Drives a core over a transport.
 
     Args:
-        core: made by the caller, with a ``now`` of the same ``clock``.
-        transport: bound; closed by the caller.
-        persist_epoch: makes an epoch durable; its ``StateError`` is logged, and the lighthouse goes on.
-        clock: monotonic seconds.
-        pause: sleeps for so many seconds.
-        alert: takes each incident for the webhook; must not block.
+        core: must have been created with a ``now`` from ``clock``.
+        transport: already bound. The caller closes it.
+        persist_epoch: stores an epoch durably. A ``StateError`` is logged, and the lighthouse continues.
+        clock: returns monotonic seconds.
+        pause: sleeps for the given number of seconds.
+        alert: receives each incident for the webhook. It must not block.
     """
 
     def __init__(
@@ -128,11 +129,11 @@ class Service:
         self._refused_keys, self._own_errors = _LimitedLog(), _LimitedLog()
         self._levels = PeerLevels()
         self._refused: dict[str, None] = {}
-        """What was logged of refused keys, oldest first."""
+        """The rejection messages that were already logged, oldest first."""
         self._log_lines: list[Log] = []
         self._saw_invalid = False
         self._has_told = False
-        """Somebody was told something since the last rest."""
+        """Whether a message was sent since the last call of ``_rest``."""
         self._perform: dict[type, Callable[[Any], None]] = {
             SendMessage: self._send,
             Publish: self._publish,
@@ -141,20 +142,20 @@ class Service:
         }
 
     def run(self, stop: Callable[[], bool]) -> None:
-        """Turn after turn until ``stop`` says True; the transport's ``wake`` makes that at once."""
+        """Run turns until ``stop`` returns True. The transport's ``wake`` triggers an immediate check."""
         while not stop():
             self.run_once()
-        self._step(BatchEnded(), self._clock())  # what was put off
+        self._step(BatchEnded(), self._clock())  # run deferred work
         self._write_log()
 
     def run_once(self) -> None:
-        """One turn: waits for at most half a heartbeat interval, or as long as the core has nothing due."""
+        """Run one turn. It waits until the core's next deadline, but at most half a heartbeat interval."""
         deadline = self._core.next_deadline()
         wait_s = min(max(deadline - self._clock(), 0.0), INTERVALS_PER_WAIT_MAX * self._interval_s)
         if self._rate.fast:
             wait_s = min(wait_s, COLLECT_S)
             self._pause(wait_s)
-            self._transport.wait(0.0)  # or what it saw before the pause would count
+            self._transport.wait(0.0)  # refresh the poll result from before the pause
         else:
             self._transport.wait(wait_s)
         now = self._look_at_clock(wait_s)
@@ -169,7 +170,7 @@ class Service:
         self._write_log()
 
     def _look_at_clock(self, waited_s: float = 0.0) -> float:
-        """What time it is, having told the core if this process was held up in this turn or before it."""
+        """Return the current time, and report to the core if this process stalled in or before this turn."""
         now = self._clock()
         gap_s = now - self._turned_at - waited_s
         if gap_s > self._interval_s:
@@ -178,10 +179,10 @@ class Service:
         return now
 
     def _takes_heartbeat(self, now: float, deadline: float) -> bool:
-        """Take in a turn's first frame, and tell what follows from it.
+        """Process the first frame of a turn, send its effects, and return whether the turn is complete.
 
-        Returns whether the turn is over. While all is well that frame is a heartbeat which changes nothing:
-        there is nothing to check before the next deadline, and the next turn sees whether there is more.
+        Normally that frame is a heartbeat that changes nothing. Then nothing needs checking before the next
+        deadline, and the next turn reads any further frames.
         """
         is_heartbeat = False
         batch = self._transport.drain(1)
@@ -196,9 +197,9 @@ class Service:
         return False
 
     def _read_inbox(self, now: float) -> float:
-        """Read the inbox to its end, or for half an interval if it has none.
+        """Read the inbox until it is empty, for at most half a heartbeat interval.
 
-        Returns when it was last read: deadlines are checked as of then.
+        Return the time of the last read, as of which deadlines are checked.
         """
         read_until = now + INTERVALS_PER_READ_MAX * self._interval_s
         while True:
@@ -214,14 +215,14 @@ class Service:
             now = self._look_at_clock()
 
     def _rest(self) -> None:
-        """Leave the CPU to those who were told something, unless there is more to read."""
+        """Yield the CPU to the recipients of recent messages, unless there is more to read."""
         if self._has_told:
             self._has_told = False
-            os.sched_yield()  # the transport's own thread may wait for this very core, with what was said
+            os.sched_yield()  # the transport's I/O thread may need this core to send the messages
             self._transport.wait(REST_S)
 
     def _receive(self, inbound: Inbound, now: float) -> bool:
-        """Whether it was a heartbeat."""
+        """Handle one inbound event, and return whether it was a heartbeat."""
         if type(inbound) is Frame or type(inbound) is OperatorFrame:
             message = self._decoded(inbound.payload, now)
             if message is None or not self._negotiate(inbound, message, now):
@@ -277,7 +278,10 @@ class Service:
         return message
 
     def _log_refusal(self, text: str, now: float) -> None:
-        """Log each refused key once, as far as so many are remembered: its owner tries for ever."""
+        """Log each rejection once, because the rejected client retries indefinitely.
+
+        The history is bounded.
+        """
         if text in self._refused:
             return
         if len(self._refused) >= REFUSALS_KEPT_MAX:
@@ -310,8 +314,8 @@ class Service:
         try:
             self._persist_epoch(effect.epoch)
         except StateError as error:
-            # A full disk must not stop training. The wall clock, and the members, who remember the epoch,
-            # still keep the next start from using a lower one.
+            # A full disk must not stop training. The wall clock and the members, which remember the epoch,
+            # still prevent the next start from using a lower one.
             logger.error("Failed to save epoch %d: %s", effect.epoch, error)
 
     def _write_log(self) -> None:
@@ -324,7 +328,7 @@ class Service:
 
 
 class _Rate:
-    """Whether heartbeats come so fast that each would wake the loop."""
+    """Detects heartbeat bursts, in which waking the loop for each heartbeat would be wasteful."""
 
     def __init__(self, now: float) -> None:
         self.fast = False
@@ -337,7 +341,7 @@ class _Rate:
 
 
 class _LimitedLog:
-    """Log lines of one kind, which peers can cause at any rate: at most one a second is written."""
+    """Limits one kind of log message, which peers can trigger at any rate, to one per second."""
 
     def __init__(self) -> None:
         self._next_at = -inf

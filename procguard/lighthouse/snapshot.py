@@ -1,7 +1,7 @@
-"""The lighthouse's state as a ``Snapshot``, for status commands, dashboards and scripts.
+"""Builds a ``Snapshot`` of the lighthouse's state for status commands, dashboards and scripts.
 
-Secrets are left out: tokens, which give the right to speak for a process, and checkpoint addresses, which
-hold a password.
+It omits secrets: tokens, which allow acting on behalf of a process, and checkpoint addresses, which contain a
+password.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def snapshot(
     counters: Mapping[str, int],
     now: float,
 ) -> Snapshot:
-    """The state at ``now`` (monotonic seconds), as ages rather than times."""
+    """Return the state at ``now`` (monotonic seconds), with ages instead of timestamps."""
     return Snapshot(
         epoch,
         uptime_s,
@@ -53,7 +53,7 @@ def _job(job: Job, run: RunView | None, now: float) -> JobView:
     quorum = None
     waiting = job.waiting.message() if job.waiting else None
     if job.stands and waiting and waiting.reason is Reason.NOBODY_ASKED:
-        waiting = None  # and nobody need ask
+        waiting = None  # a standing quorum needs no requests
     if job.previous:
         names = tuple([replica_id for replica_id, _ in job.previous.members])
         quorum = QuorumView(job.previous.quorum_id, now - job.formed_at, names, job.stands)

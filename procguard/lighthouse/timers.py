@@ -1,6 +1,6 @@
-"""Timers of the core: the leases of ranks, and all other timeouts of ranks, members, jobs and the lighthouse.
+"""The core's timers: the leases of ranks, and all other timeouts.
 
-A lease is renewed with every heartbeat. Leases are therefore kept by themselves, where renewing is cheap.
+Every heartbeat renews a lease, so leases are stored separately, where renewal is cheap.
 """
 
 from __future__ import annotations
@@ -15,47 +15,47 @@ from procguard.system.deadlines import Timeouts
 from procguard.wire.messages import Settings
 
 RETURN_TIMEOUTS = 2
-"""After a restart of the lighthouse, members have this many heartbeat timeouts to come back."""
+"""After a lighthouse restart, members have this many heartbeat timeouts to reconnect."""
 RETURNS_S_MAX = 60.0
-"""That time begins anew when a process comes back, unless the first one did so long ago."""
+"""Each reconnect extends the wait, until this long after the first reconnect."""
 
 
 def return_timeout_s(settings: Settings) -> float:
-    """How long members from before a restart of the lighthouse are waited for once nobody comes back."""
+    """Return how long a restarted lighthouse waits for further members to reconnect."""
     return RETURN_TIMEOUTS * settings.heartbeat_timeout_s
 
 
 class Timer(IntEnum):
-    """What a timeout is for. A number, which is hashed ten times as fast."""
+    """The kind of a timer. An ``IntEnum`` hashes ten times as fast as an ``Enum``."""
 
     LEASE = auto()
-    """Of a rank: no heartbeat."""
+    """A rank sends no heartbeat."""
     GRACE = auto()
-    """Of a rank: its listener's connection is lost."""
+    """A rank's listener has lost its connection."""
     STOPPED = auto()
-    """Of a rank: its process is stopped (SIGSTOP)."""
+    """A rank's process is stopped (SIGSTOP)."""
     STALLED = auto()
-    """Of a rank: it makes no progress."""
+    """A rank makes no progress."""
     RETURN = auto()
-    """Of a member: known before a restart of the lighthouse, and not back with all its ranks."""
+    """A member has not reconnected with all of its ranks after a lighthouse restart."""
     REQUEST = auto()
-    """Of a member: its quorum request."""
+    """A member's quorum request expires."""
     JOIN = auto()
-    """Of a job: enough members ask for a quorum, others have not asked yet."""
+    """A job has enough requests for a quorum and waits for its remaining members."""
     CALL_OFF = auto()
-    """Of a job: members of a quorum from before a restart wait for others of it."""
+    """Some members of a job's quorum from before a lighthouse restart wait for the others."""
     NODES_AWAITED = auto()
-    """Of a run: enough nodes are there for a round, and wait for others."""
+    """A run has enough nodes for a round and waits for more."""
     TRIAL = auto()
-    """Of a run: its workers have failed once too often, unless a node turns out to be gone."""
+    """A run's workers have exceeded the restart limit, unless a lost node turns out to be the cause."""
     NODES_RETURN = auto()
-    """Of a run: nodes of a round from before a restart may still come back."""
+    """The nodes of a run's round from before a lighthouse restart may still reconnect."""
     SETTLE = auto()
-    """Of the lighthouse: it has restarted, and members may still come back."""
+    """The lighthouse has restarted, and members may still reconnect."""
     BEACON = auto()
-    """Of the lighthouse: the next beacon."""
+    """The next beacon is due."""
     BACKOFF = auto()
-    """Of a job: its next quorum is delayed because its steps keep failing."""
+    """A job's next quorum is delayed because its steps keep failing."""
 
 
 _MEMBER_TIMERS = (Timer.RETURN, Timer.REQUEST)
@@ -64,7 +64,7 @@ _RETURN_TIMERS = frozenset({Timer.RETURN, Timer.CALL_OFF, Timer.NODES_RETURN, Ti
 
 
 class Timers:
-    """All running timers, by what they are for and whom they concern."""
+    """All running timers, by kind and subject."""
 
     def __init__(self) -> None:
         self.leases: Timeouts[Slot] = Timeouts()
@@ -73,7 +73,7 @@ class Timers:
         self._patience_s = 0.0
 
     def start(self, timer: Timer, subject: Any, now: float, length_s: float) -> None:
-        """Start a timer, or start it anew. ``subject``: a slot, member or job; None for the lighthouse."""
+        """Start or restart a timer. ``subject`` is a slot, member, job or run, or None for the lighthouse."""
         self.others.start((timer, subject), now, length_s)
 
     def stop(self, timer: Timer, subject: Any) -> None:
@@ -83,7 +83,7 @@ class Timers:
         return (timer, subject) in self.others
 
     def run_while(self, wanted: bool, timer: Timer, subject: Any, now: float, length_s: float) -> None:
-        """Start the timer unless it runs, or stop it: it expires after being wanted for all its length."""
+        """Keep a timer running while ``wanted`` is true, so that it expires only if that holds throughout."""
         if not wanted:
             self.stop(timer, subject)
         elif not self.runs(timer, subject):
@@ -99,15 +99,15 @@ class Timers:
                 self.stop(timer, slot)
 
     def prolong_all(self, now: float, stalled_s: float) -> None:
-        """Count no time in which the lighthouse itself did not run."""
+        """Extend all timers by the time for which the lighthouse itself was stalled."""
         self.leases.prolong_all(now, stalled_s)
         self.others.prolong_all(now, stalled_s)
 
     def came_back(self, now: float, timeout_s: float) -> None:
-        """Let those who are awaited after a restart have ``timeout_s`` from now: a process has come back.
+        """Record a reconnect after a restart, and give the remaining processes at least ``timeout_s`` more.
 
-        Thousands that connect at once need many seconds. Who was turned away tries again after pauses that
-        grow, so the last ones get as much time as it has taken so far.
+        Thousands of simultaneous reconnects take many seconds. Refused clients retry with increasing backoff,
+        so the remaining ones get as much time as the reconnects have taken so far.
         """
         if now > self._last_return_at + self._patience_s:
             self._first_return_at = now
@@ -115,7 +115,7 @@ class Timers:
         self._patience_s = max(timeout_s, now - self._first_return_at)
 
     def next(self) -> float:
-        """When the next one may expire, at the earliest."""
+        """Return the earliest time at which a timer may expire."""
         return min(self.leases.next(), self.others.next())
 
     def expired(self, now: float) -> Iterator[tuple[Timer, Any]]:

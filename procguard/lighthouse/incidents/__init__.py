@@ -1,8 +1,7 @@
-"""What failures and departures did to a job, and what they cost.
+"""Records the effect of failures and departures on a job, and their cost.
 
-In come notices, steps, quorum requests and quorums; out come the incidents and the cost that a snapshot
-has.
-Open ``log`` first, which says what counts as lost.
+The inputs are notifications, steps, quorum requests and quorums. The outputs are the incidents and the cost
+in a ``Snapshot``. Start with ``log``, which defines what counts as lost.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``Incident``: the end of one member, and what came of it for the others."""
+"""``Incident``: the failure or departure of one member, and its effect on the others."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from procguard.wire.snapshot_messages import IncidentView
 
 @dataclass(eq=False)
 class Incident:
-    """Filled in by ``IncidentLog`` as it happens. Times are monotonic seconds."""
+    """Filled in by ``IncidentLog`` as recovery proceeds. Times are monotonic seconds."""
 
     number: int
     notice: Notice
@@ -22,7 +22,7 @@ class Incident:
     """The member was in the last quorum."""
     quorum_at: float | None = None
     done_before: int = 0
-    """Steps that the job had done when it had a quorum again."""
+    """The number of steps that the job had executed when the next quorum formed."""
     step_at: float | None = None
     next_step: int | None = None
     steps_lost: int = 0
@@ -31,7 +31,7 @@ class Incident:
     healed_steps: int | None = None
 
     def view(self, now: float, being_lost_s: float) -> IncidentView:
-        """As it is shown; ``being_lost_s`` is lost as well, though no quorum has formed since."""
+        """Return the view for a snapshot. ``being_lost_s`` is the time lost so far without a new quorum."""
         return IncidentView(
             self.number,
             self.notice.replica_id,

@@ -1,26 +1,26 @@
-"""A job's incidents: what each failure and departure did to the others, and what all of them cost.
+"""A job's incidents: the effect of each failure and departure on the other replicas, and the total cost.
 
-The lighthouse sees no training. It sees quorums, and its members say how many steps they have committed, with
-each heartbeat and each quorum request; a request says, too, whether the sender's last step came to nothing.
-From these, and from its own clock:
+The lighthouse cannot observe training directly. It sees quorums, and the number of committed steps in each
+heartbeat and quorum request. A request also reports whether the sender discarded its last step. From these
+and its own clock, the lighthouse derives:
 
-- A step is **lost** when one that was up to date asks for a quorum again without having committed it. It
-  counts once, however many replicas gave it up. When the job goes on from an earlier step, from a checkpoint
-  perhaps, all steps in between are lost.
-- **Seconds lost** are the time in which nothing came about that was kept: what went into the lost steps, and
-  the time until the next quorum. Where no step was lost, it is the time for which the others, having asked
-  for a quorum, waited for the member that ended.
-- The **effective training time ratio** is the share of time that was not lost, from the first quorum on.
+- **Lost steps.** A step is lost when an up-to-date replica requests another quorum without having committed
+  it. It counts once, regardless of how many replicas discarded it. When the job resumes from an earlier step,
+  such as a checkpoint, all steps in between are lost.
+- **Seconds lost.** This is the time spent on lost steps plus the time until the next quorum. If no step was
+  lost, it is the time that the other replicas' quorum requests waited for the member that ended.
+- The **effective training time ratio**, which is the fraction of time since the first quorum that was not
+  lost.
 
-Steps and time are lost to an incident while it is open: until the first step without its member is committed.
-Those that overlap share both, and the job counts them once. A member outside the last quorum costs nothing.
-Steps that take longer because a replica heals or is missing are no loss here.
+Losses are charged to an incident while it is open, that is, until the first step without its member is
+committed. Overlapping incidents share their losses, and the job counts them once. A member outside the last
+quorum costs nothing. Steps that are slower because a replica is healing or missing do not count as a loss.
 
-Once a job has no member, its clock stands still until its next quorum. Then that time was lost, too; unless
-all had left in good order: then the job had ended, and another run begins.
+While a job has no members, its clock is paused. The next quorum counts that time as lost, unless all members
+left gracefully, in which case the job had ended and a new run begins.
 
-Members that take several steps in one quorum are heard of with their heartbeats: then each time is known to
-one heartbeat interval. Nothing outlasts the lighthouse: after a restart the count begins anew.
+In a standing quorum, steps are reported by heartbeats, so times are accurate to one heartbeat interval.
+Nothing is persisted, so the counts start over when the lighthouse restarts.
 """
 
 from __future__ import annotations
@@ -33,56 +33,56 @@ from procguard.wire.messages import Incarnation, Notice, Participant, Quorum, Qu
 from procguard.wire.snapshot_messages import CostView, IncidentView
 
 INCIDENTS_MAX = 200
-"""So many of a job are remembered; its cost is of all."""
+"""The number of incidents kept per job. The total cost also includes dropped incidents."""
 KEPT_S = 86400.0
-"""After its last failure a job is remembered for so long, though nobody is left of it."""
+"""How long a job without members is kept after its last failure."""
 TEXT_MAX = 500
-"""Of a cause's text: a snapshot has all incidents."""
+"""The maximum length of a cause's text, because a snapshot contains all incidents."""
 
 
 class IncidentLog:
     """The incidents of one job since the lighthouse started.
 
-    It is told of ends, steps, requests and quorums, in the order in which they happen. ``answer`` is the last
-    quorum that a member was given: only what members of the job's last one say of their steps counts.
+    It must receive failures, departures, steps, requests and quorums in order. The ``answer`` arguments are
+    the last quorum that a member received. Only steps reported by members of the job's last quorum count.
     """
 
     def __init__(self) -> None:
         self._incidents: deque[Incident] = deque()
         self._open: list[Incident] = []
-        """Without the first step that was committed without them."""
+        """Incidents after which no step has been committed yet."""
         self._away: dict[str, list[Incident]] = {}
-        """By replica id, those that have not healed."""
+        """Incidents whose replica has not healed yet, by replica ID."""
         self._failures = self._departures = self._steps_lost = 0
         self._seconds_lost = 0.0
 
         self._quorum: Quorum | None = None
-        """The last one that was formed here."""
+        """The last quorum that this lighthouse formed."""
         self._claim: QuorumClaim | None = None
         self._members: frozenset[tuple[str, Incarnation]] = frozenset()
-        """Of ``_claim``."""
+        """The members of ``_claim``."""
         self._first_step = 0
         """Steps that had been committed when the last quorum formed."""
         self._steps = 0
         """Steps that have been committed by now."""
         self._done = self._first_done = 0
-        """As ``_steps`` and ``_first_step``, but steps that are done again count again."""
+        """Like ``_steps`` and ``_first_step``, but repeated steps count again."""
         self._progress_at = 0.0
-        """When the last of these was heard of, or a quorum formed."""
+        """When the last step was reported or the last quorum formed."""
         self._asked_at: float | None = None
-        """When the last member asked for the next quorum, having committed a step in this one."""
+        """When a member last requested the next quorum after committing a step in the current one."""
         self._gave_up_at: int | None = None
-        """The greatest step at which a member of the last quorum asks again without having committed one."""
+        """The highest step that a member of the last quorum discarded before requesting another."""
 
         self._since: float | None = None
-        """When the first quorum of a run formed; None: the job has not begun, or has ended."""
+        """When the run's first quorum formed, or None if the job has not started or has ended."""
         self._still_since: float | None = None
-        """Since when the job has had no member."""
+        """When the job lost its last member."""
         self._observed_s = 0.0
-        """Of earlier runs."""
+        """The observed time of earlier runs."""
         self._times = StepTimes()
 
-    # --- what happens
+    # --- events
 
     def ended(
         self,
@@ -94,7 +94,7 @@ class IncidentLog:
         told_count: int = 0,
         hosts: tuple[str, ...] = (),
     ) -> None:
-        """The others have just been told that a member failed or left. ``last``: the job's last quorum."""
+        """Open an incident for a just published failure or departure. ``last`` is the job's last quorum."""
         was_in = self._was_in(notice, last)
         if notice.left:
             self._departures += 1
@@ -112,7 +112,7 @@ class IncidentLog:
             self._drop(self._incidents.popleft())
 
     def all_ended(self, in_good_order: bool, now: float) -> None:
-        """The last member has failed or left. Once it has left, the job has ended."""
+        """Record that no member is left. If the last one left gracefully, the job has ended."""
         if self._still_since is None:
             self._still_since = now
         if in_good_order and self._since is not None:
@@ -123,23 +123,23 @@ class IncidentLog:
             self._away.clear()
 
     def stepped(self, replica_id: str, step: int, answer: Quorum | None, now: float) -> None:
-        """A member's heartbeat says that it has committed so many steps."""
+        """Record the number of committed steps in a member's heartbeat."""
         if (step > self._steps or self._away) and answer is self._quorum:
             self._stepped(replica_id, step, now)
 
     def asked(self, asks: Participant, answer: Quorum | None, now: float) -> None:
-        """A member asks for the next quorum."""
+        """Record a member's quorum request."""
         if answer is not self._quorum:
             return
         if asks.gave_up_step:
-            if asks.step >= self._first_step:  # else it heals, and had nothing to give up
+            if asks.step >= self._first_step:  # otherwise it was healing and had no step to lose
                 self._gave_up_at = max(asks.step, self._gave_up_at or 0)
         elif asks.step > self._first_step:
             self._stepped(asks.replica_id, asks.step, now)
             self._asked_at = now
 
     def formed(self, quorum: Quorum, now: float) -> None:
-        """A quorum has formed, with or without a change of members."""
+        """Record a quorum, whether or not its members have changed."""
         step = max([participant.step for participant in quorum.participants])
         if self._since is None:
             self._since, self._times = now, StepTimes()
@@ -162,9 +162,9 @@ class IncidentLog:
         return (notice.replica_id, notice.incarnation) in self._members
 
     def _stepped(self, replica_id: str, step: int, now: float) -> None:
-        """A member of the last quorum has committed so many steps."""
+        """Record the number of steps that a member of the last quorum has committed."""
         if step > self._steps:
-            if self._since is None and self._steps:  # in a quorum from before this start of the lighthouse
+            if self._since is None and self._steps:  # its quorum predates a lighthouse restart
                 self._since = now
             self._done += step - self._steps
             self._steps, self._progress_at = step, now
@@ -179,17 +179,20 @@ class IncidentLog:
                 incident.step_at, incident.next_step = now, self._first_step + 1
         self._open = [incident for incident in self._open if incident.step_at is None]
 
-    # --- what it costs
+    # --- cost accounting
 
     def _charge(self, step: int, now: float) -> None:
-        """A quorum forms, from this step on: charge what was lost since the last one to all that are open."""
+        """Charge the losses since the last quorum to the open incidents.
+
+        The new quorum starts at ``step``.
+        """
         charged = [incident for incident in self._open if incident.costs]
         if not charged:
             return
         steps = max(int(self._gave_up_at is not None), self._steps - step)
         if step < self._steps:
             seconds = self._kept(now) - self._times.seconds_at(step)
-        elif self._gave_up_at == step:  # nobody else has committed it
+        elif self._gave_up_at == step:  # no other replica has committed it
             seconds = now - self._progress_at
         else:
             seconds = self._idle_s(now)
@@ -200,7 +203,7 @@ class IncidentLog:
         self._seconds_lost += seconds
 
     def _idle_s(self, now: float) -> float:
-        """For how long the members have been without a quorum of use."""
+        """Return how long the members have been without a usable quorum."""
         return self._clock(now) - (self._progress_at if self._asked_at is None else self._asked_at)
 
     def _clock(self, now: float) -> float:
@@ -210,11 +213,11 @@ class IncidentLog:
         return self._observed_s + (0.0 if self._since is None else self._clock(now) - self._since)
 
     def _kept(self, now: float) -> float:
-        """Time that was not lost, as far as that is known by now."""
+        """Return the time that is not known to be lost."""
         return self._observed(now) - self._seconds_lost
 
     def _drop(self, incident: Incident) -> None:
-        """Forget the oldest of too many."""
+        """Remove an incident that exceeds the limit from the indexes."""
         if incident in self._open:
             self._open.remove(incident)
         away = self._away.get(incident.notice.replica_id, [])
@@ -223,25 +226,25 @@ class IncidentLog:
             if not away:
                 del self._away[incident.notice.replica_id]
 
-    # --- what can be seen
+    # --- queries
 
     def observed_s(self, at: float) -> float:
         """``CostView.observed_s`` as it was at an earlier time of the current run."""
         return self._observed_s + (0.0 if self._since is None else min(at, self._clock(at)) - self._since)
 
     def may_be_asked_for(self, now: float) -> bool:
-        """Whether the job has trained, and a member failed not long ago."""
+        """Return whether the job is worth keeping, because it has trained and had a recent failure."""
         failed_at = [incident.told_at for incident in self._incidents if not incident.notice.left]
         return self._observed_s > 0 and bool(failed_at) and now - failed_at[-1] < KEPT_S
 
     def views(self, now: float) -> tuple[IncidentView, ...]:
-        """Newest first."""
+        """Return the incidents, newest first."""
         return tuple(
             [incident.view(now, self._pending_s(incident, now)) for incident in reversed(self._incidents)]
         )
 
     def _pending_s(self, incident: Incident, now: float) -> float:
-        """What an incident costs already, though no quorum has formed since."""
+        """Return the time that an incident has cost so far, while no quorum has formed since."""
         waits = incident.costs and incident.quorum_at is None and incident in self._open
         return self._idle_s(now) if waits else 0.0
 

@@ -1,8 +1,8 @@
-"""``StepTimes``: how much time a job had put into its steps, step by step. Pure and bounded.
+"""``StepTimes``: the cumulative time that a job has spent on its steps. Pure and bounded.
 
-When a job goes back to a checkpoint, this says what the steps since then had taken. A mark is kept for each
-step at first; whenever there are too many, every other one is dropped, and from then on half as many are set.
-So the whole run is covered, and the time of any step is known to a small part of it.
+When a job rolls back to a checkpoint, this gives the time spent on the lost steps. Initially every step gets
+a mark. Whenever there are too many, every other mark is dropped and the stride doubles. The marks therefore
+cover the whole run, with an error that is a small fraction of its length.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ MARKS_MAX = 1_000
 
 
 class StepTimes:
-    """Seconds by step; both only grow, but for ``go_back``."""
+    """Cumulative seconds by step. Both only increase, except in ``go_back``."""
 
     def __init__(self) -> None:
         self._steps: list[int] = []
         self._seconds: list[float] = []
         self._stride = 1
-        """So many steps lie between two marks, at least."""
+        """The minimum number of steps between two marks."""
         self._last = (0, 0.0)
 
     def note(self, step: int, seconds: float) -> None:
-        """By now so much time has gone into so many steps."""
+        """Record that the first ``step`` steps took ``seconds`` in total."""
         self._last = step, seconds
         if self._steps and step < self._steps[-1] + self._stride:
             return
@@ -34,7 +34,7 @@ class StepTimes:
             self._stride *= 2
 
     def seconds_at(self, step: int) -> float:
-        """What the first steps had taken, up to this one; between two marks by their pace."""
+        """Return the cumulative time up to ``step``, interpolating between marks."""
         if not self._steps or step <= self._steps[0]:
             return self._seconds[0] if self._seconds else 0.0
         index = bisect_right(self._steps, step)
@@ -47,7 +47,7 @@ class StepTimes:
         return seconds + (next_seconds - seconds) * min(1.0, (step - mark) / (next_mark - mark))
 
     def go_back(self, step: int) -> None:
-        """Forget what came after this step: the job does that again."""
+        """Forget everything after ``step``, because the job repeats those steps."""
         seconds = self.seconds_at(step)
         kept = bisect_right(self._steps, step)
         del self._steps[kept:], self._seconds[kept:]

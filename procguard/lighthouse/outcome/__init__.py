@@ -1,4 +1,4 @@
-"""The one record of how far a job has come and how it ended.
+"""The authoritative record of a job's progress and outcome.
 
 ``record`` turns departures into an outcome, ``launch`` adds which replicas hold the state, ``launches``
 assigns members and quorums to launches, and ``launchers`` answers ``procguard-run --replicas``.

@@ -22,7 +22,7 @@ class Node(NamedTuple):
 
     heard_at: float
     running: tuple[str, ...]
-    """Its groups that run or may be restarted."""
+    """Its groups that are running or may be restarted."""
 
 
 class Launch:

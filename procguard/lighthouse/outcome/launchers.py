@@ -36,7 +36,7 @@ class Launchers:
         if report.known is not None and report.epoch < self._ids.epoch:
             record.restore(report.known, has_trained=launch.has_trained)
         for group in report.groups:
-            is_outdated = launch.prequel and group.exit_code is None  # it may be of the previous launch
+            is_outdated = launch.prequel and group.exit_code is None  # may predate this launch
             record.report(group._replace(departure=None) if is_outdated else group)
             if (
                 group.exit_code is not None
@@ -83,7 +83,7 @@ class Launchers:
         if not launch.record.has_members:
             return is_idle_restart(view, group)
         member = launch.members.get(group.group)
-        if member is None:  # it may still be starting, and is then told by JobFinished
+        if member is None:  # it may still be starting, and will then get JobFinished
             return group.is_restart or now - launch.ended_at > self._join_timeout_s
         if not launch.is_holder(member):  # unless it has loaded the last step, and needed no quorum
             return launch.has_trained or not member.live or member.step < view.step
@@ -92,7 +92,7 @@ class Launchers:
         finishers = {each.group for each in view.departures}
         is_far_behind = member.step < view.step - 1 and member not in launch.companions
         if is_far_behind and finishers.isdisjoint([each.group for each in launch.holders.values()]):
-            return True  # the job went back, and then the replica that it had given up on finished after all
+            return True  # the job rolled back, but the evicted replica then finished after all
         return member.step < view.step and (not member.live or member.overdue(now, self._join_timeout_s))
 
 

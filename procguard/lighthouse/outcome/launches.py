@@ -1,11 +1,11 @@
-"""Assigns members and quorums to launches, and keeps a job from going back unnoticed. Pure.
+"""Assigns members and quorums to launches, and detects when a job rolls back. Pure.
 
-An unknown launch ID continues the job's latest launch, unless that has ended. So the nodes of one launch need
-not agree on an ID, and a relaunch after a failure is compared with the steps committed before.
+An unknown launch ID continues the job's latest launch, unless that has ended. The nodes of one launch
+therefore need not agree on an ID, and a relaunch after a failure is compared with the steps committed before.
 
-Trainers without a launch ID cannot always be assigned. If the only ones that ask for a quorum missed the end
-of a finished job, they are either late or the first of a second run. They wait for the rest of that run, and
-are late if it does not come.
+Trainers without a launch ID can be ambiguous. If all trainers that request a quorum missed the end of a
+finished job, they are either late or the first of a second run. They wait for the rest of that run, and count
+as late if it does not arrive.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Launches:
         self._join_timeout_s = join_timeout_s
         self._outbox = outbox
         self.latest: dict[str, Launch] = {}
-        """By job ID."""
+        """The latest launch by job ID."""
         self._by_id: dict[tuple[str, str], Launch] = {}
 
     def find(self, job_id: str, launch_id: str) -> Launch | None:
@@ -89,7 +89,7 @@ class Launches:
     # --- members
 
     def joined(self, job: Job, member: Member, hello: Hello, earlier: Member | None) -> None:
-        """Assign a new member to a launch. ``earlier``: the member that its process was before."""
+        """Assign a new member to a launch. ``earlier`` is the previous member of the same process."""
         is_new = earlier is None and hello.claim is None and not hello.rounds
         launch = (earlier and earlier.launch) or self._launch_of(job.job_id, member, is_new=is_new)
         last = launch.members.get(member.group)
@@ -130,7 +130,7 @@ class Launches:
         _keep(launch.members, member.group, member, GROUPS_KEPT_MAX)
 
     def departed(self, member: Member, reason: LeaveReason) -> None:
-        """Record that a rank has left or exited. The first rank of a replica speaks for all of them."""
+        """Record that a rank has left or exited. The first rank to do so determines the replica's reason."""
         launch = member.launch
         if launch is None or member.has_exited:
             return
@@ -238,7 +238,7 @@ class Launches:
 
 
 def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
-    """Return whether a new trainer was started on purpose after this launch had ended."""
+    """Return whether a new trainer was started deliberately after this launch had ended."""
     record = launch.current_record()
     outcome = record.outcome(is_running=True)
     if outcome is not JobOutcome.FINISHED:
@@ -277,7 +277,10 @@ def _may_begin_a_run(member: Member) -> bool:
 
 
 def _may_return(member: Member, now: float) -> bool:
-    """A closed connection that is not replaced soon almost always means that the processes are gone."""
+    """Return whether a member may rejoin with its state.
+
+    A connection that is closed and not replaced soon almost always means that the processes are gone.
+    """
     is_closed = member.cause is not None and member.cause.kind is CauseKind.CONNECTION_LOST
     is_gone = is_closed and now - member.state_since > RECONNECT_S
     return not (member.has_exited or is_gone or member.health.quarantine)

@@ -47,7 +47,7 @@ class JobRecord:
         if last and last.has_returned and self._is_decisive(last) and not completes and self.is_final:
             return
         if last and not last.has_returned and last.exit_code == DONE != departure.exit_code:
-            return  # a delayed report of the trainer's listener, or one of a replaced node
+            return  # a delayed report from the trainer's listener or from a replaced node
         self.departures[departure.group] = departure
         if len(self.departures) > GROUPS_KEPT_MAX:
             del self.departures[next(iter(self.departures))]

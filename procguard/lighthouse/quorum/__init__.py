@@ -1,8 +1,8 @@
-"""Who trains together.
+"""Quorum formation: decides which replicas train together.
 
-In come quorum requests and the members' states; out come quorums, or the reason why there is none yet. Open
-``rules`` first, which decides by the situation alone; ``requests`` keeps who asks and answers them, and
-``standing`` says for how long a quorum goes on without a request.
+The inputs are quorum requests and member states. The output is a quorum, or the reason why none forms yet.
+Start with ``rules``, which is stateless. ``requests`` tracks and answers requests, and ``standing`` decides
+how long a quorum can be reused without a request.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
-"""Quorum requests and their answers: members ask, and all that form a quorum are answered at once.
+"""Tracks quorum requests, and answers all participants together when a quorum forms.
 
-``quorum`` has the rules by which a quorum forms. Here they are applied to a job whenever something in it has
-changed, and the outcome is carried out.
+This module applies ``rules`` to a job whenever the job has changed, and carries out the result.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ from procguard.wire.protocol import KIND_OF
 from procguard.wire.snapshot_messages import MemberState
 
 RANKS_TOLD_PER_S = 4_000_000
-"""Each participant is told of every rank, in some 100 bytes. A network of 10 Gbit/s carries twice as many."""
+"""Each participant receives about 100 bytes per rank. A 10 Gbit/s network carries twice this rate."""
 
 
 class QuorumRequests:
@@ -74,8 +73,11 @@ class QuorumRequests:
     # --- requests
 
     def request(self, peer: bytes, request: QuorumRequest, now: float) -> None:
-        """Handle ``QuorumRequest``. A round that was answered before gets the same answer again, unless that
-        is still under way: a thousand groups are sent a gigabyte, and more of it would only hold it up."""
+        """Handle ``QuorumRequest``.
+
+        A repeated request gets the same answer again, unless that answer may still be in transit. Answering a
+        thousand groups takes a gigabyte, and resending would only delay it.
+        """
         slot = self._members.find(peer, request.token)
         if slot is None:
             return
@@ -125,13 +127,13 @@ class QuorumRequests:
             job.incidents.asked(request.participant, last, now)
 
     def _withdraw(self, peer: bytes, member: Member, request: QuorumRequest, now: float) -> None:
-        """Drop a request that is taken back. It is not answered any more, and whoever asked may go."""
+        """Drop a withdrawn request and acknowledge that, so that the sender can leave."""
         asks = request.participant
-        if asks.stops:  # an operator may want more to end than this member knows
+        if asks.stops:  # an operator may have requested a wider stop
             stops, reason = max((member.stops, member.stop_reason), (asks.stops, asks.stop_reason))
             member.stops, member.stop_reason, member.stop_told_at = stops, reason, asks.step
             self._members.changed(member.job_id)
-            if stops is StopScope.JOB:  # which the others are to hear with their next quorum
+            if stops is StopScope.JOB:  # the other members learn this from their next quorum
                 for other in self._members.jobs[member.job_id].live():
                     if other.stops is not StopScope.JOB and not other.is_leaving:
                         other.stops, other.stop_reason, other.stop_told_at = stops, reason, None
@@ -141,7 +143,7 @@ class QuorumRequests:
             self.expire(member, now)
 
     def repeat_answer(self, peer: bytes, wanted: AnswerWanted, now: float) -> None:
-        """Handle ``AnswerWanted``: give the answer to that round again, if there was one."""
+        """Handle ``AnswerWanted``: resend the answer for that round, if there was one."""
         slot = self._members.by_token.get(wanted.token)
         if slot is None or slot.member.incarnation != wanted.incarnation:
             return
@@ -150,14 +152,14 @@ class QuorumRequests:
             self._outbox.send(peer, QuorumFormed(self._ids.epoch, slot.member.answer))
 
     def expire(self, member: Member, now: float) -> None:
-        """Drop a request whose time to live is over: the one that asked has given up."""
+        """Drop a request that the member no longer waits for."""
         member.stops_asking(now)
         self._members.changed(member.job_id)
 
     # --- the standing quorum
 
     def watch_standing(self, job: Job, now: float) -> None:
-        """Note the pace of a standing quorum, and look again at what those wait for who ask beside it."""
+        """Track a standing quorum's pace, and schedule a decision if a request or a stop is pending."""
         standing = job.standing
         if standing is None:
             return
@@ -166,10 +168,9 @@ class QuorumRequests:
             self._members.changed(job.job_id)
 
     def call_off_standing(self, job: Job, standing: StandingQuorum, now: float) -> None:
-        """Have the members of a standing quorum ask: one of them does, or a newcomer who can join them, or an
-        operator wants one of them to end.
+        """End a standing quorum if a member requests a quorum, a replica can join, or a member must stop.
 
-        To be called before the job's notices are published.
+        Call this before the job's notifications are published.
         """
         asking = _asking(job)
         steps = [asks.step for asks in asking if standing.has(asks.replica_id, asks.incarnation)]
@@ -230,7 +231,7 @@ class QuorumRequests:
             self._timers.stop(Timer.REQUEST, member)
 
     def _wait(self, job: Job, waiting: Waiting | None, now: float) -> None:
-        """Note what the next quorum waits for, and for how long it may; None: for nothing any more."""
+        """Record what the next quorum waits for and update its timers. None ends the wait."""
         stragglers = waiting is not None and waiting.only_for_stragglers
         unanswered = waiting is not None and waiting.have > 0 and job.claimed and not job.called_off
         self._timers.run_while(stragglers, Timer.JOIN, job, now, self._settings.join_timeout_s)
@@ -239,7 +240,7 @@ class QuorumRequests:
         job.requests_missing = waiting.need - waiting.have if waiting else 0
 
     def tell_waiting(self, job: Job, now: float) -> None:
-        """Tell all that wait for a quorum what it waits for, and those that are to end that they are."""
+        """Send waiting members the reason for the wait, and any stop that is scheduled for them."""
         asking = [m for m in job.live() if m.request]
         if not asking:
             return
@@ -253,10 +254,10 @@ class QuorumRequests:
                 self._outbox.send(m.request_peer, drain)
 
     def call_off(self, job: Job) -> None:
-        """Free members of a quorum that the lighthouse gave to some and not to all before it restarted.
+        """Invalidate a quorum that reached only some of its members before the lighthouse restarted.
 
-        They wait in a collective for the others, who ask here and in turn wait for them. A member that is
-        merely between two steps loses nothing by it.
+        Those members block in a collective, while the others wait for them in a quorum request. A member that
+        is merely between two steps loses nothing.
         """
         assert job.previous is not None
         members = [m for m in job.live() if (m.replica_id, m.incarnation) in job.previous.members]
@@ -277,7 +278,7 @@ class QuorumRequests:
         join_timeout_s = self._settings.join_timeout_s
         was_in = frozenset(job.previous.members) if job.previous else frozenset()
         if any(m.request and (m.replica_id, m.incarnation) in was_in for m in live):
-            # Their last step with those who are leaving is over, and those may take their time.
+            # The last step with the departing members is complete, so do not wait for them.
             live = [member for member in live if not member.is_leaving]
         for member in live:
             member.note_step(now)
@@ -295,7 +296,7 @@ class QuorumRequests:
     # --- answers
 
     def _form(self, job: Job, formed: Formed, start: Start, now: float) -> None:
-        """Answer all who ask with one message. What they need not wait for is done after that."""
+        """Send the quorum to all participants in one message, and defer the bookkeeping."""
         participants = _with_stops(job, formed.participants)
         members = tuple([(p.replica_id, p.incarnation) for p in participants])
         last = job.previous
@@ -320,14 +321,14 @@ class QuorumRequests:
         job.standing = None
         if lease_s > 0:
             job.standing = StandingQuorum(job.previous, self._settings, now)
-            # Said here, for the next heartbeats may still tell of an earlier one.
+            # Record the step now, because the next heartbeats may still report an earlier one.
             job.standing.see(participants[0].step, now)
         for replica_id in formed.excluded:
             self._exclude(job.members[replica_id], quorum_id)
         self._outbox.later(self._note_formed, job, quorum, is_new, now)
 
     def _answer(self, job: Job, quorum: Quorum, now: float) -> None:
-        """Answer all participants, and keep the answer in case that it gets lost."""
+        """Answer all participants, and keep the answer in case it is lost."""
         peers = []
         for participant in quorum.participants:
             member = job.members[participant.replica_id]
@@ -353,7 +354,7 @@ class QuorumRequests:
             self._note_divergence(job, divergence, now)
 
     def _note_divergence(self, job: Job, divergence: Divergence, now: float) -> None:
-        """Log that replicas differ that should be alike; once, also when they try their step again."""
+        """Log and count a divergence of replica states. The caller skips repeats from a retried step."""
         job.divergence, job.diverged_at = divergence, now
         self._outbox.counters["times that replicas had diverged"] += 1
         self._outbox.log(
@@ -366,13 +367,13 @@ class QuorumRequests:
 
 
 def _sending_s(quorum: Quorum) -> float:
-    """How long it may take until all participants have the answer."""
+    """Estimate how long it takes to deliver the answer to all participants."""
     ranks = sum([len(participant.ranks) for participant in quorum.participants])
     return len(quorum.participants) * ranks / RANKS_TOLD_PER_S
 
 
 def _can_stand(participants: Sequence[Participant]) -> bool:
-    """Whether they can go on without asking: all know how, none ends, and none has anything to heal."""
+    """Return whether the quorum can be reused: all members support that, and none stops or needs to heal."""
     step, committed_in = participants[0].step, participants[0].committed_in
     for each in participants:
         if not each.can_stand or each.stops or each.step != step or each.committed_in != committed_in:
@@ -397,7 +398,7 @@ def _asking(job: Job) -> list[Participant]:
 
 
 def _one_is_to_end(job: Job, standing: StandingQuorum) -> bool:
-    """Whether a member of it is to be quarantined, or does not know yet that an operator wants it to end."""
+    """Return whether a member is to be quarantined, or has not been told of a scheduled stop yet."""
     return any(
         member.stop_to_tell is not StopScope.NONE or member.health.eviction is not None
         for member in job.members.values()
@@ -406,8 +407,10 @@ def _one_is_to_end(job: Job, standing: StandingQuorum) -> bool:
 
 
 def _with_stops(job: Job, requests: Sequence[Participant]) -> tuple[Participant, ...]:
-    """The participants as they asked, and with the ends that an operator wants of them. One that trains on
-    though it was told has not learned to stop, and is not told again."""
+    """Return the requests with the stops that an operator has scheduled merged in.
+
+    A member that keeps training after being told to stop does not support stopping, and is not told again.
+    """
     participants = []
     for request in requests:
         asks = request
@@ -422,6 +425,6 @@ def _with_stops(job: Job, requests: Sequence[Participant]) -> tuple[Participant,
 
 
 def _step_of(job: Job, standing: StandingQuorum) -> int:
-    """How far the first of its members is, by the last heartbeats."""
+    """Return the step of the most advanced member, according to the last heartbeats."""
     members = [job.members[name] for name in standing.members if name in job.members]
     return max([m.step for m in members if standing.has(m.replica_id, m.incarnation)], default=0)

@@ -1,8 +1,9 @@
-"""The rules by which a quorum forms: who takes the next training steps together. Pure, and without time.
+"""The rules that decide which replicas form the next quorum. Pure, and independent of time.
 
-Members are compared by ``(replica_id, incarnation)``: a process that failed and came back is another member.
-A suspect member (its connection is lost and the grace period runs) cannot be in the new quorum, but it counts
-as alive, so that no majority forms without it. It stays suspect for ``disconnect_grace`` at most.
+Members are compared by ``(replica_id, incarnation)``, so a process that failed and rejoined is a different
+member. A suspect member, which has lost its connection and is in its grace period, cannot be in the new
+quorum. It still counts as alive when the majority is computed. It stays suspect for at most
+``disconnect_grace``.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class MemberStatus(Struct, frozen=True):
     suspect: bool
     request: Participant | None
     counted: bool
-    """It has asked for a quorum before and is not overdue: a majority is more than half of these."""
+    """Whether it has requested a quorum before and is not overdue. A majority is more than half of these."""
 
 
 class Conditions(Struct, frozen=True):
@@ -33,13 +34,13 @@ class Conditions(Struct, frozen=True):
 
     min_replicas: int
     settling: bool
-    """The lighthouse has just restarted: members of a quorum that it does not know may still come back."""
+    """The lighthouse has just restarted, so members of an unknown quorum may still reconnect."""
     claimed: bool
-    """The previous quorum is known from its members' claims, not formed by this start of the lighthouse."""
+    """The previous quorum was learned from members' claims after a lighthouse restart."""
     join_timeout_expired: bool
-    """Enough members have been asking for the whole ``join_timeout``."""
+    """Enough requests have been pending for the whole ``join_timeout``."""
     quorum_stands: bool = False
-    """The members of the previous quorum may be training in it, and none of them asks."""
+    """The previous quorum's members may still be training in it, and none has requested a new one."""
 
 
 class Formed(Struct, frozen=True):
@@ -47,11 +48,11 @@ class Formed(Struct, frozen=True):
 
     participants: tuple[Participant, ...]
     excluded: tuple[str, ...]
-    """Live members of the previous quorum that are not in this one, because they did not ask."""
+    """Live members of the previous quorum that are left out because they sent no request."""
 
 
 class Waiting(NamedTuple):
-    """No quorum forms yet: ``have`` of ``need`` members are there."""
+    """No quorum forms yet: ``have`` of ``need`` members are ready."""
 
     reason: Reason
     have: int
@@ -60,7 +61,10 @@ class Waiting(NamedTuple):
 
     @property
     def only_for_stragglers(self) -> bool:
-        """Enough members ask to form a quorum; the others get ``join_timeout`` to ask, too."""
+        """Whether there are enough requests for a quorum.
+
+        The other members get ``join_timeout`` to follow.
+        """
         return self.reason in (Reason.PREVIOUS_MEMBERS_MISSING, Reason.MEMBERS_MISSING)
 
     def message(self) -> QuorumWaiting:
@@ -83,7 +87,7 @@ def decide(
         names = tuple([name for name, _ in previous.members])
         return _missing(Reason.QUORUM_STANDS, len(names), names)
     if any(m.request.shrink_only for m in incumbents if m.request and not m.suspect):
-        live = incumbents  # nobody else can be in this quorum, nor counts for its majority
+        live = incumbents  # other members can neither join nor count toward the majority
         candidates = [m for m in candidates if (m.replica_id, m.incarnation) in was_in]
 
     too_few = _too_few(live, candidates, conditions.min_replicas)
@@ -98,7 +102,7 @@ def decide(
         return _formed(candidates, absent)
     if absent:
         return _missing(Reason.PREVIOUS_MEMBERS_MISSING, len(incumbents), absent)
-    if conditions.claimed:  # and no member of it has come back, or it would be an incumbent
+    if conditions.claimed:  # no member of the claimed quorum has reconnected yet
         return Waiting(Reason.PREVIOUS_MEMBERS_MISSING, 0, 1)
     missing = _not_among(live, candidates)
     if missing:
@@ -107,12 +111,12 @@ def decide(
 
 
 def formed_by_all(requests: Sequence[Participant | None], conditions: Conditions) -> Formed | None:
-    """The quorum of a job in which every live member asks, or None where that is not all there is to say.
+    """Return the quorum if every live member has requested it and no special case applies, or else None.
 
-    ``decide`` comes to the same, but looks at each member several times.
+    This is a fast path for ``decide``, which gives the same result but visits each member several times.
 
     Args:
-        requests: of all live members, sorted by ``replica_id``; None: it does not ask, or is suspect.
+        requests: one per live member, sorted by ``replica_id``. None if it has no request or is suspect.
     """
     if conditions.settling or conditions.claimed or conditions.quorum_stands:
         return None

@@ -1,11 +1,11 @@
-"""The standing quorum: its members take step after step in it without asking, until it is called off. Pure.
+"""The standing quorum, which its members reuse for every step until it is invalidated. Pure.
 
-A step's collectives need all members of its quorum. So a quorum goes on with all of them or not at all, and
-no further step can be completed in it once one of them asks for another quorum, or has certainly ended. As
-long as neither is known here, all of them may be training, even if nothing is heard of them. No other quorum
-is formed then, until the lease is over within which each member must hear the lighthouse.
+A step's collectives need all members of the quorum, so no step can complete once a member requests another
+quorum or has definitely exited. Until the lighthouse knows of either, all members may be training, even if
+they are silent. It then forms no other quorum until the lease expires, within which each member must hear
+from the lighthouse.
 
-A newcomer is let in at a step that lies so far ahead that all members hear of it before they are there.
+A new replica joins at a step far enough ahead that all members are notified before they reach it.
 """
 
 from __future__ import annotations
@@ -15,16 +15,17 @@ from collections import deque
 from procguard.wire.messages import CauseKind, Incarnation, QuorumClaim, Regroup, Settings
 
 CHANGES_KEPT = 4
-"""Of the step that the members are at, at least: from these the length of a step is known."""
+"""The minimum number of observed step changes that are kept to estimate the step time."""
 WATCHED_S_MIN = 0.4
-"""And they reach back so far, however often somebody looks: before, the length is not taken for known."""
+"""The minimum time that the observations must span before the step time is estimated."""
 INTERVALS_TO_HEAR = 5
-"""Heartbeat intervals within which each member hears of a step at which all ask, counted from the heartbeat
-that told the last step."""
+"""The heartbeat intervals within which every member learns the step at which to regroup, counted from the
+heartbeat that reported the last step.
+"""
 SEEN_LATE_S = 0.6
-"""A new step may be seen so late here: with the next heartbeat, at the beacon after it."""
+"""The maximum delay before a new step is observed: the next heartbeat, plus the beacon after it."""
 LATE_S = 0.3
-"""After the first member has asked at the step that was named, the others are waited for so long."""
+"""How long to wait for the other members after the first request at the announced step."""
 ENDED_FOR_CERTAIN = frozenset(
     {
         CauseKind.LEFT,
@@ -34,19 +35,22 @@ ENDED_FOR_CERTAIN = frozenset(
         CauseKind.SUPERSEDED,
     }
 )
-"""Silence is none of them: a member that is cut off trains on. A connection that was closed and not replaced
-takes a network that works and a process that has ended, though a firewall that resets it looks the same. Who
-starts another process under a member's name knows that the first one is gone."""
+"""The causes that prove that a member has stopped training.
+
+Silence does not, because a partitioned member keeps training. A connection that was closed and not replaced
+implies a working network and an exited process, although a firewall reset looks the same. A new process is
+started under a member's replica ID only when the old one is known to be gone.
+"""
 
 
 class StandingQuorum:
-    """One formation of a quorum that stands.
+    """One formation of a standing quorum.
 
     Attributes:
-        is_over: a member has asked for another quorum, or has ended for certain: no step can be completed.
-        is_told: a notice names a member of it: whoever hears that asks by itself.
-        is_held: all its members fell silent together, and none is blamed for that.
-        regroup: the last one that was published of it.
+        is_over: no step can complete, because a member requested another quorum or has definitely exited.
+        is_told: a failure notification names a member, so its recipients request a quorum unprompted.
+        is_held: all members went silent together, and none is marked as failed for that.
+        regroup: the last ``Regroup`` published for this quorum.
     """
 
     def __init__(self, quorum: QuorumClaim, settings: Settings, now: float) -> None:
@@ -63,40 +67,42 @@ class StandingQuorum:
         self._to_hear_s = INTERVALS_TO_HEAR * self._heartbeat_s
         self._renewed_at = now
         self._steps: deque[tuple[float, int]] = deque()
-        """When its members were seen at a new step first."""
+        """The time at which each recent step was first observed, and that step."""
 
     def has(self, replica_id: str, incarnation: Incarnation) -> bool:
-        """Whether this very life of a replica is a member."""
+        """Return whether this incarnation of a replica is a member."""
         return self.members.get(replica_id) == incarnation
 
     def ended(self, replica_id: str, incarnation: Incarnation, kind: CauseKind) -> None:
-        """Note the end of a member, if it is one; the process of one that had failed may end later."""
+        """Record that a member has ended. This is called again if its process exits after it timed out."""
         if self.has(replica_id, incarnation):
             self.is_told = True
             self.is_over = self.is_over or kind in ENDED_FOR_CERTAIN
 
     def rejoins(self, replica_id: str, incarnation: Incarnation) -> None:
-        """Note that a process gives up that life by itself, and joins anew."""
+        """Record that a process has abandoned this incarnation to rejoin."""
         self.is_over = self.is_over or self.has(replica_id, incarnation)
 
     # --- the lease
 
     def renew(self, now: float) -> None:
-        """A member is told all that was published until now. Unless that calls the quorum off, it may begin
-        steps in it for another lease."""
+        """Renew the lease, because a member has just received everything published so far.
+
+        The lease is not renewed if those notifications invalidate the quorum.
+        """
         if not self.is_told and (self.regroup is None or self.regroup.at_step):
             self._renewed_at = now
 
     def may_go_on(self, now: float) -> bool:
-        """Whether its members may be training in it, though none of them says so."""
+        """Return whether the members may still be training in this quorum, even if they are silent."""
         return not self.is_over and now < self._renewed_at + self._lease_s
 
-    # --- its end
+    # --- invalidation
 
     def member_asks(self, step: int, now: float) -> Regroup | None:
-        """A member asks at that step, so nobody can complete it. Returns what to publish.
+        """Record a quorum request at ``step``, which no member can now complete. Return what to publish.
 
-        Nothing where they come to the step that was named: the others are about to ask, too.
+        Return None if the members are reaching the announced step, since the others are about to request too.
         """
         if not self.is_over:
             self.is_over, self._over_at = True, now
@@ -106,11 +112,11 @@ class StandingQuorum:
         return self._call_off(step, now, is_over=True)
 
     def change_wanted(self, step: int, now: float) -> Regroup | None:
-        """Somebody wants to join them, or one of them is to end; the first of them is at ``step``. Returns
-        what to publish: the step at which all ask.
+        """Return a ``Regroup`` that announces the step at which all members request a new quorum, or None.
 
-        Members that do not come there within a lease, because they have slowed down, ask at whatever step
-        they are.
+        This is called when a replica wants to join or a member must stop. ``step`` is the most advanced
+        member's step. If the members slow down and do not reach the announced step within a lease, they are
+        told to regroup at their current step.
         """
         if self.regroup is not None:
             is_late = self.regroup.at_step > 0 and now >= self._called_off_at + self._lease_s
@@ -126,19 +132,19 @@ class StandingQuorum:
         return self.regroup
 
     def see(self, step: int, now: float) -> None:
-        """Note how far its members are. To be called with each beacon at least."""
+        """Record the members' step. Call this at least once per beacon."""
         if not self._steps or step > self._steps[-1][1]:
             self._steps.append((now, step))
         while len(self._steps) > CHANGES_KEPT and now - self._steps[1][0] >= WATCHED_S_MIN:
             self._steps.popleft()
 
     def _steps_until_heard(self, now: float) -> int:
-        """How many steps the members complete before all have heard what is published now."""
+        """Estimate how many steps complete before all members receive what is published now."""
         (first_at, first), (last_at, last) = self._steps[0], self._steps[-1]
-        if last == first:  # the length of a step is unknown, so this one may end at any moment
+        if last == first:  # the step time is unknown, so this step may end at any moment
             return int(self._to_hear_s / (now - first_at)) + 1
-        # One heartbeat may tell of many steps a moment after the one before was looked at.
+        # A heartbeat may report many steps just after the previous observation.
         step_s = max(last_at - first_at, self._heartbeat_s) / (last - first)
         since_last_s = now - last_at + SEEN_LATE_S
-        at_most = int(self._to_hear_s / step_s) + 1  # they may have paused, for an evaluation say
+        at_most = int(self._to_hear_s / step_s) + 1  # they may have paused, for example to evaluate
         return min(int((since_last_s + self._to_hear_s) / step_s), at_most)

@@ -1,10 +1,10 @@
-"""The rendezvous of elastic agents: which nodes work together, with which ranks, and when that is over.
+"""The rendezvous of elastic agents: decides which nodes form a round, their ranks, and when it ends.
 
-An agent is a member of the job ``rdzv/RUN_ID``: it lives and fails as any member does, and this folder is
-told only who is left. In come ``NodeReport`` and ``StoreRequest``, out go ``RoundFormed``, ``RunStatus`` and
-``StoreAnswer``. Open ``formation`` first, which has the rules by which a round forms; ``run`` is one run's
-state, ``offers`` what nodes must agree on, ``store`` the key-value store of a
-round, ``requests`` the messages' way to them.
+An agent is an ordinary member of the job ``rdzv/RUN_ID``, so this package only needs to know which members
+are alive. It receives ``NodeReport`` and ``StoreRequest``, and sends ``RoundFormed``, ``RunStatus`` and
+``StoreAnswer``. Start with ``formation``, which has the rules for forming a round. ``run`` holds a run's
+state, ``offers`` checks that nodes agree on their settings, ``store`` is a round's key-value store, and
+``requests`` handles the messages.
 """
 
 from __future__ import annotations

@@ -1,13 +1,13 @@
-"""The rules by which a round forms, and who gets which group rank. Pure functions of the present situation.
+"""Pure functions that decide when a round forms and assign group ranks.
 
-1. Fewer nodes than ``min_nodes`` form nothing.
-2. The living nodes of the last round are waited for: they have yet to stop their workers. One that takes
-   longer than ``STOP_S`` comes later, as a newcomer.
-3. Once those that are left of the last round have come, the next one forms at once, with whoever waits beside
-   them. A first round with fewer than ``max_nodes`` gives others the time of the last call.
+1. A round needs at least ``min_nodes`` nodes.
+2. The round waits for the live nodes of the previous round, which must first stop their workers. A node that
+   takes longer than ``STOP_S`` joins later as a new node.
+3. Once all survivors of the previous round have arrived, the round forms immediately and includes any waiting
+   nodes. A first round with fewer than ``max_nodes`` nodes waits for the last call timeout.
 
-Nodes of the last round come before newcomers, so a spare never drives one out. A node gets the rank it asks
-for, else the one that it had; the others fill the gaps.
+Nodes of the previous round take priority, so a spare never displaces one. A node gets its requested rank, or
+else its previous rank. The remaining nodes fill the gaps.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ from procguard.wire.rendezvous_messages import RoundReason, RoundWaiting, RunLim
 
 MISSING_SHOWN_MAX = 20
 STOP_S = 45.0
-"""Agents give their workers 30 s to end before they kill them."""
+"""Agents give their workers 30 s to exit before killing them."""
 
 
 class Candidate(NamedTuple):
-    """A living node that asks for a place."""
+    """A live node that requests to join the next round."""
 
     name: str
     suspect: bool
-    """Its connection is lost: a moment will show whether it is alive."""
+    """Whether its connection is lost and its grace period is running."""
     node_rank: int | None
-    """The rank that it asks for."""
+    """The requested rank."""
     last_rank: int | None
     """The rank that it had in the last round."""
 
@@ -38,12 +38,12 @@ class Candidate(NamedTuple):
 def decide(
     candidates: Sequence[Candidate], absent: Sequence[str], limits: RunLimits, *, has_waited: bool
 ) -> tuple[str, ...] | RoundWaiting:
-    """The names of the next round by group rank, or what it waits for.
+    """Return the node names of the next round in group rank order, or what the round waits for.
 
     Args:
-        candidates: in the order in which they came.
-        absent: living nodes of the last round that do not ask yet.
-        has_waited: what this said last was waited for for as long as ``patience_s`` says.
+        candidates: in order of arrival.
+        absent: live nodes of the last round that have not requested to join yet.
+        has_waited: the ``patience_s`` timeout of the previous result has expired.
     """
     ready = [candidate for candidate in candidates if not candidate.suspect]
     missing = (*absent, *(candidate.name for candidate in candidates if candidate.suspect))
@@ -60,12 +60,12 @@ def decide(
 
 
 def patience_s(waiting: RoundWaiting, limits: RunLimits) -> float | None:
-    """How long that is waited for; None: until it is there."""
+    """Return the timeout for this kind of wait, or None to wait indefinitely."""
     return {RoundReason.NODES_MISSING: STOP_S, RoundReason.LAST_CALL: limits.last_call_s}.get(waiting.reason)
 
 
 def by_rank(nodes: Sequence[Candidate]) -> tuple[str, ...]:
-    """The nodes' names, each at the index that is its group rank."""
+    """Return the node names, indexed by group rank."""
     places: dict[int, str] = {}
     wishes: list[Mapping[str, int | None]] = [
         {node.name: node.node_rank for node in nodes},
@@ -88,5 +88,5 @@ def _or_last(rank: int | None) -> float:
 
 
 def is_wanted(newcomers: int, nodes: int, limits: RunLimits) -> bool:
-    """Whether a round that goes on is called off for newcomers: it is, unless it is full."""
+    """Return whether to cancel a running round to admit new nodes, which happens unless it is full."""
     return newcomers > 0 and nodes < limits.max_nodes

@@ -1,4 +1,4 @@
-"""What a node may offer, given what the others of its run have offered. Pure."""
+"""Checks that a node's settings are compatible with the other nodes of its run. Pure."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from procguard.wire.rendezvous_messages import NodeOffer, RunLimits
 
 
 def refuse(offer: NodeOffer, others: Mapping[str, NodeOffer]) -> Rejected | None:
-    """Why the offer cannot stand beside those of the other living nodes; None: it can."""
+    """Return a rejection if the offer is invalid or conflicts with another live node's, or else None."""
     limits = offer.limits
     if not 1 <= limits.min_nodes <= limits.max_nodes:
         return _conflict(

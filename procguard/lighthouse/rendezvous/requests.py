@@ -1,7 +1,7 @@
-"""The messages of agents, and the answers: ``run`` has what they lead to.
+"""Handles the messages of elastic agents. The run's state and decisions are in ``run``.
 
-Whenever something has changed in a run's job, its nodes are looked at once, at the end of the batch: who is
-gone, whether a round forms, and who must hear of it.
+When a run's job has changed, the run is evaluated once at the end of the batch: which nodes are gone, whether
+a round forms, and which nodes to notify.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from procguard.wire.rendezvous_messages import (
 from procguard.wire.snapshot_messages import MemberState, RunView
 
 JOB_PREFIX = "rdzv/"
-"""Of the jobs whose members are agents; the rest is the run's id."""
+"""The prefix of the jobs whose members are agents. The run ID follows it."""
 OUTAGE_S = 600.0
 """How long an eviction may be postponed, unless the run's replica has a longer quorum timeout."""
 
@@ -39,7 +39,7 @@ NOTHING_TOLD = Run("").status(0)
 
 
 class RendezvousRequests:
-    """Takes the reports of all runs' nodes."""
+    """Handles the node reports and store requests of all runs."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class RendezvousRequests:
         outbox: Outbox,
     ) -> None:
         self.runs: dict[str, Run] = {}
-        """By job id."""
+        """Runs by job ID."""
         self._settings = settings
         self._members = members
         self._leases = leases
@@ -89,7 +89,7 @@ class RendezvousRequests:
             self._outbox.send(peer, refusal)
             return
         place = run.place_of(name, report.serial)
-        if place is not None and report.offer is not None:  # it has not heard of it
+        if place is not None and report.offer is not None:  # the node missed RoundFormed
             self._outbox.send(peer, RoundFormed(self._ids.epoch, place))
         if is_new:
             run.unanswered[name] = max(report.serial, run.unanswered.get(name, 0))
@@ -98,7 +98,7 @@ class RendezvousRequests:
             self._outbox.send(peer, run.status(self._ids.epoch, report.serial))
 
     def store(self, peer: bytes, request: StoreRequest, now: float) -> None:
-        """Handle ``StoreRequest``. A node that has not reported since the lighthouse restarted asks again."""
+        """Handle ``StoreRequest``. A node that has not reported since a lighthouse restart must retry."""
         slot = self._members.find(peer, request.token)
         run = self.runs.get(slot.member.job_id) if slot else None
         if slot is not None and run is not None and slot.member.replica_id in run.nodes:
@@ -111,7 +111,7 @@ class RendezvousRequests:
             self._answer(run, run.store.request(slot.member.replica_id, request))
 
     def views(self) -> dict[str, RunView]:
-        """How each run stands, by job id."""
+        """Return the status of each run by job ID."""
         views = {}
         for job_id, run in self.runs.items():
             nodes = run.round.nodes if run.round else ()
@@ -121,20 +121,20 @@ class RendezvousRequests:
     # --- decisions
 
     def has_waited(self, run: Run) -> None:
-        """Those that are there have waited long enough for others."""
+        """Handle the expiry of the wait for more nodes."""
         run.has_waited = True
         self._members.changed(run.job_id)
 
     def judge(self, run: Run) -> None:
-        """Time enough has passed since workers failed to know whether a node was lost."""
+        """Handle the expiry of the wait that shows whether a lost node caused a worker failure."""
         run.is_judged = True
         self._members.changed(run.job_id)
 
     def postpones_eviction(self, slot: Slot, now: float) -> bool:
         """Return whether a silent node stays in its round, because an eviction restarts all of its workers.
 
-        It stays while no other node can be heard either, which indicates an outage of the lighthouse, and
-        while its workers hold the only up-to-date state of a job, or the result of its finished training.
+        It stays while all other nodes are silent too, which indicates a lighthouse outage, and while its
+        workers hold the only up-to-date state of a job or the result of its finished training.
         """
         member = slot.member
         run = self.runs.get(member.job_id)
@@ -161,12 +161,12 @@ class RendezvousRequests:
         return False
 
     def _is_witness(self, slot: Slot, run: Run, now: float) -> bool:
-        """Return whether a node has been heard throughout the time that a silent one had to reconnect."""
+        """Return whether a node was reachable throughout the time that a silent node had to reconnect."""
         is_heard = now - slot.heartbeat_at <= self._settings.heartbeat_timeout_s
         return is_heard and not (slot.suspect or slot.stopped) and now - slot.returned_at >= run.keep_alive_s
 
     def decide(self, job: Job, now: float) -> None:
-        """Draw conclusions from a change in a run's job, and tell its nodes."""
+        """Update a run after a change in its job, and notify its nodes."""
         run = self.runs.get(job.job_id)
         if run is None:
             return
@@ -211,15 +211,18 @@ class RendezvousRequests:
                 self._leases.set_minimums(slot, run.keep_alive_s, grace_s, now)
 
     def _set_timer(self, run: Run, now: float) -> None:
-        """Let the timer run for as long as a run waits for one and the same thing."""
+        """Run the wait timer, and restart it whenever the reason for waiting changes."""
         length_s = patience_s(run.waiting, run.limits) if run.limits else None
         if run.told is None or run.waiting.reason is not run.told.waiting.reason:
             self._timers.stop(Timer.NODES_AWAITED, run)
         self._timers.run_while(length_s is not None, Timer.NODES_AWAITED, run, now, length_s or 0.0)
 
     def _tell(self, run: Run) -> None:
-        """Tell all nodes of a change. What they wait for changes with each newcomer: they learn it when they
-        report."""
+        """Broadcast a change of status.
+
+        The wait reason changes with every new node, so it triggers no broadcast, and nodes get it in the
+        answers to their reports.
+        """
         before, run.told = run.told, run.status(self._ids.epoch)
         status = run.told
         if before is not None and status._replace(waiting=before.waiting) == before:
@@ -231,7 +234,7 @@ class RendezvousRequests:
             self._outbox.log(text, run.job_id)
 
     def _answer_reports(self, run: Run) -> None:
-        """Answer what was new with all that has followed from it, also whether a failure ends the run."""
+        """Answer new reports once their consequences are known, including whether a failure ends the run."""
         if run.is_on_trial:
             return
         for name, serial in run.unanswered.items():
@@ -250,7 +253,7 @@ def _slots(job: Job) -> Iterable[Slot]:
 
 
 def _news(run: Run, before: RunStatus) -> list[str]:
-    """What has changed since, in words for the log."""
+    """Return log messages for the changes since ``before``."""
     texts = []
     if run.called_off and run.called_off != before.called_off:
         texts.append(f"Round {before.round.number} of {run.job_id} was canceled: {run.called_off}")
@@ -263,7 +266,7 @@ def _news(run: Run, before: RunStatus) -> list[str]:
 
 
 def _ended(job: Job, present: Round | None) -> dict[str, Cause]:
-    """Why nodes of a round have ended, as far as that is known."""
+    """Return the known causes for the nodes of a round that have failed or left."""
     return {
         node.name: job.cause_of_end(node.name, node.incarnation)
         for node in (present.nodes if present else ())

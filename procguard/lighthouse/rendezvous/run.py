@@ -1,11 +1,11 @@
-"""One run's rendezvous: its nodes, the present round, and why that is over. Pure.
+"""The rendezvous state of one run: its nodes, its current round, and why that round was canceled. Pure.
 
-A round goes on until a node of it is gone, its workers have failed somewhere, or a newcomer has a place in
-the next one. It is then called off, and all its nodes are told why. They stop their workers and ask for a
-place in the next round; ``formation`` says when that forms.
+A round continues until one of its nodes is lost, a worker fails, or a new node can join the next round. It is
+then canceled, and its nodes are told why. They stop their workers and request to join the next round, which
+forms according to ``formation``.
 
-The run succeeds only when the workers of every node of one round have succeeded.
-It may also be ended by a node that gives up, or because workers have failed too often.
+The run succeeds only when the workers of every node in one round have succeeded. It also ends when a node
+aborts it or the restart limit is reached.
 """
 
 from __future__ import annotations
@@ -56,7 +56,7 @@ class Node:
         self.can_restart = True
         """False once torchrun's agent has entered its exit barrier."""
         self.offer: NodeOffer | None = None
-        """Its request for a place in the next round."""
+        """Its request to join the next round."""
 
 
 class Run:
@@ -65,43 +65,49 @@ class Run:
     def __init__(self, job_id: str) -> None:
         self.job_id = job_id
         self.nodes: dict[str, Node] = {}
-        """Living nodes that have reported, by name; those that ask for a place in the order of coming."""
+        """Live nodes that have reported, by name. Those waiting to join are in order of arrival."""
         self.limits: RunLimits | None = None
         self.keep_alive_s = 0.0
-        """The longest that any node has requested."""
+        """The longest keep-alive timeout that any node has requested."""
         self.round: Round | None = None
         self.claimed_at = -inf
         """When a node last claimed a round from before the lighthouse restarted."""
         self.called_off = ""
-        """Why ``round`` is over; empty: it goes on."""
+        """Why ``round`` was canceled, or empty while it is running."""
         self.finished: dict[str, Finish] = {}
-        """Nodes of ``round`` whose workers have ended well, also those that have left since."""
+        """The nodes of ``round`` whose workers have succeeded, including nodes that have left since."""
         self.failure = ""
-        """How workers have failed in ``round``. It counts when the next one forms: until then it may turn out
-        that they only felt the loss of a node, which is noticed a moment later."""
+        """The worker failure in ``round``.
+
+        It counts as a restart only when the next round forms, because its cause may turn out to be a lost
+        node, which is detected slightly later.
+        """
         self.is_judged = False
-        """Whoever is gone is known to be by now."""
+        """Whether enough time has passed since the failure to detect any lost node."""
         self.restart_count = 0
         self.end = RunEnd.OPEN
         self.end_reason = ""
         self.waiting = NOBODY_WAITS
         self.has_waited = False
-        """Those that are there have waited long enough for others; for the next decision only."""
+        """Whether the wait for more nodes has timed out. Applies to the next decision only."""
         self.unanswered: dict[str, int] = {}
-        """Serials of reports whose consequences have yet to be drawn, by node."""
+        """The serial of each node's report that has not been answered yet."""
         self.told: RunStatus | None = None
-        """What all nodes were last told."""
+        """The last status that was broadcast."""
         self.store = Store(0)
         self.notes = Notes()
         self._last_number = 0
-        """Of the rounds that its nodes know of: it grows also when all were given up, and come again."""
-        self._ranks: dict[tuple[str, Incarnation], int] = {}
-        """Of the nodes of ``round``."""
+        """The highest round number known to any node.
 
-    # --- what nodes say
+        It keeps increasing if all nodes are evicted and rejoin.
+        """
+        self._ranks: dict[tuple[str, Incarnation], int] = {}
+        """The group ranks of the nodes in ``round``."""
+
+    # --- node reports
 
     def report(self, peer: bytes, name: str, report: NodeReport) -> Rejected | None:
-        """Take in a node's report; one that was delayed changes nothing. Returns the refusal of its offer."""
+        """Apply a node's report, unless it is stale. Return a rejection if its offer is not acceptable."""
         node = self.nodes.get(name)
         if node is None or node.incarnation != report.incarnation:
             node = Node(report.incarnation)
@@ -124,7 +130,7 @@ class Run:
         return None
 
     def _offers_beside(self, name: str) -> dict[str, NodeOffer]:
-        """The last offers of all other living nodes."""
+        """Return the last offers of all other live nodes."""
         nodes = self.round.nodes if self.round else ()
         offers = {node.name: node.offer for node in nodes if node.name in self.nodes}
         offers.update({n: node.offer for n, node in self.nodes.items() if node.offer is not None})
@@ -132,7 +138,7 @@ class Run:
         return offers
 
     def _change(self, name: str, node: Node, report: NodeReport) -> None:
-        """Note what is new in a report."""
+        """Apply a report that has not been seen before."""
         self._last_number = max(self._last_number, report.round)
         is_in_it = self._rank_of(name, node) is not None
         if report.failure and self._is_about_round(name, node, report) and not self.called_off:
@@ -146,17 +152,17 @@ class Run:
                 self.finished.pop(name, None)
             self.keep_alive_s = max(self.keep_alive_s, report.offer.keep_alive_s)
             self.limits = report.offer.limits
-            self.nodes[name] = self.nodes.pop(name)  # the last one that came
+            self.nodes[name] = self.nodes.pop(name)  # move it to the end of the arrival order
 
     def _is_about_round(self, name: str, node: Node, report: NodeReport) -> bool:
         is_in_it = self._rank_of(name, node) is not None
         return is_in_it and self.round is not None and report.round == self.round.id.number
 
     def _learn(self, claim: Round) -> None:
-        """Learn the present round from a node that was in it: the lighthouse has restarted."""
+        """Restore the current round from a node's claim after a lighthouse restart."""
         if self.round is None or claim.id > self.round.id:
             self._begin(claim)
-            self.store.is_over = True  # what was in it is lost
+            self.store.is_over = True  # its contents are lost
             self.restart_count = max(self.restart_count, claim.restart_count)
             self.limits = claim.nodes[0].offer.limits if claim.nodes else None
 
@@ -168,30 +174,32 @@ class Run:
         self._last_number = max(self._last_number, round.id.number)
         self._ranks = {(node.name, node.incarnation): rank for rank, node in enumerate(round.nodes)}
 
-    # --- what follows
+    # --- decisions
 
     @property
     def is_on_trial(self) -> bool:
-        """There is no restart left for the last failure, if it counts."""
+        """Whether the last failure exceeds the restart limit, unless a lost node turns out to be
+        its cause.
+        """
         allowed = self.limits.max_restarts if self.limits else None
         is_last = allowed is not None and self.restart_count >= allowed
         return bool(self.failure) and is_last and self.end is RunEnd.OPEN
 
     def call_off(self, reason: str) -> None:
-        """The present round is over; the first reason stands."""
+        """Cancel the current round. The first reason is kept."""
         self.called_off = self.called_off or reason
 
     def finish(self, end: RunEnd, reason: str) -> None:
-        """The run is over for all its nodes; the first word stands."""
+        """End the run for all nodes. The first result is kept."""
         if self.end is RunEnd.OPEN:
             self.end, self.end_reason = end, reason
 
     def look(self, live: Mapping[str, LiveNode], ended: Mapping[str, Cause], *, settling: bool) -> None:
-        """Draw conclusions from who is left.
+        """Cancel the round or end the run if the set of live nodes requires it.
 
         Args:
-            ended: why nodes of the present round that are gone have ended, where that is known.
-            settling: the lighthouse has restarted, and nodes that it does not know may still come back.
+            ended: the known causes for the nodes of the current round that are gone.
+            settling: the lighthouse has restarted, and unknown nodes may still reconnect.
         """
         for name in [n for n, node in self.nodes.items() if not _is(node, live.get(n))]:
             del self.nodes[name]
@@ -265,17 +273,17 @@ class Run:
         return formed
 
     def is_deserted(self, live: Mapping[str, LiveNode]) -> bool:
-        """Nobody is left who was in it: its id can be used for another run."""
+        """Return whether all nodes are gone, so that another run can reuse the ID."""
         nodes = self.round.nodes if self.round else ()
         return not self.nodes and not any(_is(node, live.get(node.name)) for node in nodes)
 
     def serial_of(self, name: str, incarnation: Incarnation) -> int:
-        """That of a node's last report; 0 if there was none."""
+        """Return the serial of a node's last report, or 0 if there was none."""
         node = self.nodes.get(name)
         return node.serial if node is not None and node.incarnation == incarnation else 0
 
     def status(self, epoch: int, answers: int = 0) -> RunStatus:
-        """How the run stands."""
+        """Return the run's status."""
         return RunStatus(
             epoch,
             answers,
@@ -288,21 +296,23 @@ class Run:
         )
 
     def place_of(self, name: str, serial: int) -> Round | None:
-        """The present round, if it gave that node the place for which it asked in this report."""
+        """Return the current round if it was formed in response to this report of the node."""
         nodes = self.round.nodes if self.round else ()
         return self.round if any((node.name, node.serial) == (name, serial) for node in nodes) else None
 
     def _absent(self, live: Mapping[str, LiveNode], asking: Collection[str]) -> list[str]:
-        """Living nodes of the last round that will ask for a place in the next, and do not yet."""
+        """Return the live nodes of the last round that are expected to rejoin and have not
+        requested it yet.
+        """
         nodes = self.round.nodes if self.round else ()
         names = [node.name for node in nodes if _is(node, live.get(node.name))]
         return [n for n in names if n not in asking and self.finished.get(n) is not Finish.FOR_GOOD]
 
     def _rank_of(self, name: str, node: Node) -> int | None:
-        """Its group rank in the present or last round."""
+        """Return a node's group rank in the current or last round."""
         return self._ranks.get((name, node.incarnation))
 
 
 def _is(node: Node | RoundNode, live: LiveNode | None) -> bool:
-    """Whether this very incarnation lives."""
+    """Return whether this incarnation of the node is alive."""
     return live is not None and live.incarnation == node.incarnation

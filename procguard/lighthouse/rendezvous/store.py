@@ -1,10 +1,10 @@
-"""The key-value store of one round, at the lighthouse: no node's death takes it away. Pure.
+"""The key-value store of one round. It lives in the lighthouse, so it survives any node's failure. Pure.
 
-It holds what agents tell each other while a round begins. It is bounded, and ends with its round: whoever
-waits then is told so, instead of waiting for one that is gone.
+It holds the data that agents exchange at the start of a round, and its size is limited. It closes when the
+round ends and notifies waiting nodes, so that they do not wait for a node that is gone.
 
-A request may come twice, because its answer was lost. Each node has one request at a time, and its last one
-is remembered, so that nothing is added twice.
+A request may be repeated because its answer was lost. Each node has one request in flight, and its last write
+is remembered, so that no addition is applied twice.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ class Store:
         self._values: dict[str, bytes] = {}
         self._bytes = 0
         self._written: dict[str, StoreAnswer] = {}
-        """By node, the answer to the last request that changed something."""
+        """The answer to each node's last write."""
         self._waiting: dict[str, StoreRequest] = {}
-        """By node."""
+        """The blocked read of each node."""
         self._wanted: dict[str, dict[str, None]] = {}
-        """The nodes that wait for a key, by the first key that they miss."""
+        """The waiting nodes, by the first key that they are missing."""
 
     def request(self, node: str, request: StoreRequest) -> list[tuple[str, StoreAnswer]]:
         """Handle a request of a node. Returns answers, each with the node that it is for."""
@@ -40,7 +40,7 @@ class Store:
         if last is not None and request.serial <= last.serial:
             return [(node, last)] if request.serial == last.serial else []
         waiting = self._waiting.get(node)
-        if waiting is not None and waiting.serial > request.serial:  # an older one, delayed
+        if waiting is not None and waiting.serial > request.serial:  # a stale request
             return []
         self._waiting.pop(node, None)
         if request.operation is StoreOperation.GET:
@@ -48,7 +48,7 @@ class Store:
         return self._write(node, request)
 
     def end(self) -> list[tuple[str, StoreAnswer]]:
-        """The round is over: whoever waits is told."""
+        """Close the store, and return the answers for all waiting nodes."""
         self.is_over = True
         answers = [(node, _over(request)) for node, request in self._waiting.items()]
         for table in (self._values, self._written, self._waiting, self._wanted):
@@ -86,7 +86,7 @@ class Store:
         return [(node, self._written[node]), *self._wake(new)]
 
     def _wake(self, keys: dict[str, bytes]) -> list[tuple[str, StoreAnswer]]:
-        """Answer those who waited for these keys and miss nothing else."""
+        """Answer the nodes that waited for these keys and are missing no others."""
         answers = []
         for key in keys:
             for node in self._wanted.pop(key, {}):
