@@ -17,8 +17,10 @@ from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, S
 
 LOOK_INTERVAL_S = 0.5
 RETURN_TIMEOUTS = 2
-"""So many heartbeat timeouts a lighthouse waits for those who were there before its start: from then on, and
-anew whenever one of them has come back."""
+"""The number of heartbeat timeouts for which a restarted lighthouse waits for previous members.
+
+The wait starts over whenever one of them reconnects.
+"""
 NAMES_SHOWN_MAX = 20
 KEYS_NEEDED = (
     "requires an operator key: create one with `procguard keys add DIR NAME --operator`, where DIR "
@@ -27,10 +29,10 @@ KEYS_NEEDED = (
 
 
 def choose(snapshot: Snapshot, replica_id: str, job_id: str) -> tuple[str, MemberView]:
-    """The living member that is meant, and its job.
+    """Return the job ID and view of the live member named ``replica_id``.
 
     Raises:
-        UsageError: there is none of that name, or one in several jobs.
+        UsageError: No live member has that name, or several jobs have one.
     """
     found = [
         (job.job_id, member)
@@ -59,8 +61,7 @@ def look_up(
     timeout_s: float,
     pause: Callable[[float], None] = time.sleep,
 ) -> tuple[Snapshot, str, MemberView]:
-    """What a lighthouse knows, and ``choose`` of it. One that has just been started again is given a moment,
-    in which its replicas come back."""
+    """Fetch a snapshot and ``choose`` a member, giving replicas time to reconnect after a restart."""
     while True:
         snapshot = ask(target, job_id, timeout_s)
         all_are_back = idle_s(snapshot) > RETURN_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
@@ -70,13 +71,13 @@ def look_up(
             if all_are_back:
                 raise
         else:
-            if member.ranks or all_are_back:  # of one without ranks only others have told
+            if member.ranks or all_are_back:  # without ranks, it is known only through its peers
                 return snapshot, job, member
         pause(LOOK_INTERVAL_S)
 
 
 def idle_s(snapshot: Snapshot) -> float:
-    """How long ago the last one from before its restart came back to the lighthouse, or else that restart."""
+    """Return the seconds since a pre-restart member last reconnected, or else the lighthouse's uptime."""
     members = [member for job in snapshot.jobs for member in job.members]
     back = [each for each in members if each.ranks and each.incarnation.epoch < snapshot.epoch]
     return min([each.in_state_s for each in back], default=snapshot.uptime_s)
@@ -94,11 +95,11 @@ def _names(jobs: tuple[JobView, ...], job_id: str) -> str:
 
 
 def command(target: Target, asks: Kill | Drain, timeout_s: float) -> None:
-    """Say it until it is answered.
+    """Send a command, retrying until the lighthouse responds.
 
     Raises:
-        LighthouseRejected: the key is no operator's, or the replica is not known any more.
-        LighthouseUnreachable: no answer in time.
+        LighthouseRejected: The key is not an operator key, or the replica is no longer registered.
+        LighthouseUnreachable: There was no response in time.
     """
     try:
         result = exchange(target, asks, _result_in, timeout_s)
@@ -131,12 +132,12 @@ def _result_in(frame: bytes) -> OperatorResult | None:
 
 
 def kill_replica(target: Target, name: str, job: str, timeout_s: float) -> tuple[str, MemberView]:
-    """End the present life of a replica; its job, and what it was.
+    """Evict a replica's current incarnation, and return its job ID and its view before the eviction.
 
     Raises:
-        UsageError: there is none to end, or no key to ask with.
-        LighthouseRejected: the key is no operator's.
-        LighthouseUnreachable: no answer in time.
+        UsageError: There is no such live replica, or no key was given.
+        LighthouseRejected: The key is not an operator key.
+        LighthouseUnreachable: There was no response in time.
     """
     if target.keys is None:
         raise UsageError(f"procguard kill {KEYS_NEEDED}")

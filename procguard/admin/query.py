@@ -36,11 +36,11 @@ from procguard.wire.snapshot_messages import (
 T = TypeVar("T")
 VARIABLE = "PROCGUARD_LIGHTHOUSE"
 PATIENCE_S = 1.0
-"""How long one connection is given to answer."""
+"""How long to wait for a response before reconnecting."""
 
 
 class Target(NamedTuple):
-    """The lighthouse that is asked, who said so, and the key to ask with."""
+    """A lighthouse's address, where that address came from, and the keys to connect with."""
 
     address: Address
     origin: str
@@ -48,8 +48,10 @@ class Target(NamedTuple):
 
 
 def find(flag: str | None, keys: str | None = None) -> Target:
-    """The address by ``--lighthouse``, or else by variable, or else the default; the key by ``--keys`` or by
-    variable. Raises ``UsageError``."""
+    """Resolve the address and keys from options, then environment variables, then defaults.
+
+    Raises ``UsageError`` for an invalid value.
+    """
     person = _keys(keys)
     if flag:
         return Target(parsed("--lighthouse", parse_address, flag), "from --lighthouse", person)
@@ -72,20 +74,20 @@ def _keys(flag: str | None) -> MemberKeys | None:
 
 
 def ask(target: Target, job_id: str, timeout_s: float) -> Snapshot:
-    """The state of one job, or of all when ``job_id`` is empty.
+    """Fetch a snapshot of one job, or of all jobs if ``job_id`` is empty.
 
     Raises:
-        LighthouseUnreachable: no answer in time.
-        LighthouseError: an answer, but none that this version understands.
+        LighthouseUnreachable: There was no response in time.
+        LighthouseError: This version cannot decode the response.
     """
     return exchange(target, SnapshotRequest(job_id), partial(_snapshot_in, target.address), timeout_s)
 
 
 def exchange(target: Target, question: Message, read: Callable[[bytes], T | None], timeout_s: float) -> T:
-    """Ask until ``read`` makes something of what is answered.
+    """Send a request repeatedly until ``read`` returns a result for a response.
 
     Raises:
-        LighthouseUnreachable: it did not, in time.
+        LighthouseUnreachable: No such response arrived in time.
     """
     address = target.address
     with closing(ZmqMemberTransport(address.host, address.port, target.keys)) as transport:
@@ -97,7 +99,7 @@ def exchange(target: Target, question: Message, read: Callable[[bytes], T | None
                 answer = read(frame)
                 if answer is not None:
                     return answer
-            transport.reconnect()  # the other of a name's addresses, perhaps
+            transport.reconnect()  # may try another address of the host name
         refused = transport.explain()
     if refused:
         raise LighthouseUnreachable(f"No response from {address} ({target.origin}): {refused}")
@@ -121,7 +123,7 @@ def _snapshot_in(address: Address, frame: bytes) -> Snapshot:
 
 
 def as_json(value: Any) -> Any:
-    """A message as what ``json`` can write: records by field name, enums as words, ids as text."""
+    """Convert a message to JSON values: records to objects, enums to names, and IDs to strings."""
     if isinstance(value, (Incarnation, QuorumId)):
         return str(value)
     if isinstance(value, IntEnum):
@@ -142,12 +144,12 @@ def _fields(record: Any) -> dict[str, Any]:
 
 
 def timeout_of(text: str) -> float:
-    """Seconds. Raises ``UsageError``."""
+    """Parse ``--timeout`` as seconds. Raises ``UsageError``."""
     return parsed("--timeout", parse_seconds, text).total_seconds()
 
 
 def parsed(flag: str, parse: Callable[[str], T], text: str) -> T:
-    """What a flag says; ``UsageError`` names the flag."""
+    """Parse an option's value, and prefix any ``UsageError`` with the option's name."""
     try:
         return parse(text)
     except UsageError as error:

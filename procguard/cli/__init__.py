@@ -1,8 +1,8 @@
-"""The subcommands of ``procguard``, but for ``demo``.
+"""The subcommands of ``procguard``, except ``demo``.
 
-``procguard.main`` has the table, and imports each on use. Each talks to a running guard
-(``guard/control/client``) or lighthouse (``lighthouse_status``) and prints what it answers.
-``status_and_kill`` holds the two verbs that both know; begin there, or in ``guard_verbs``.
+``procguard.main`` lists them and imports each on first use. Most query a running guard
+(``guard/control/client``) or lighthouse (``admin``) and print the response. Start with ``status_and_kill``,
+which has the two subcommands that apply to both, or with ``guard_verbs``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""``procguard check-config FILE``: what a guard would say of the file, without a guard.
+"""``procguard check-config FILE``: validates a guard configuration without starting a guard.
 
-The same reading as at its start, so that what passes here starts there: all problems at once, exit code 2.
-What is not asked is whether a worker does its work.
+It runs the same validation as guard startup and reports all errors together, with exit code 2. It does not
+run the workers.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def check_config(ctx: click.Context, *, file: Path, json_wanted: bool, elsewhere
 
 
 def as_text(file: Path, config: GuardConfig) -> str:
-    """One line for a file in which nothing is wrong."""
+    """Return the one-line summary of a valid file."""
     names = [worker.worker_id for worker in config.workers]
     count = f"{len(names)} worker{'' if len(names) == 1 else 's'}"
     listed = f" ({', '.join(names)})" if 1 <= len(names) <= 10 else ""
@@ -54,8 +54,7 @@ def as_text(file: Path, config: GuardConfig) -> str:
 
 
 def as_json(file: Path, config: GuardConfig | None, problems: list[Problem]) -> dict[str, Any]:
-    """``ok``, ``file``, ``problems`` (``place``, ``key``, ``text``), and ``config`` as it is understood, of
-    ``env`` the names only."""
+    """Return the ``--json`` result, which includes the parsed configuration if it is valid."""
     valid = config is not None and not problems
     return {
         "ok": valid,
@@ -66,7 +65,7 @@ def as_json(file: Path, config: GuardConfig | None, problems: list[Problem]) -> 
 
 
 def _shown(config: GuardConfig) -> dict[str, Any]:
-    """The settings without the values of ``env``: those may be secrets, and logs are read by many."""
+    """Return the settings without the values of ``env``, which may be secrets that must stay out of logs."""
     shown = config.model_dump(mode="json")
     for worker in shown["workers"]:
         worker["env"] = sorted(worker["env"])

@@ -1,11 +1,9 @@
-"""Finds who knows of failures, and asks them: a guard of processes, a lighthouse of jobs.
+"""Selects and queries the sources of failure data: a guard for workers, and a lighthouse for jobs.
 
-A failure has two sides, so both are asked where both are there: the guard that runs here, and the lighthouse
-that ``PROCGUARD_LIGHTHOUSE`` names, or where there is neither, the one at localhost. A flag that is about one
-of them leaves out the other, unless that is named as well.
+By default, both the local guard and the lighthouse in ``PROCGUARD_LIGHTHOUSE`` are queried. If there is
+neither, the lighthouse on localhost is used. Passing options for only one source excludes the other.
 
-A guard that has ended, because it gave up perhaps, has left its reports beside its state: ``--config`` finds
-them there.
+With ``--config``, the reports of a guard that has exited are read from its state directory.
 """
 
 from __future__ import annotations
@@ -27,23 +25,23 @@ from procguard.process.health.reports import DIRECTORY_NAME, FailureReports
 from procguard.wire.snapshot_messages import JobView
 
 REPORTS_MAX = 100
-"""A guard keeps so many."""
+"""The number of reports that a guard keeps."""
 
 
 class KnowsFailures(Protocol):
-    """A guard, as far as its failures go."""
+    """A source of a guard's failure reports."""
 
     def failures(self, count: int) -> list[dict[str, Any]]:
-        """As ``GuardApi`` has them."""
+        """Return up to ``count`` failure summaries, in the format of ``GuardApi``."""
         ...
 
     def failure(self, failure_id: str) -> dict[str, Any]:
-        """The whole report."""
+        """Return the full report of one failure."""
         ...
 
 
 class RunningGuard:
-    """Asked over its socket."""
+    """Queries a running guard over its control socket."""
 
     def __init__(self, socket: Path, timeout_s: float) -> None:
         self._socket = socket
@@ -61,7 +59,7 @@ class RunningGuard:
 
 
 class EndedGuard:
-    """The reports that it has left."""
+    """Reads the reports that an exited guard left on disk."""
 
     def __init__(self, folder: Path) -> None:
         self._reports = FailureReports(folder)
@@ -77,35 +75,35 @@ class EndedGuard:
 
 
 class Sources(NamedTuple):
-    """Who is asked."""
+    """The guard and lighthouse to query."""
 
     guard: KnowsFailures | None
     lighthouse: Target | None
     job_id: str
-    """Empty: all."""
+    """Empty selects all jobs."""
     timeout_s: float
     is_guess: bool = False
-    """Nothing was named, and no guard runs here."""
+    """Whether the default lighthouse is used because no source was specified and no guard is running."""
 
 
 class Known(NamedTuple):
-    """What they know. None: not asked, or no answer."""
+    """The query results. A field is None if its source was not queried or did not respond."""
 
     jobs: tuple[JobView, ...] | None
     failures: list[dict[str, Any]] | None
-    """Of the guard's workers, newest first."""
+    """The failures of the guard's workers, newest first."""
     at: float
     """Unix seconds."""
     troubles: list[ProcGuardError]
-    """Of whoever did not answer."""
+    """The errors from sources that did not respond."""
 
 
 def find_sources(flags: Mapping[str, Any]) -> Sources:
-    """By the flags ``guard config socket lighthouse job keys timeout``.
+    """Select the sources from the command-line options in ``flags``.
 
     Raises:
-        UsageError: they do not fit, or several guards run here.
-        GuardUnreachable: none runs, and there are no reports of one.
+        UsageError: The options conflict, or several guards are running.
+        GuardUnreachable: The selected guard is not running and left no reports.
     """
     timeout_s = timeout_of(flags["timeout"])
     job_id = parsed("--job", parse_name, flags["job"]) if flags["job"] else ""
@@ -135,16 +133,16 @@ def _named_guard(config: str | None, socket: str | None, timeout_s: float) -> Kn
             raise
         state_file = state_file_in(parse_path(config))
         folder = state_file.with_name(state_file.name + FOLDER_SUFFIX) / DIRECTORY_NAME
-        if not os.path.isdir(folder):  # false, too, where we may not look
+        if not os.path.isdir(folder):  # also if access is denied
             raise
         return EndedGuard(folder)
 
 
 def ask_all(sources: Sources) -> Known:
-    """Ask both. One that does not answer hides nothing of what the other knows.
+    """Query both sources. If only one fails, return the other's results along with the error.
 
     Raises:
-        ProcGuardError: nobody has answered.
+        ProcGuardError: No source responded.
     """
     jobs, failures = None, None
     troubles: list[ProcGuardError] = []

@@ -1,7 +1,7 @@
-"""``procguard failures`` and ``procguard report``: what failed, why, and what that cost.
+"""``procguard failures`` and ``procguard report``: show what failed, why, and at what cost.
 
-``failure_sources`` says who is asked. What is printed of a job comes from ``incidents``, what is printed of a
-worker from ``worker_failures``, and the page from ``report``.
+``failure_sources`` runs the queries. ``incidents`` formats job failures, ``worker_failures`` formats worker
+failures, and ``report`` builds the Markdown report.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from procguard.errors import UsageError
 from procguard.system.logs import printable
 
 REPORTS_SHOWN_MAX = 5
-"""Whole ones on a page."""
+"""The number of full worker reports in the Markdown report."""
 PIPE_WIDTH = 1_000
-"""Where no terminal breaks the lines, a failure is one line, for grep."""
+"""The output width without a terminal, which keeps each failure on one line for grep."""
 RULE = (
     "By default, this command queries the local guard and the lighthouse in PROCGUARD_LIGHTHOUSE. If "
     "there is neither, it queries the lighthouse on localhost. Passing options for only one of them "
@@ -34,7 +34,7 @@ RULE = (
 
 
 def _asks(command: Callable[..., Any]) -> Callable[..., Any]:
-    """The flags that say who is asked, and how."""
+    """Add the options that select the guard and the lighthouse."""
     job = click.option(
         "--job", default="", metavar="ID", callback=not_empty, help="Show only this job (lighthouse only)."
     )
@@ -44,7 +44,7 @@ def _asks(command: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _end(known: Known) -> None:
-    """Say who did not answer, after what the other one has said."""
+    """Print the errors from sources that did not respond, and exit with code 1 if there are any."""
     for error in known.troubles:
         click.echo(f"\n{error}", err=True)
     if known.troubles:
@@ -100,8 +100,7 @@ def _show_report(guard: KnowsFailures | None, which: str, json_wanted: bool) -> 
 
 
 def _as_json(known: Known) -> dict[str, Any]:
-    """``jobs``: cost and incidents of each, newest first; ``failures``: the guard's. Who was not asked is
-    missing."""
+    """Return ``jobs`` and the guard's ``failures``, newest first, omitting sources without results."""
     whole: dict[str, Any] = {}
     if known.jobs is not None:
         whole["jobs"] = [
@@ -142,14 +141,14 @@ def _print(known: Known, count: int) -> None:
 
 
 def _print_table(headings: Sequence[str], rows: Sequence[Sequence[str]], right: Sequence[int] = ()) -> None:
-    """As a table where it fits the terminal, else with each failure on lines of its own."""
+    """Print a table if it fits the terminal, and otherwise a block of lines per failure."""
     if not rows:
         return
     width = width_of_terminal()
     if width is not None and incidents.table_width(headings, rows) > width:
         click.echo("\n".join(line for cells in rows for line in incidents.as_lines(headings, cells, width)))
     else:
-        from rich.console import Console  # here, so that JSON and reports do without
+        from rich.console import Console  # imported lazily, because JSON and reports do not need it
 
         Console(width=width or PIPE_WIDTH).print(incidents.rich_table(headings, rows, right))
     click.echo()
@@ -174,7 +173,7 @@ def report(**given: Any) -> None:
 
 
 def _newest_reports(guard: KnowsFailures, failures: Sequence[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The last report of each of the workers that failed last."""
+    """Return the latest report of each of the most recently failed workers."""
     newest: dict[str, str] = {}
     for failure in failures:
         newest.setdefault(failure["worker_id"], failure["id"])

@@ -1,12 +1,12 @@
-"""Finds the guard for a verb: by flag, by variable, or the only one that runs for this user.
+"""Finds the guard that a subcommand should connect to.
 
-``--socket PATH`` goes over ``--config FILE``'s guard, and both over ``PROCGUARD_GUARD_SOCKET``; where
-nothing is named, the register of running guards (``guard.control.registry``) is asked. Several are
-never chosen from: they are listed, with what to write.
+``--socket PATH`` or ``--config FILE`` takes precedence over ``PROCGUARD_GUARD_SOCKET``. Without any of them,
+the registry of running guards (``guard.control.registry``) is used. If it has several, they are listed with
+the option that selects each.
 
-A guard that runs is found by its configuration *file*, not by what is in it now: somebody who has just broken
-the file can still ask the guard that runs with the old one. One file can serve several guards, if a variable
-is part of its ``state_file``: then the one is meant whose state file that is here.
+A guard is matched by its configuration *path*, so it stays reachable after an edit breaks the file. Several
+guards can share a file whose ``state_file`` contains an environment variable. The match is then the guard
+whose state file equals that path as expanded in the current environment.
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ START = "Start one with `procguard --config FILE`"
 
 
 class Found(NamedTuple):
-    """A guard's socket, and how we know of it; nobody has spoken to it yet."""
+    """A guard's socket path and how it was found. The guard may not be reachable."""
 
     socket: Path
     origin: str
 
 
 def find_guard(config: str | None = None, socket: str | None = None) -> Found:
-    """The guard that is meant.
+    """Return the selected guard, or else the only running one.
 
     Raises:
-        UsageError: flags that do not go together, or several guards and none named.
-        GuardUnreachable: none runs.
+        UsageError: The options conflict, or several guards are running and none is selected.
+        GuardUnreachable: No guard is running.
     """
     found = named_guard(config, socket) or only_guard()
     if found:
@@ -55,7 +55,7 @@ def find_guard(config: str | None = None, socket: str | None = None) -> Found:
 
 
 def named_guard(config: str | None, socket: str | None) -> Found | None:
-    """The one that a flag or the variable names, or None if none does."""
+    """Return the guard that an option or ``PROCGUARD_GUARD_SOCKET`` selects, or None."""
     if config and socket:
         raise UsageError("--config and --socket are mutually exclusive; remove one")
     if socket:
@@ -67,7 +67,7 @@ def named_guard(config: str | None, socket: str | None) -> Found | None:
 
 
 def only_guard() -> Found | None:
-    """The one that runs for this user, or None. ``UsageError``: there are several."""
+    """Return this user's only running guard, or None. Raises ``UsageError`` if there are several."""
     guards = running(guard_folders())
     if len(guards) > 1:
         raise UsageError(
@@ -77,7 +77,7 @@ def only_guard() -> Found | None:
 
 
 def _listed(guards: Sequence[Entry], *, by_config: bool = True) -> str:
-    """What to write for each; a file that serves several names none of them."""
+    """List the option that selects each guard: ``--config`` if its file is unique, else ``--socket``."""
     served = Counter(guard.config for guard in guards)
     lines = []
     for guard in guards[:GUARDS_SHOWN_MAX]:
@@ -108,16 +108,16 @@ def _of_config(config: Path) -> Found:
 
 
 def _meant(guards: Sequence[Entry], config: Path) -> Entry | None:
-    """Which of those that run with this file; None: none of them.
+    """Choose among the guards that use ``config``. Return None if none matches.
 
     Raises:
-        UsageError: there are several, and the file does not tell which.
+        UsageError: There are several, and the file does not identify one.
     """
-    from procguard.config.loader import ConfigLoader  # here for the same reason as below
+    from procguard.config.loader import ConfigLoader  # imported lazily, because only --config needs it
 
     try:
         state_file = os.path.realpath(state_file_in(config))
-    except UsageError as error:  # it is broken by now, or needs a variable that is not set here
+    except UsageError as error:  # the file is now invalid, or needs an unset environment variable
         if len(guards) == 1:
             return guards[0]
         listed = _listed(guards, by_config=False)
@@ -134,12 +134,12 @@ def _has_listener(place: Path) -> bool:
     try:
         return listener_pid(place) is not None
     except PermissionError:
-        return True  # whoever asks will be told whose it is
+        return True  # the later connection attempt reports the owner
 
 
 def state_file_in(config: Path) -> Path:
-    """``state.state_file`` of the file, whatever else is wrong with it."""
-    from procguard.config.loader import ConfigLoader  # here, so that a verb without --config does not load it
+    """Return the file's ``state.state_file``, even if other settings are invalid."""
+    from procguard.config.loader import ConfigLoader  # imported lazily, because only --config needs it
 
     try:
         return ConfigLoader(config).state_file()
@@ -152,14 +152,14 @@ def _user() -> str:
 
 
 def not_empty(context: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
-    """For flags that say who is meant: ``--config "$UNSET"`` must not mean whoever runs here."""
+    """Reject an empty option, so that ``--config "$UNSET"`` does not select the default target."""
     if value == "" and context.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE:
         raise UsageError(f"{parameter.opts[0]} is empty; provide a value or omit the option")
     return value
 
 
 def guard_flags(command: Callable[..., Any]) -> Callable[..., Any]:
-    """The two flags by which every verb can be told its guard."""
+    """Add the ``--config`` and ``--socket`` options that select a guard."""
     socket = click.option(
         "--socket",
         metavar="PATH",

@@ -1,14 +1,12 @@
-"""Reads a worker's log files: the last lines, and what is added to them, across rotation.
+"""Tails and follows a worker's log files across rotations.
 
-The files are the guard's, written by the worker itself; they are read here, by whoever wants to see them,
-and cost the guard nothing. A file grows too large and begins anew in one of three ways: its front is
-copied to ``x.log.1`` and cut off, or all of it is, or it is renamed and another one takes its name. The
-last shows in the inode. For the others, the copies (``x.log.2`` is the older one) and the file are
-together what the file was: so when the last bytes that were read no longer stand where they stood, they
-are looked for at the same place in all of them together. Where they are not found either, because more
-was cut between two looks than is kept, what the file still has is shown.
+The CLI reads the files directly, which puts no load on the guard. A log can be rotated in three ways: its
+front is copied to ``x.log.1`` and removed, the whole file is copied and truncated, or it is renamed and
+replaced. A rename changes the inode. In the other cases, the new backups followed by the file equal the old
+content, so the last bytes read are looked up at the same offset in that concatenation. If they are not there,
+because more was rotated out between polls than is kept, reading restarts at the top of the file.
 
-Reads regular files only; never writes, never waits.
+This module reads only regular files, and never writes or blocks.
 """
 
 from __future__ import annotations
@@ -22,23 +20,23 @@ from pathlib import Path
 BLOCK_BYTES = 64 << 10
 TAIL_BYTES_MAX = 16 << 20
 READ_BYTES_MAX = 4 << 20
-"""At one look; what is more comes with the next."""
+"""The limit per poll. The next poll reads the rest."""
 LOST_LOOKS_MAX = 10
-"""For how many looks a place that is in neither of the two may come up yet: the copy gets its name last."""
+"""How many polls to wait for a lost position to reappear, because a backup is renamed after the cut."""
 CUTS_DURING_TAIL_MAX = 3
 COPIES_COUNT_MAX = 100
-"""Between two looks."""
+"""The maximum number of new backups to follow between two polls."""
 REMEMBERED_BYTES = 256
-"""Of what was read last: enough to know the place again."""
+"""How many of the last bytes read are kept to recognize the position after a rotation."""
 
 
 def rotated(path: Path, number: int = 1) -> Path:
-    """Where the part before the last rotation is, or the one before that (2), and so on."""
+    """Return the path of a backup. Number 1 is the newest."""
     return path.with_name(f"{path.name}.{number}")
 
 
 def _count_lines(content: bytes) -> int:
-    """The last one may not have ended."""
+    """Count lines, including an unterminated last line."""
     return content.count(b"\n") + (bool(content) and not content.endswith(b"\n"))
 
 
@@ -56,7 +54,7 @@ def _tail_of(fd: int, end: int, count: int) -> bytes:
 
 
 def _split(content: bytes) -> list[bytes]:
-    """At line ends only: a progress bar's carriage returns are within a line."""
+    """Split only at newlines, so that a progress bar's carriage returns stay within one line."""
     parts = content.split(b"\n")
     lines = [part + b"\n" for part in parts[:-1]]
     return [*lines, parts[-1]] if parts[-1] else lines
@@ -64,7 +62,7 @@ def _split(content: bytes) -> list[bytes]:
 
 @contextlib.contextmanager
 def _opened(path: Path) -> Iterator[int | None]:
-    """A descriptor, or None where there is no regular file that we may read."""
+    """Yield a descriptor, or None if the path is not a readable regular file."""
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError:
@@ -77,7 +75,7 @@ def _opened(path: Path) -> Iterator[int | None]:
 
 
 def _identity(path: Path) -> object:
-    """Another one for each file that has had this name, and for each change of it."""
+    """Return a value that changes whenever the file is replaced or modified."""
     try:
         status = os.stat(path)
     except OSError:
@@ -86,7 +84,7 @@ def _identity(path: Path) -> object:
 
 
 def _read_across(parts: Sequence[int], size: int, at: int) -> bytes:
-    """From files that are seen as one, one after the other."""
+    """Read from the concatenation of several files."""
     found = b""
     for fd in parts:
         if len(found) < size:
@@ -96,21 +94,21 @@ def _read_across(parts: Sequence[int], size: int, at: int) -> bytes:
 
 
 class Following:
-    """What is added to a file, look by look.
+    """Polls a log file for new output.
 
     Args:
-        path: need not exist yet. What is in it counts as new, unless ``tail`` is called first.
+        path: The file, which need not exist yet. Existing content is new unless ``tail`` is called first.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self._fd: int | None = None
         self._at = 0
-        """The place up to which this file has been read."""
+        """The read position in the current file."""
         self._last = b""
-        """What stands in this file before our place, its end at least."""
+        """The bytes just before the read position."""
         self._copy: object = None
-        """Which copy there was when all before our place in this file had been read."""
+        """The identity of the newest backup that the read position accounts for."""
         self._lost_looks = 0
         self._open()
 
@@ -120,9 +118,9 @@ class Following:
         self._fd = None
 
     def tail(self, count: int) -> bytes:
-        """The last ``count`` lines, ``TAIL_BYTES_MAX`` at most; what comes after them is new.
+        """Return the last ``count`` lines, limited by ``TAIL_BYTES_MAX``, and continue reading after them.
 
-        Where the file has fewer, because it has just begun anew, those before come from its predecessor.
+        If the file has fewer lines because it was just rotated, the rest come from the newest backup.
         """
         lines = b""
         for _ in range(CUTS_DURING_TAIL_MAX):
@@ -142,7 +140,7 @@ class Following:
         return lines
 
     def read(self) -> bytes:
-        """What is new, in order, nothing twice; empty if nothing is."""
+        """Return the new output in order and without duplicates, or no bytes if there is none."""
         if self._fd is None and not self._open():
             return b""
         if self._renamed():
@@ -175,12 +173,12 @@ class Following:
         return new
 
     def _still_there(self) -> bool:
-        """Whether what was read last stands where it stood."""
+        """Whether the last bytes read are still at the same offset."""
         assert self._fd is not None
         return os.pread(self._fd, len(self._last), self._at - len(self._last)) == self._last
 
     def _after_a_cut(self) -> bytes:
-        """Go on in the new copies and the file that is left, seen as one. A copy gets its name last."""
+        """Resume after a rotation, treating the new backups and the file as one stream."""
         assert self._fd is not None
         latest = _identity(rotated(self.path))
         with contextlib.ExitStack() as stack:
@@ -193,7 +191,7 @@ class Following:
                 self._last = self._last[-self._at :] if self._at else b""
                 self._copy, self._lost_looks = latest, 0
                 return rest + self._forward()
-        if self._still_there():  # another copy, but nothing was cut
+        if self._still_there():  # the backup changed, but the file was not cut
             self._copy = latest
             return self._forward()
         self._lost_looks += 1
@@ -203,7 +201,7 @@ class Following:
         return self._forward()
 
     def _copies_since(self) -> list[Path]:
-        """Those made after the one that we know, the oldest first."""
+        """Return the backups that are newer than the known one, oldest first."""
         found: list[Path] = []
         for number in range(1, COPIES_COUNT_MAX + 1):
             path = rotated(self.path, number)
@@ -224,20 +222,20 @@ class Following:
 
 
 class WholeLines:
-    """Bytes as they come, whole lines as they go: for two files that share a terminal."""
+    """Buffers bytes into complete lines, so that two streams can share a terminal."""
 
     def __init__(self) -> None:
         self._begun = b""
 
     def add(self, content: bytes) -> list[bytes]:
-        """Those that have ended, without their ends."""
+        """Add bytes and return the completed lines, without newlines."""
         *whole, self._begun = (self._begun + content).split(b"\n")
-        if len(self._begun) > READ_BYTES_MAX:  # something without lines: in pieces
+        if len(self._begun) > READ_BYTES_MAX:  # emit a very long line in pieces
             whole.append(self._begun)
             self._begun = b""
         return whole
 
     def rest(self) -> bytes:
-        """What has begun and not ended; it is given once."""
+        """Return and clear the unterminated last line."""
         begun, self._begun = self._begun, b""
         return begun

@@ -1,12 +1,10 @@
-"""The text of ``procguard status`` for a guard: which worker runs since when, which does not and why.
+"""Formats a guard's snapshot for ``procguard status``, as lines of styled text that the caller prints.
 
-Lines of styled pieces, made from a snapshot for a given width, height and moment; the caller prints them,
-with colours or without. A line for each worker where the terminal is wide enough; where it
-is not, columns go, those that matter least first, and the reason gets lines of its own. Where there are
-more workers than lines, those that are in trouble are shown.
+Each worker gets one line if the terminal is wide enough. Otherwise the least important columns are dropped
+and the details move to separate lines. If the workers do not all fit, unhealthy ones come first.
 
-The snapshot may come from a guard of another version, so what is missing in it is left out; and names,
-reasons and the like were chosen by others, so nothing of it reaches the terminal unescaped.
+The snapshot may come from a guard of another version, so missing fields are skipped. Names and reasons are
+untrusted, so they are escaped for the terminal.
 """
 
 from __future__ import annotations
@@ -25,13 +23,13 @@ Worker = Mapping[str, Any]
 Snapshot = Mapping[str, Any]
 
 NARROWEST = 40
-"""Columns of a terminal; one that is narrower breaks our lines by itself."""
+"""The minimum layout width. A narrower terminal wraps the lines itself."""
 GAP = "  "
 INDENT = "      "
 
 
 class Style(enum.Enum):
-    """What a piece of text means to the eye."""
+    """The semantic style of a piece of text."""
 
     PLAIN = enum.auto()
     GOOD = enum.auto()
@@ -54,7 +52,7 @@ _STATE_STYLES = {
     **dict.fromkeys(("stopped", "finished"), Style.DIM),
 }
 _WELL = {"healthy", "starting", "stopped", "unknown", ""}
-"""Healths that need no word beside the state."""
+"""Health values that do not replace the displayed state."""
 _UP = {"running", "starting", "stopping"}
 _ORDER = {Style.BAD: 0, Style.BUSY: 1, Style.GOOD: 2, Style.DIM: 3}
 _STATE_WORDS = {"exhausted": "gave up", "gave_up": "gave up"}
@@ -64,7 +62,7 @@ class _Column(NamedTuple):
     title: str
     right: bool
     dropped: int
-    """The highest goes first when the terminal is narrow; 0 stays."""
+    """On a narrow terminal, the highest value is dropped first. 0 is never dropped."""
 
 
 _COLUMNS = (
@@ -83,12 +81,12 @@ _COLUMNS = (
 def guard_lines(
     snapshot: Snapshot, now: float, width: int | None = None, height: int | None = None
 ) -> list[Line]:
-    """All of it.
+    """Format the whole status display.
 
     Args:
-        now: Unix seconds.
-        width: of the terminal in columns; None: as wide as it gets.
-        height: in lines; None: as many as it takes.
+        now: The current time, in Unix seconds.
+        width: The terminal width in columns, or None for no limit.
+        height: The terminal height in lines, or None for no limit.
     """
     width = None if width is None else max(width, NARROWEST)
     workers: list[Worker] = list(snapshot.get("workers", ()))
@@ -100,7 +98,7 @@ def guard_lines(
 
 
 def as_text(lines: Sequence[Line]) -> str:
-    """Without colours."""
+    """Join the lines without colors."""
     return "\n".join("".join(piece.text for piece in line).rstrip() for line in lines)
 
 
@@ -133,7 +131,7 @@ def _heading(
 
 
 def _recovery(snapshot: Snapshot, now: float, width: int | None) -> list[Line]:
-    """Where the chain is, while there is one."""
+    """Describe the recovery in progress, if any."""
     chain = snapshot.get("recovery")
     if not chain:
         return []
@@ -186,7 +184,7 @@ def _block(
     table_width: int,
     width: int | None,
 ) -> list[Line]:
-    """One worker: its row, and the reason beside it or beneath."""
+    """Return one worker's row, with the reason next to it or below it."""
     text = _row(row, widths)
     name, state = text[: widths[0] + len(GAP)], text[widths[0] + len(GAP) :][: widths[1]]
     rest = text[len(name) + len(state) :]
@@ -200,11 +198,11 @@ def _block(
 
 
 def _those_that_fit(blocks: Sequence[tuple[Style, str, list[Line]]], room: int | None) -> Iterator[Line]:
-    """All, or those in trouble first and a line on the rest."""
+    """Yield all workers if they fit. Otherwise yield unhealthy ones first and summarize the rest."""
     if room is None or sum(len(lines) for _, _, lines in blocks) <= room:
         yield from (line for _, _, lines in blocks for line in lines)
         return
-    waiting = sorted(blocks, key=lambda block: _ORDER.get(block[0], 0))  # stable: in each style as they were
+    waiting = sorted(blocks, key=lambda block: _ORDER.get(block[0], 0))  # stable within each style
     left = room - 1
     while waiting and len(waiting[0][2]) <= left:
         lines = waiting.pop(0)[2]
@@ -234,7 +232,7 @@ def _cells(worker: Worker, now: float) -> list[str]:
 
 
 def _columns_that_fit(rows: Sequence[Sequence[str]], width: int | None) -> list[int]:
-    """Without those that say nothing of anybody, and without as many others as must be."""
+    """Return the columns to show, dropping empty ones and as many others as the width requires."""
     columns = [i for i, column in enumerate(_COLUMNS) if not column.dropped or _says_something(rows, i)]
     widths = {i: max(len(_COLUMNS[i].title), *(len(row[i]) for row in rows)) for i in columns}
     while width and sum(widths.values()) + len(GAP) * (len(widths) - 1) > width:
@@ -261,7 +259,7 @@ def _row(cells: Sequence[str], widths: Mapping[int, int]) -> str:
 
 
 def style_of(worker: Worker) -> Style:
-    """A glance at it. Unknown states are trouble: this version does not know better."""
+    """Return the style for a worker's state. Unknown states are shown as problems."""
     style = _STATE_STYLES.get(str(worker.get("state")), Style.BAD)
     return Style.BAD if style is Style.GOOD and _unwell(worker) else style
 
@@ -278,7 +276,7 @@ def _state_of(worker: Worker) -> str:
 
 
 def _for_how_long(worker: Worker, now: float) -> str:
-    """It has been up, or down, for."""
+    """Return how long the worker has been up or down."""
     since = (
         worker.get("started_at") if worker.get("state") in _UP else (worker.get("last_exit") or {}).get("at")
     )
@@ -286,7 +284,7 @@ def _for_how_long(worker: Worker, now: float) -> str:
 
 
 def why(worker: Worker, now: float) -> str:
-    """In words: what is wrong with it, how it ended, what comes next."""
+    """Describe the worker's problems, its last exit, and what happens next."""
     state = worker.get("state")
     said = [str(reason) for reason in worker.get("reasons") or ()]
     last = worker.get("last_exit") or {}
@@ -317,7 +315,7 @@ def why(worker: Worker, now: float) -> str:
 
 
 def without_usage(snapshot: Snapshot) -> object:
-    """Equal for two snapshots that differ in nothing but amounts and ages."""
+    """Return the snapshot without resource usage and timestamp, for detecting meaningful changes."""
     passing = {"rss_bytes", "cpu_percent"}
     workers = [
         {k: v for k, v in worker.items() if k not in passing} for worker in snapshot.get("workers", ())
@@ -326,14 +324,14 @@ def without_usage(snapshot: Snapshot) -> object:
 
 
 def task_rows(tasks: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Task and worker, worker by worker; last those that wait for one."""
+    """Return ``(task, worker)`` rows grouped by worker, with unassigned tasks last."""
     assigned = [(str(task), worker) for worker, ids in tasks.get("workers", {}).items() for task in ids]
     waiting = [(str(task), "(unassigned)") for task in tasks.get("queue", ())]
     return [(printable(task), printable(str(worker))) for task, worker in (*assigned, *waiting)]
 
 
 def event_line(event: Mapping[str, Any]) -> str:
-    """``2026-11-20 09:56:03.512  w1  killed by SIGKILL`` in local time."""
+    """Format an event in local time, such as ``2026-11-20 09:56:03.512  w1  killed by SIGKILL``."""
     at = event.get("at")
     when = datetime.fromtimestamp(at).isoformat(" ", "milliseconds") if at is not None else "?"
     who = event.get("worker_id") or "-"

@@ -1,9 +1,9 @@
-"""The verbs of a running guard: ``start stop restart reload logs tasks events``, and its part of ``status``
-and ``kill``.
+"""The subcommands that control a running guard.
 
-Each asks over the guard's socket and prints the answer for people, or as JSON. All are idempotent: what
-is so already is a success. Exit code 0: it is so; 1: the guard could not, or does not answer; 2: the
-question must change.
+These are ``start``, ``stop``, ``restart``, ``reload``, ``logs``, ``tasks``, ``events``, and the guard's side
+of ``status`` and ``kill``. Each sends a request over the guard's socket and prints text or JSON. Requesting a
+state that already holds succeeds. The exit code is 0 on success, 1 if the guard failed or did not respond,
+and 2 for a usage error.
 """
 
 from __future__ import annotations
@@ -29,11 +29,11 @@ from procguard.system.signals import signal_name, signal_number
 from procguard.system.text import table
 
 CHANGE_TIMEOUT_S = 300.0
-"""For what may take as long as workers take to stop."""
+"""The default timeout for commands that may wait for workers to stop."""
 LOOK_S = 0.2
-"""Between two looks at what is followed."""
+"""The polling interval when following logs or events."""
 LOOKS_PER_ASKING = 10
-"""So often is the guard asked again where a worker's output is."""
+"""The number of polls between requests for a worker's current log paths."""
 EVENTS_PER_LOOK_MAX = 1_000
 
 _COLOURS: dict[Style, dict[str, Any]] = {
@@ -47,7 +47,7 @@ _COLOURS: dict[Style, dict[str, Any]] = {
 
 C = TypeVar("C", bound=Callable[..., Any])
 
-# --- what several have
+# --- shared options and helpers
 
 
 def _timeout_flag(default_s: float) -> Callable[[C], C]:
@@ -76,11 +76,11 @@ def _print_json(value: object, one_line: bool = False) -> None:
     click.echo(json.dumps(value, indent=None if one_line else 2))
 
 
-# --- what changes something
+# --- commands that change state
 
 
 def _chosen(verb: str, names: Sequence[str], all_workers: bool) -> list[str] | None:
-    """The workers by name, or None for all. Nothing is never all."""
+    """Return the named workers, or None for ``--all``. An empty selection is an error."""
     if all_workers and names:
         raise UsageError(f"--all cannot be combined with a worker name ({names[0]}); remove one")
     if not all_workers and not names:
@@ -98,10 +98,10 @@ def _report(
     json_wanted: bool,
     remarks: Mapping[str, str] | None = None,
 ) -> None:
-    """One line a worker; exit code 1 if one of them is not as it was to be.
+    """Print one line per worker, and exit with code 1 if the command failed for any of them.
 
     Args:
-        remarks: what is added to the line of a worker for which it was done.
+        remarks: Text to append to a worker's success line, by worker ID.
     """
     remarks = remarks or {}
     if json_wanted:
@@ -117,7 +117,7 @@ def _report(
 
 
 def _change(verb: str, done: str, not_done: str, given: dict[str, Any], **how: object) -> None:
-    """Ask for it and tell how it went; ``given`` is what ``_changes_workers`` takes from the command line."""
+    """Send a command and print the results. ``given`` holds the options from ``_changes_workers``."""
     ids = _chosen(verb, given["names"], given["all_workers"])
     with _client(find_guard(given["config"], given["socket"]), given["timeout"]) as client:
         asked_at = time.time()
@@ -127,10 +127,10 @@ def _change(verb: str, done: str, not_done: str, given: dict[str, Any], **how: o
 
 
 def _remarks_on_stops(client: ControlClient, since: float) -> dict[str, str]:
-    """What there is to say of the stops since then, by worker: such as that it had to be killed."""
+    """Return details of the stops after ``since`` by worker ID, such as that SIGKILL was needed."""
     try:
         workers = client.ask("status")["workers"]
-    except GuardError:  # it may have ended since: what was asked for is done all the same
+    except GuardError:  # the command succeeded even if the guard has since exited
         return {}
     exits = {worker["worker_id"]: worker.get("last_exit") or {} for worker in workers}
     return {
@@ -142,7 +142,7 @@ def _remarks_on_stops(client: ControlClient, since: float) -> dict[str, str]:
 
 
 def _changes_workers(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Which workers, of which guard, and how the outcome is told."""
+    """Add the options that select the workers, the guard, and the output format."""
     for option in (_timeout_flag(CHANGE_TIMEOUT_S), _json_flag, guard_flags, _all_flag, _names):
         command = option(command)
     return command
@@ -194,7 +194,7 @@ def reload(*, config: str | None, socket: str | None, json_wanted: bool, timeout
         try:
             outcome = client.ask("reload")
         except UsageError as error:
-            click.echo(str(error), err=True)  # as `procguard check-config` says it
+            click.echo(str(error), err=True)  # same format as `procguard check-config`
             raise SystemExit(2) from None
     if json_wanted:
         _print_json(outcome)
@@ -205,7 +205,7 @@ def reload(*, config: str | None, socket: str | None, json_wanted: bool, timeout
 
 
 def _tell_reload(outcome: Mapping[str, Any]) -> None:
-    """One line a worker, and one a setting that has no effect yet."""
+    """Print one line per worker, and one per setting that requires a guard restart."""
     troubles = outcome["troubles"]
     for name, what in outcome["workers"].items():
         click.echo(f"{name}: {troubles.get(name, what)}", err=name in troubles)
@@ -216,7 +216,7 @@ def _tell_reload(outcome: Mapping[str, Any]) -> None:
 
 
 def kill_workers(found: Found, names: Sequence[str], signal: str, timeout: str, *, json_wanted: bool) -> None:
-    """``procguard kill`` of a guard."""
+    """Run ``procguard kill`` against a guard."""
     number = signal_number(signal, "--signal")
     try:
         with _client(found, timeout) as client:
@@ -228,11 +228,11 @@ def kill_workers(found: Found, names: Sequence[str], signal: str, timeout: str, 
     _report(outcome, f"received {signal_name(number)}", "not running; no signal was sent", json_wanted)
 
 
-# --- what only looks
+# --- read-only commands
 
 
 def show_status(found: Found, timeout: str, *, watch: bool, json_wanted: bool) -> None:
-    """``procguard status`` of a guard."""
+    """Run ``procguard status`` against a guard."""
     with _client(found, timeout) as client:
         if watch:
             from procguard.cli.guard_watch import watch_guard
@@ -247,16 +247,16 @@ def show_status(found: Found, timeout: str, *, watch: bool, json_wanted: bool) -
 
 
 def width_of_terminal() -> int | None:
-    """Columns of stdout, or None where it is no terminal."""
+    """Return the terminal width, or None if stdout is not a terminal."""
     if not sys.stdout.isatty():
         return None
     import shutil
 
-    return shutil.get_terminal_size().columns or 80  # 0 is what Python 3.10 says of a terminal without a size
+    return shutil.get_terminal_size().columns or 80  # Python 3.10 reports 0 for an unknown size
 
 
 def coloured(lines: Sequence[Line]) -> str:
-    """With colours; click takes them off where stdout is no terminal."""
+    """Join the lines, with colors if stdout is a terminal."""
     if not sys.stdout.isatty():
         return as_text(lines)
     return "\n".join("".join(click.style(p.text, **_COLOURS[p.style]) for p in line) for line in lines)
@@ -307,7 +307,7 @@ def events(
 
 
 def _last_seq(client: ControlClient) -> int:
-    """Of the latest event, or 0."""
+    """Return the sequence number of the latest event, or 0."""
     latest = client.ask("events", after_seq=None, count=1)
     return int(latest[-1]["seq"]) if latest else 0
 
@@ -315,7 +315,7 @@ def _last_seq(client: ControlClient) -> int:
 def new_events(
     client: ControlClient, after_seq: int, pause: Callable[[float], None]
 ) -> Iterator[Sequence[Mapping[str, Any]]]:
-    """Events as they come, without end. Of one that is away stderr hears once; another one counts anew."""
+    """Yield new events indefinitely, across guard restarts. Each outage is reported once on stderr."""
     guard_pid, away = client.guard_pid, False
     while True:
         try:
@@ -328,7 +328,7 @@ def new_events(
             if away:
                 click.echo(f"Reconnected to the guard (pid {client.guard_pid})", err=True)
             away = False
-            if client.guard_pid != guard_pid:  # another guard counts anew: all that it has is news
+            if client.guard_pid != guard_pid:  # a new guard restarts the numbering
                 guard_pid, after_seq = client.guard_pid, 0
                 continue
             if happened:
@@ -386,7 +386,7 @@ def logs(
 
 
 def log_paths(client: ControlClient, name: str, stream: str | None) -> dict[str, Path]:
-    """The worker's files by stream; one that holds both stands there once. Only one if it is asked for."""
+    """Return the log paths by stream, limited to ``stream`` if given. A shared file is listed once."""
     answer = client.ask("log_paths", id=name)
     paths = {which: Path(path) for which, path in answer.items() if path and stream in (None, which)}
     if len(set(paths.values())) < len(paths):
@@ -404,7 +404,7 @@ def follow_logs(
     printer: LogPrinter,
     pause: Callable[[float], None],
 ) -> None:
-    """Print what is added, without end. The guard may go and come back, and name other files then."""
+    """Print new output indefinitely, switching files if a restarted guard reports different paths."""
     away = False
     looks = 0
     try:
@@ -433,7 +433,7 @@ def follow_logs(
 
 
 class LogPrinter:
-    """Writes what workers wrote, byte for byte; two streams share a terminal as whole lines with headings."""
+    """Prints worker output verbatim. Two streams are interleaved as whole lines under headings."""
 
     def __init__(self, name: str, *, json_wanted: bool, several: bool) -> None:
         self._name = name
@@ -444,7 +444,7 @@ class LogPrinter:
         self._out = sys.stdout.buffer
 
     def add(self, stream: str, content: bytes) -> None:
-        """What comes next in this stream."""
+        """Print the next chunk of a stream."""
         if not content:
             return
         if not self._json_wanted and not self._several:
@@ -455,7 +455,7 @@ class LogPrinter:
         self._write(stream, lines)
 
     def end(self, stream: str) -> None:
-        """A last line that has not ended is printed, too."""
+        """Print a stream's unterminated last line, if any."""
         if stream in self._lines and (rest := self._lines[stream].rest()):
             self._write(stream, [rest])
 

@@ -1,10 +1,10 @@
-"""``procguard status --watch`` of a guard: a picture that stays on the screen, or a snapshot for each change.
+"""``procguard status --watch`` for a guard.
 
-On a terminal it is drawn on the alternate screen, so that Ctrl-C leaves the shell as it was. Without one, or
-with ``--json``, the picture is printed each time when more has changed than ages and amounts. A guard that
-is away is said, with since when, and asked again: it may be starting anew.
+On a terminal it draws on the alternate screen, so that Ctrl-C restores the shell's display. Otherwise, or
+with ``--json``, it prints the status whenever something other than ages and resource usage changes. If the
+guard stops responding, that is reported and polling continues, because it may be restarting.
 
-rich is imported here alone, and only when it is used.
+``rich`` is imported only when the live screen is used.
 """
 
 from __future__ import annotations
@@ -39,16 +39,16 @@ class Screen(Protocol):
     """Where snapshots are shown."""
 
     def show(self, snapshot: Any, now: float) -> None:
-        """A new one; ``now`` in Unix seconds."""
+        """Show a new snapshot. ``now`` is in Unix seconds."""
         ...
 
     def away(self, error: str, now: float) -> None:
-        """There is none: the guard does not answer."""
+        """Show that the guard is not responding."""
         ...
 
 
 def watch_guard(client: ControlClient, *, json_wanted: bool) -> None:
-    """Until Ctrl-C."""
+    """Show the guard's status until Ctrl-C."""
     with suppress(KeyboardInterrupt):
         if json_wanted or not sys.stdout.isatty():
             watch(client, Printed(json_wanted), time.sleep)
@@ -63,10 +63,10 @@ def watch(
     pause: Callable[[float], None],
     clock: Callable[[], float] = time.time,
 ) -> None:
-    """Ask and show, again and again; ends only by what ``pause`` raises.
+    """Poll and show the status until ``pause`` raises an exception.
 
     Raises:
-        GuardError: not even the first question was answered.
+        GuardError: The first request failed.
     """
     answered = False
     while True:
@@ -83,7 +83,7 @@ def watch(
 
 
 class Printed:
-    """A picture, or with ``--json`` a line, for each change; on stderr that the guard is away."""
+    """Prints each change as a table or a JSON line, and reports outages on stderr."""
 
     def __init__(self, json_wanted: bool) -> None:
         self._json_wanted = json_wanted
@@ -110,7 +110,7 @@ class Printed:
 
 @contextmanager
 def live_screen(console: Any = None) -> Iterator[Screen]:
-    """The alternate screen of the terminal, for as long as it lasts."""
+    """Yield a ``Screen`` that draws on the terminal's alternate screen."""
     from rich.console import Console
     from rich.live import Live
     from rich.text import Text
@@ -118,7 +118,7 @@ def live_screen(console: Any = None) -> Iterator[Screen]:
     console = console or Console(highlight=False)
 
     class Picture:
-        """The last snapshot as it looks now."""
+        """Draws the most recent snapshot."""
 
         def __init__(self, live: Live) -> None:
             self._live = live
@@ -155,7 +155,7 @@ def live_screen(console: Any = None) -> Iterator[Screen]:
 
 @contextmanager
 def _terminated_like_interrupted() -> Iterator[None]:
-    """While it lasts SIGTERM, too, gives the terminal back."""
+    """Turn SIGTERM into ``SystemExit``, so that the terminal is restored."""
 
     def leave(number: int, frame: object) -> None:
         raise SystemExit(128 + number)

@@ -24,7 +24,7 @@ def headline(health: HealthView, outcome: OutcomeView | None = None) -> str:
 
 
 def outcome(view: OutcomeView | None) -> Iterator[str]:
-    """Yield one sentence if the job has ended, and one if it ever went back."""
+    """Yield one sentence if the job has ended, and one if it has lost committed steps."""
     if view is not None and view.outcome is not JobOutcome.RUNNING:
         yield f"Outcome: {view.outcome.name.lower()} at step {view.step}"
     if view is not None and view.lost_steps:

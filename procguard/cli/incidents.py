@@ -1,7 +1,7 @@
-"""A job's incidents in words: who failed, how the job went on, and what that cost.
+"""Formats a job's incidents: which replica failed, how the job recovered, and the cost.
 
-For ``procguard failures`` and ``report`` and for the end of the demo, so that all of them say the same. Names
-and causes were chosen by strangers: each cell is fit for a terminal.
+``procguard failures``, ``procguard report``, and the demo share this module so that their output agrees.
+Names and causes are untrusted, so they are escaped for the terminal.
 """
 
 from __future__ import annotations
@@ -20,16 +20,16 @@ if TYPE_CHECKING:
 
 HEADINGS = ("When", "Replica", "Cause", "Notified", "Next step after", "Lost", "Rejoined")
 NAMED_BY_THEMSELVES = 3
-"""So many first cells need no heading to be understood."""
+"""The number of leading cells that are understandable without a heading."""
 GAP = 2
 NUMBERS = (3, 4)
 """Columns that are aligned to the right."""
 DEPARTURE_COST_S_MIN = 0.1
-"""A departure that held the others up for less is not worth a line."""
+"""A graceful departure that delayed the other replicas for less than this is not shown."""
 
 
 def worth_telling(incidents: Sequence[IncidentView]) -> list[IncidentView]:
-    """Failures, and the departures that cost something, oldest first."""
+    """Return the failures and the departures that had a cost, oldest first."""
     return [
         incident
         for incident in reversed(incidents)
@@ -38,7 +38,7 @@ def worth_telling(incidents: Sequence[IncidentView]) -> list[IncidentView]:
 
 
 def row(incident: IncidentView, now: float) -> tuple[str, ...]:
-    """Its cells; ``now`` is the time of the snapshot in Unix seconds."""
+    """Return an incident's table cells. ``now`` is the time of the snapshot, in Unix seconds."""
     return (
         clock(now - incident.age_s),
         printable(incident.replica_id),
@@ -51,25 +51,25 @@ def row(incident: IncidentView, now: float) -> tuple[str, ...]:
 
 
 def table_width(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> int:
-    """Columns of a terminal that hold the table without breaking a cell."""
+    """Return the terminal width that the table needs without wrapping."""
     widths = [max(map(len, column)) for column in zip(headings, *rows, strict=True)]
     return sum(widths) + GAP * (len(widths) - 1)
 
 
 def as_lines(headings: Sequence[str], cells: Sequence[str], width: int) -> list[str]:
-    """A row for a narrow terminal: when, who and what, and beneath it the rest with its headings."""
+    """Format a row for a narrow terminal: the leading cells, and below them the rest with headings."""
     first = textwrap.wrap("  ".join(cells[:NAMED_BY_THEMSELVES]), width, subsequent_indent="    ")
     rest = zip(headings[NAMED_BY_THEMSELVES:], cells[NAMED_BY_THEMSELVES:], strict=True)
     told = [
         f"{heading.lower()} {cell}".replace(" ", "\0") for heading, cell in rest
-    ]  # each stays in one piece
+    ]  # NUL keeps each heading and its cell on one line
     wrapped = textwrap.wrap("; ".join(told), width, initial_indent="    ", subsequent_indent="    ")
     return [*first, *(line.replace("\0", " ") for line in wrapped)]
 
 
 def rich_table(headings: Sequence[str], rows: Sequence[Sequence[str]], right: Container[int] = ()) -> Table:
-    """A table that fits its cells to the terminal; those in ``right`` are aligned to the right."""
-    from rich.table import Table  # here, so that whoever wants none does without
+    """Return a table that adapts to the terminal width. Columns in ``right`` are right-aligned."""
+    from rich.table import Table  # imported lazily, because most output does not need it
     from rich.text import Text
 
     table = Table(box=None, pad_edge=False, padding=(0, GAP, 0, 0), header_style="dim")
@@ -81,7 +81,7 @@ def rich_table(headings: Sequence[str], rows: Sequence[Sequence[str]], right: Co
 
 
 def back(incident: IncidentView) -> str:
-    """When it was a member again and up to date, and how far the others had got by then."""
+    """Return the time until the replica had rejoined and healed, and the steps committed meanwhile."""
     if incident.healed_s is None:
         return "-"
     steps = "" if incident.healed_steps is None else f", {counted(incident.healed_steps, 'step')}"
@@ -89,14 +89,14 @@ def back(incident: IncidentView) -> str:
 
 
 def lost(steps: int, seconds: float, joint: str = ", ") -> str:
-    """``2 steps, 1.3 s``"""
+    """Format a loss, for example as ``2 steps, 1.3 s``."""
     if not steps and seconds < 0.001:
         return "nothing"
     return f"{counted(steps, 'step')}{joint}{span(seconds)}" if steps else span(seconds)
 
 
 def summary(job: JobView) -> str:
-    """How many failed, and what that cost the job."""
+    """Summarize the number of failures and their cost to the job."""
     cost = job.cost
     if cost is None:
         return "This lighthouse version does not record the cost of failures."
@@ -121,15 +121,15 @@ def summary(job: JobView) -> str:
 
 
 def share(ratio: float) -> str:
-    """As a percentage that says 100 % only of all."""
+    """Format a percentage, never rounding up to 100 %."""
     return "100 %" if ratio == 1 else f"{min(ratio, 0.9999) * 100:.4g} %"
 
 
 def counted(count: int, noun: str) -> str:
-    """``1 step``, ``2 steps``"""
+    """Format a count with its noun, as in ``1 step`` or ``2 steps``."""
     return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def clock(at: float) -> str:
-    """Unix seconds as local time."""
+    """Format Unix seconds as local time."""
     return datetime.fromtimestamp(at).isoformat(" ", "seconds")

@@ -1,7 +1,7 @@
-"""``procguard keys``: make, add, revoke and list the keys of a cluster.
+"""``procguard keys``: creates, adds, revokes, and lists a cluster's keys.
 
-Secrets are written to files and shown nowhere; what is printed are names and fingerprints of public keys.
-docs/deployment/security.md says what keys protect from, and how to hand them out.
+Secrets are written to files and never printed. The output has only names and public key fingerprints. See
+docs/deployment/security.md for the threat model and how to distribute keys.
 """
 
 from __future__ import annotations

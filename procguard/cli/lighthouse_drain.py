@@ -1,10 +1,9 @@
-"""``procguard drain``: an operator asks a replica to end in good order, and waits until it has.
+"""``procguard drain``: stops a replica gracefully and waits until it has left.
 
-Unlike a kill it costs nobody a step: the next quorum tells the replica, whose train loop then sees
-``should_stop()``.
+Unlike an eviction, a drain loses no step. The next quorum carries the request to the replica, whose training
+loop sees it through ``should_stop()``.
 
-A lighthouse that is restarted meanwhile has forgotten what it was asked for, and whom it knew. It is asked
-again as soon as the replica has come back to it.
+A lighthouse that restarts forgets the request, so it is sent again when the replica reconnects.
 """
 
 from __future__ import annotations
@@ -32,18 +31,18 @@ from procguard.wire.messages import Drain, Incarnation, StopScope
 from procguard.wire.snapshot_messages import MemberState, MemberView, Snapshot
 
 HINT_S = 30.0
-"""A replica that goes on for so long has probably never been taught to stop."""
+"""A replica that is still running after this long probably does not check ``should_stop()``."""
 
 
 class Life(NamedTuple):
-    """One member whose end is waited for."""
+    """The incarnation of a replica that is being drained."""
 
     job_id: str
     replica_id: str
     incarnation: Incarnation
 
     def seen_in(self, snapshot: Snapshot) -> MemberView | None:
-        """What is known of it; None: it was forgotten, or another one has its name."""
+        """Return this incarnation's view, or None if the lighthouse has forgotten or replaced it."""
         for job in snapshot.jobs:
             for member in job.members:
                 if (job.job_id, member.replica_id, member.incarnation) == self:
@@ -51,7 +50,7 @@ class Life(NamedTuple):
         return None
 
     def may_go_on(self, snapshot: Snapshot) -> bool:
-        """Whether its end is still to be waited for."""
+        """Whether this incarnation may still be running."""
         member = self.seen_in(snapshot)
         if member is None:
             return idle_s(snapshot) < RETURN_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
@@ -126,13 +125,13 @@ def wait_for_end(
     ask_to_end: Callable[[Life], None],
     pause: Callable[[float], None] = time.sleep,
 ) -> None:
-    """Return when all have ended.
+    """Wait until all replicas have left or failed.
 
     Args:
-        lives: each with the epoch of the lighthouse that was asked to end it.
+        lives: For each incarnation, the epoch of the lighthouse that received the drain request.
 
     Raises:
-        LighthouseError: one has failed.
+        LighthouseError: A replica failed while draining.
     """
     hint_at = time.monotonic() + HINT_S
     failed = []
@@ -163,7 +162,10 @@ def wait_for_end(
 
 
 def _ask_anew(lives: dict[Life, int], snapshot: Snapshot, ask_to_end: Callable[[Life], None]) -> None:
-    """Not for one of which others have told: the lighthouse forgets the wish when it comes back itself."""
+    """Resend the request after a lighthouse restart, once the replica has reconnected.
+
+    A request for a replica that is known only through its peers would be lost when it reconnects.
+    """
     for life, epoch in lives.items():
         member = life.seen_in(snapshot)
         if epoch != snapshot.epoch and member and member.ranks and life.may_go_on(snapshot):

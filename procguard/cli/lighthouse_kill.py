@@ -1,6 +1,6 @@
-"""``procguard kill`` of a lighthouse: an operator ends a replica's incarnation.
+"""``procguard kill`` for a lighthouse: evicts a replica's current incarnation.
 
-Its group is told, and it has to join again. ``lighthouse_drain`` asks a replica to end by itself.
+The replica group is notified and must rejoin. See ``lighthouse_drain`` for a graceful stop.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from procguard.env import parse_name
 def end_replica(
     replica_id: str, job: str, lighthouse: str | None, keys: str | None, timeout: str, *, json_wanted: bool
 ) -> None:
-    """``procguard kill`` of a lighthouse; the arguments are the flags as they were written."""
+    """Run ``procguard kill`` against a lighthouse. The arguments are unparsed command-line values."""
     name = parsed("REPLICA", parse_name, replica_id)
     target = find(lighthouse, keys)
     wanted_job = parsed("--job", parse_name, job) if job else ""

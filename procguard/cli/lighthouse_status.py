@@ -1,8 +1,7 @@
-"""``procguard status`` of a lighthouse: asks a running lighthouse what it knows, and prints it for people or
-as JSON.
+"""``procguard status`` for a lighthouse: prints its snapshot as text or JSON.
 
-It is an observer: no token, no membership, one request and one answer over a connection of its own. What it
-prints was chosen by strangers (names, causes of death), so nothing of it reaches the terminal unescaped.
+The command is an observer that makes one request on its own connection and never becomes a member. Names and
+failure causes are untrusted, so they are escaped for the terminal.
 """
 
 from __future__ import annotations
@@ -51,16 +50,16 @@ _WAITING = "  Waiting: "
 _HEALTH = "  Health: "
 _LOST = "  Lost: "
 JOB_LINES_MIN = 4
-"""What it is called, its quorum, what it waits for, and that there is more."""
+"""Room for a job's name, its quorum, what it is waiting for, and a truncation note."""
 
 
 def as_text(
     snapshot: Snapshot, address: Address, job_id: str = "", size: os.terminal_size | None = None
 ) -> str:
-    """What a person wants to see of it, having asked for this job, or for all.
+    """Format a snapshot of the job ``job_id``, or of all jobs, as text.
 
     Args:
-        size: of the terminal that it is to fit into; the jobs share its lines.
+        size: The terminal size to fit into. The jobs share its lines equally.
     """
     settings = snapshot.settings
     lines = [
@@ -78,13 +77,13 @@ def as_text(
         lines += ["", "Since startup", *counters]
     lines = [printable(line) for line in lines]
     if size:
-        shown = _first_of(lines, size.lines - 1)  # the cursor stands in the last one
+        shown = _first_of(lines, size.lines - 1)  # the cursor occupies the last line
         lines = [line if len(line) <= size.columns else f"{line[: size.columns - 1]}…" for line in shown]
     return "\n".join(lines)
 
 
 def _in_short(job: JobView, size: os.terminal_size, jobs_count: int) -> list[str]:
-    """What there is room for; if that is not all, whoever is in trouble stands before the others."""
+    """Fit a job into its share of the terminal. If it must be truncated, list unhealthy members first."""
     room = max((size.lines - 2) // jobs_count - 1, JOB_LINES_MIN)
     lines = list(_wrapped(_job_lines(job), size.columns))
     if len(lines) > room:
@@ -98,7 +97,7 @@ def _urgency(member: MemberView) -> tuple[int, bool]:
 
 
 def _wrapped(lines: Iterable[str], columns: int) -> Iterator[str]:
-    """What a job waits for names the missing at its end, and is not cut as other lines are."""
+    """Wrap, instead of truncating, lines that end in key details such as the missing replicas."""
     for line in lines:
         if line.startswith((_WAITING, _HEALTH, _LOST)):
             yield from textwrap.wrap(line, max(columns, 20), subsequent_indent="    ", break_on_hyphens=False)
@@ -179,7 +178,7 @@ def _quorum_lines(job: JobView) -> Iterator[str]:
 
 
 def _member_rows(member: MemberView) -> Iterator[tuple[str, ...]]:
-    """One row for a replica of one rank; for a larger group one of the whole, and one for each rank."""
+    """Yield one row for a single-rank replica, or a summary row followed by one row per rank."""
     single = member.group_world_size == 1
     state = (member.replica_id, health.member_state(member), span(member.in_state_s))
     if single and member.ranks:
@@ -215,7 +214,7 @@ def _notice_row(view: NoticeView) -> tuple[str, ...]:
 def show(
     lighthouse: str | None, job: str, keys: str | None, timeout: str, *, watch: bool, json_wanted: bool
 ) -> None:
-    """``procguard status`` of a lighthouse; the arguments are the flags as they were written."""
+    """Run ``procguard status`` against a lighthouse. The arguments are unparsed command-line values."""
     target = find(lighthouse, keys)
     job_id = parsed("--job", parse_name, job) if job else ""
     timeout_s = timeout_of(timeout)
@@ -234,13 +233,13 @@ def show(
 
 
 def _screen() -> os.terminal_size | None:
-    """The size of the terminal; None where there is none, or it does not know."""
+    """Return the terminal size, or None if there is no terminal or its size is unknown."""
     size = shutil.get_terminal_size() if sys.stdout.isatty() else None
     return size if size and all(size) else None
 
 
 def _watch(shown: Callable[[], str], redraw: bool) -> None:
-    """Print again each second; a lighthouse that is away is a line on stderr and no end."""
+    """Print the status every second. Report lighthouse errors on stderr and keep polling."""
     while True:
         try:
             text = shown()

@@ -1,7 +1,7 @@
-"""``report_page``: a Markdown page on what failed, for somebody who was not there.
+"""Builds the Markdown failure report, for readers who did not watch the job.
 
-It reads from the top: what it cost, what happened, why, who failed most, the last words of processes, and how
-the figures are meant. Names, causes and output were chosen by others, and must not become Markdown or HTML.
+The report covers the cost, the incidents, their causes, the most frequent failures, the last output of failed
+workers, and definitions. Names, causes, and output are untrusted, so Markdown and HTML are escaped.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from procguard.system.logs import printable
 from procguard.wire.snapshot_messages import IncidentView, JobView, MemberState
 
 STACK_LINES, STDERR_LINES = 60, 15
-"""Of the end; it is to be one page."""
+"""The number of trailing lines to show, which keeps the report short."""
 MOST_MAX = 10
-"""Replicas and machines in the lists of who failed most."""
+"""The number of replicas, and of machines, in the list of most frequent failures."""
 
 CLASSES = {
     "error": "Exited with an error",
@@ -36,7 +36,7 @@ CLASSES = {
     "not_ready": "Startup timed out",
     "not_stopping": "Did not stop",
 }
-"""Of a guard's failures: the class of the exit, or the cause where the process lived."""
+"""Labels for worker failures, by exit kind or, if the process was still running, by cause."""
 
 MEANINGS = """\
 ## Definitions
@@ -58,13 +58,13 @@ def report_page(
     reports: Sequence[Mapping[str, Any]],
     now: float,
 ) -> str:
-    """The page.
+    """Return the report as Markdown.
 
     Args:
-        jobs: as a lighthouse sees them; None: none was asked.
-        failures: those that a guard knows of, newest first; None: none was asked.
-        reports: whole ones, of some of these.
-        now: Unix seconds.
+        jobs: The lighthouse's jobs, or None if no lighthouse was queried.
+        failures: The guard's failures, newest first, or None if no guard was queried.
+        reports: Full reports for some of those failures.
+        now: The current time, in Unix seconds.
     """
     zone = datetime.fromtimestamp(now).astimezone().strftime("UTC%z")
     parts = ["# Failure report", f"As of {clock(now)} ({zone})."]
@@ -130,7 +130,7 @@ def _present(job: JobView) -> str:
 
 
 def _causes(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
-    """By class: a cause without its details. The most frequent first."""
+    """Group failures by cause, ignoring its details, most frequent first."""
     by_cause: dict[str, Counter[str]] = {}
     for incident in failed:
         by_cause.setdefault(str(incident.cause._replace(text="")), Counter())[incident.replica_id] += 1
@@ -139,7 +139,7 @@ def _causes(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
 
 
 def _most(failed: Sequence[IncidentView]) -> list[tuple[str, ...]]:
-    """A machine that is broken shows in the second part: its replicas have nothing else in common."""
+    """Count failures by replica and by host. The host counts reveal a faulty machine."""
     replicas = Counter(incident.replica_id for incident in failed)
     hosts = Counter(host for incident in failed for host in incident.hosts)
     return [
@@ -196,18 +196,18 @@ def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def _item(line: str) -> str:
-    """Of a list, or of one within it where the line is indented."""
+    """Format a list item. Indentation is preserved, which nests the item."""
     text = line.lstrip()
     return f"{line[: len(line) - len(text)]}- {_escaped(text)}"
 
 
 def _escaped(text: str) -> str:
-    """As Markdown that shows just this."""
+    """Escape text so that Markdown renders it literally."""
     return re.sub(r"([\\`*_\[\]<>|#&~])", r"\\\1", printable(text))
 
 
 def _block(lines: Sequence[str]) -> str:
-    """Lines as they are; the fence is longer than any that stands in them."""
+    """Format a code block, with a fence longer than any run of backticks in the lines."""
     longest = max((len(run) for line in lines for run in re.findall("`+", line)), default=0)
     fence = "`" * max(3, longest + 1)
     return "\n".join([f"{fence}text", *lines, fence])

@@ -1,10 +1,10 @@
-"""``procguard status`` and ``procguard kill``: one word for the guard and for the lighthouse.
+"""``procguard status`` and ``procguard kill``, which work with either a guard or a lighthouse.
 
-Which of the two is asked: a lighthouse that is named (``--lighthouse`` or ``PROCGUARD_LIGHTHOUSE``), or
-else the guard that runs here, or else the lighthouse at localhost. ``--guard`` insists on the guard. The
-first word of what is printed says who answered. See docs/decisions/guard.md.
+The target is the lighthouse in ``--lighthouse`` or ``PROCGUARD_LIGHTHOUSE``, else the local guard, else the
+lighthouse on localhost. ``--guard`` forces the guard. The first word of the status output identifies the
+target. See docs/decisions/guard.md.
 
-Imports neither side before it is chosen.
+Each side's code is imported only after it is selected.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def choose_guard(
     config: str | None,
     socket: str | None,
 ) -> Found | None:
-    """The guard to ask, or None: a lighthouse is meant. The mappings hold each side's flags as given."""
+    """Return the guard to use, or None to use a lighthouse. The mappings hold each side's options."""
     guard = [flag for flag, value in for_guard.items() if value]
     lighthouse = [flag for flag, value in for_lighthouse.items() if value]
     if guard and lighthouse:
@@ -46,15 +46,15 @@ def choose_guard(
 
 
 def lighthouse_is_named() -> bool:
-    """Whether the variable names one."""
+    """Whether ``PROCGUARD_LIGHTHOUSE`` is set."""
     return Variable(LIGHTHOUSE, str).read(os.environ) is not None
 
 
 def _guard_is_here_too() -> bool:
-    """Whether somebody who got a lighthouse's answer may have wanted a guard's."""
+    """Whether a local guard is running, which the user may have meant instead of the lighthouse."""
     try:
         return (named_guard(None, None) or only_guard()) is not None
-    except UsageError:  # several
+    except UsageError:  # several guards are running
         return True
 
 

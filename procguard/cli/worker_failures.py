@@ -1,7 +1,7 @@
-"""A guard's failures in words: the rows of their list, and the whole report of one.
+"""Formats a guard's worker failures, as table rows and as full reports.
 
-A report may come from a guard of another version, so what is missing in it is left out; what workers wrote is
-shown line by line with everything that would steer a terminal escaped.
+A report may come from a guard of another version, so missing fields are skipped. Terminal control characters
+in worker output are escaped.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from procguard.system.text import amount, span
 
 HEADINGS = ("When", "Worker", "Cause", "Report")
 STACK_LINES, STDERR_LINES = 200, 30
-"""So many of the end are shown; ``--json`` has all that was kept."""
+"""The number of trailing lines to show. ``--json`` includes everything that was recorded."""
 
 Failure = Mapping[str, Any]
 
 
 def row(failure: Failure) -> tuple[str, ...]:
-    """The cells of one."""
+    """Return a failure's table cells."""
     return (
         clock(failure["at"]),
         printable(str(failure["worker_id"])),
@@ -31,14 +31,14 @@ def row(failure: Failure) -> tuple[str, ...]:
 
 
 def chosen(name: str, failures: Sequence[Failure]) -> Failure | None:
-    """The failure with this id, or else the last one of the worker of this name."""
+    """Return the failure whose ID is ``name``, or else the latest failure of the worker with that name."""
     return next((f for f in failures if name == f["id"]), None) or next(
         (f for f in failures if name == f["worker_id"]), None
     )
 
 
 def report_lines(report: Failure) -> Iterator[str]:
-    """The whole report, to be read from top to bottom."""
+    """Yield the lines of a full report."""
     yield f"{printable(str(report['worker_id']))} failed at {clock(report['at'])}: " + printable(
         str(report.get("text") or "?")
     )
@@ -50,7 +50,7 @@ def report_lines(report: Failure) -> Iterator[str]:
 
 
 def sections(report: Failure, stack_lines: int, stderr_lines: int) -> dict[str, list[str]]:
-    """What it hung at, if it did, and its last words, by title."""
+    """Return the stack traces of a hung worker and the end of its stderr, by section title."""
     found = {}
     if report.get("stacks"):
         found["Stack traces"] = last_lines(report["stacks"], stack_lines)
@@ -72,7 +72,7 @@ def _thread(thread: Mapping[str, Any]) -> str:
 
 
 def facts(report: Failure) -> Iterator[str]:
-    """How it ended, how often before, and what the machine had; a line each."""
+    """Yield lines that describe the exit, earlier runs, and the host's load and memory."""
     ended = report.get("exit") or {}
     if ended.get("kind"):
         more = ended.get("text") or ""
@@ -98,5 +98,5 @@ def _run(run: Mapping[str, Any]) -> str:
 
 
 def last_lines(text: str, count_max: int) -> list[str]:
-    """The last lines, each fit for a terminal."""
+    """Return the last lines, escaped for the terminal."""
     return [printable(line.expandtabs()) for line in text.rstrip().splitlines()[-count_max:]]

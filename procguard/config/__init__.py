@@ -1,11 +1,10 @@
-"""Settings: YAML files, variables and flags, made into validated models.
+"""Loads YAML files, environment variables, and command-line options into validated settings models.
 
-A file goes in, and out comes a ``GuardConfig`` or a ``LighthouseConfig``, or a ``ConfigError`` with one
-line for each mistake. ``guard``, ``worker`` and ``lighthouse`` declare every key: open these first.
-``loader`` reads a guard's file, ``yaml_file`` knows the line of each key, ``problems`` words what is
-wrong.
+Loading returns a ``GuardConfig`` or ``LighthouseConfig``, or raises a ``ConfigError`` with one line per
+error. Start with ``guard``, ``worker`` and ``lighthouse``, which declare every key. ``loader`` reads a
+guard's file, ``yaml_file`` tracks line numbers, and ``problems`` formats error messages.
 
-Lazy, because the lighthouse must not load the guard's settings, nor the guard the lighthouse's.
+Exports are lazy, so that the lighthouse and the guard do not import each other's settings.
 """
 
 from __future__ import annotations

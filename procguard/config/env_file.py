@@ -1,13 +1,12 @@
-"""Files of ``NAME=value`` lines, as people keep them beside a program (``.env``): a worker's ``env_file``.
+r"""Parses a worker's ``env_file``, a ``.env`` file of ``NAME=value`` lines.
 
-- Blank lines and those that begin with ``#`` are skipped; so is ``export`` before a name.
-- A value without quotes ends with the line, or where a ``#`` follows a space; spaces around it do not count.
-  Between single quotes all is as written. Between double quotes ``\\n``, ``\\r``, ``\\t``, ``\\"``, ``\\\\``
-  and ``\\$`` are what they are elsewhere. Between quotes a value may go over several lines.
-- Nothing is filled in: ``${NAME}`` stays as it is. The values are secrets more often than not, and a ``$`` in
-  a password is a ``$``.
+- Blank lines, lines that start with ``#``, and an ``export`` prefix are ignored.
+- An unquoted value is stripped, and ends at the end of the line or at a ``#`` after whitespace.
+- Single-quoted values are literal. Double-quoted values support the escapes ``\n``, ``\r``, ``\t``, ``\"``,
+  ``\\`` and ``\$``. Quoted values may span lines.
+- ``${NAME}`` is not expanded, because values are often passwords that contain a literal ``$``.
 
-A mistake is told by its line, never with what stands there.
+Error messages give the line number but never the content, which may be secret.
 """
 
 from __future__ import annotations
@@ -32,10 +31,9 @@ _ESCAPED = {"n": "\n", "r": "\r", "t": "\t"}
 
 
 def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
-    """The variables in the file, of two alike the last one; and what is wrong with it, if anything is.
+    """Return the file's environment variables and its errors. The last duplicate of a name wins.
 
-    Returns:
-        Phrases that follow the path: what is wrong, in which line, and what to do.
+    Each error is a phrase that follows the path in a message, and gives the problem, the line, and the fix.
     """
     try:
         if not path.is_file():
@@ -54,7 +52,7 @@ def read_env_file(path: Path) -> tuple[dict[str, str], list[str]]:
 
 
 def parsed(text: str) -> tuple[dict[str, str], list[str]]:
-    """``read_env_file`` of what stands in the file."""
+    """Parse the content of an environment file. The result is as for ``read_env_file``."""
     variables: dict[str, str] = {}
     mistakes = []
     for line, name, value, wrong in _assignments(text):
@@ -66,7 +64,7 @@ def parsed(text: str) -> tuple[dict[str, str], list[str]]:
 
 
 def _assignments(text: str) -> Iterator[tuple[int, str, str, str]]:
-    """Of each: its line, name and value, and what is wrong with it."""
+    """Yield the line number, name, value, and error (empty if valid) of each assignment."""
     at, line, counted = 0, 1, 0
     while at < len(text):
         if nothing := _NOTHING.match(text, at):
@@ -113,13 +111,13 @@ def _character(escape: re.Match[str]) -> str:
 
 
 def named_in(entry: Mapping[str, Any]) -> list[str]:
-    """The paths of a worker's ``env_file``, as far as they are any; the model judges the rest."""
+    """Return the paths in a worker's ``env_file``, skipping invalid entries, which the model reports."""
     named = entry.get("env_file")
     listed: Collection[Any] = named if isinstance(named, (list, tuple)) else [named]
     return [path for path in listed if isinstance(path, str) and path]
 
 
 def with_variables(entry: Mapping[str, Any], variables: Mapping[str, str]) -> dict[str, Any]:
-    """A worker's settings with these variables of its files; those of its ``env`` win."""
+    """Return a worker's settings with ``variables`` added to ``env``. Explicit ``env`` values win."""
     env = entry.get("env", {})
     return {**entry, "env": {**variables, **env}} if isinstance(env, Mapping) else dict(entry)

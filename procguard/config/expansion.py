@@ -1,16 +1,16 @@
-"""``${VAR}`` and ``~`` in the guard's YAML: where they mean something, and what.
+"""Expands ``${VAR}`` and ``~`` in configuration files.
 
-- In paths (``working_dir``, ``env_file``, ``pid_file``, ``log_file``, ``state.state_file``, ``logging.file``
-  and a lighthouse's ``keys``) and in the values of a worker's ``env``, ``${VAR}`` is that variable of the
-  guard's own environment, and ``${VAR:-text}`` is the text where it is unset or empty. ``$${`` is a plain
-  ``${``.
-- In paths, a leading ``~`` is the home directory, after that.
-- A relative path is relative to the folder of the YAML file, wherever the guard is started from.
-- A ``command`` is left as it is: a shell in it may want its own ``${RANK}``, from the worker's environment.
-- ``$VAR`` without braces means nothing: in a password it would mean the wrong thing.
-- The paths in the lighthouse's own file, ``keys`` and ``state_dir``, are read in the same way.
+- ``${VAR}`` is expanded from the guard's environment in a worker's ``env`` values and in paths:
+  ``working_dir``, ``env_file``, ``pid_file``, ``log_file``, ``state.state_file``, ``logging.file``, the TLS
+  files, and a lighthouse's ``keys``.
+- ``${VAR:-text}`` gives ``text`` if ``VAR`` is unset or empty, and ``$${`` gives a literal ``${``.
+- In paths, a leading ``~`` is then expanded to the home directory.
+- Relative paths are resolved against the YAML file's directory, not the working directory.
+- ``command`` is not expanded, because a shell in it may need ``${RANK}`` from the worker's environment.
+- ``$VAR`` without braces is literal, because passwords may contain ``$``.
+- ``keys`` and ``state_dir`` in the lighthouse's own file follow the same rules.
 
-A variable that is not set and has no ``:-`` is an error: a path with a hole in it is another path.
+An unset variable without a default is an error, because it would silently produce a different path.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _OPEN = re.compile(r"\$\{")
 
 
 def expand_variables(text: str, environ: Mapping[str, str]) -> str:
-    """``text`` with each ``${VAR}`` in its place. Raises ``ValueError`` with the phrase for the user."""
+    """Expand each ``${VAR}`` in ``text``. Raises ``ValueError`` with a user-facing phrase."""
 
     def value(found: re.Match[str]) -> str:
         if found["escaped"]:
@@ -49,7 +49,7 @@ def expand_variables(text: str, environ: Mapping[str, str]) -> str:
 
 
 def expand_path(text: str, folder: Path, environ: Mapping[str, str]) -> str:
-    """An absolute path. Raises ``ValueError`` with the phrase for the user."""
+    """Expand ``text`` and resolve it against ``folder``. Raises ``ValueError`` with a user-facing phrase."""
     expanded = expand_variables(text, environ)
     if "\0" in expanded:
         raise ValueError("contains a NUL character; remove it")

@@ -1,10 +1,9 @@
-"""The guard's settings as validated models, and which of them cannot stand together.
+"""The guard's settings models, and the rules that span several keys.
 
-Each section of the YAML is a model; the field names are its keys. Durations are seconds, but for
-``communication.adapter_config.timeout``, which has always been milliseconds. Relations between two keys, or
-two workers, are not in the models but in ``broken_rules``: so they are judged, and all told, also where
-another part of the file is wrong. Must not look at the machine: ``worker_requirements`` looks for files and
-programs.
+Each YAML section is a model whose field names are its keys. Durations are in seconds, except
+``communication.adapter_config.timeout``, which is in milliseconds. Rules that relate several keys or workers
+are in ``broken_rules`` instead of the models, so that they are reported even if another part of the file is
+invalid. This module must not inspect the machine; ``worker_requirements`` does that.
 """
 
 from __future__ import annotations
@@ -24,7 +23,7 @@ from procguard.config.worker import PathText, PositiveSeconds, WorkerConfig, err
 from procguard.env import parse_address
 from procguard.errors import UsageError
 
-INTERVALS_PER_TIMEOUT_MIN = 3  # so that neither one lost beat nor two look like a death
+INTERVALS_PER_TIMEOUT_MIN = 3  # so that two lost heartbeats do not look like a failure
 PORT_MAX = (1 << 16) - 1
 TIMEOUT_MS_MAX = 60 * 60 * 1000
 WORKERS_COUNT_MAX = 10_000
@@ -32,7 +31,7 @@ WORKERS_COUNT_MAX = 10_000
 LOG_LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR")
 BUILT_IN_ADAPTERS = ("mock", "zmq", "lighthouse")
 ADAPTER_KEYS: Mapping[str, tuple[str, ...]] = {
-    "mock": ("host", "port_base", "timeout"),  # taken and not needed, so that mock and zmq change places
+    "mock": ("host", "port_base", "timeout"),  # unused, but keeps mock and zmq interchangeable
     "zmq": ("host", "port_base", "timeout"),
     "lighthouse": ("host", "port_base", "timeout", "job_id", "keys"),
 }
@@ -65,7 +64,7 @@ def _host(text: str) -> str:
 
 
 def token_text(text: str) -> str:
-    """A token that fits a header, a cookie and a URL. Raises ``ValueError``."""
+    """Validate that a token is safe in a header, a cookie, and a URL. Raises ``ValueError``."""
     if not _TOKEN.fullmatch(text):
         raise ValueError(
             "must be 16 to 200 letters, digits, or - . _ ~; generate one with `openssl rand -hex 32`"
@@ -93,7 +92,7 @@ def _level(text: str) -> str:
 
 
 def _log_format(text: str) -> str:
-    """``text``, ``json``, or a format of Python's ``logging``."""
+    """Accept ``text``, ``json``, or a Python ``logging`` format string."""
     if text not in ("text", "json"):
         try:
             logging.PercentStyle(text).validate()
@@ -114,7 +113,7 @@ Port = Annotated[int, Field(ge=0, le=PORT_MAX)]
 
 
 class MonitoringConfig(_Section):
-    """How workers are watched."""
+    """Worker health monitoring settings."""
 
     model_config = ConfigDict(title="monitoring")
 
@@ -126,7 +125,7 @@ class MonitoringConfig(_Section):
 
 
 class RecoveryConfig(_Section):
-    """What is done when workers fail."""
+    """Settings for recovery from worker failures."""
 
     model_config = ConfigDict(title="recovery")
 
@@ -134,24 +133,24 @@ class RecoveryConfig(_Section):
     stop_all_on_failure: bool = True
     task_reassignment: bool = False
     recovery_timeout: PositiveSeconds = 300.0
-    """For one attempt."""
+    """The time limit per attempt."""
     max_recovery_attempts: Annotated[int, Field(ge=1, le=1000)] = 3
 
 
 class AdapterConfig(_Section):
-    """What an adapter is told. A class of one's own is given whatever stands here, as keyword arguments."""
+    """Adapter settings. A custom adapter class receives all keys as keyword arguments."""
 
     model_config = ConfigDict(title="adapter_config", extra="allow")
 
     host: Host = "127.0.0.1"
     port_base: Port | None = None
-    """None: the default of the adapter."""
+    """None selects the adapter's default."""
     timeout: Annotated[int, Field(ge=1, le=TIMEOUT_MS_MAX)] = 5000
     """Milliseconds."""
 
 
 class CommunicationConfig(_Section):
-    """How guard and workers talk."""
+    """Settings for communication between the guard and its workers."""
 
     model_config = ConfigDict(title="communication")
 
@@ -160,7 +159,7 @@ class CommunicationConfig(_Section):
 
 
 class StateConfig(_Section):
-    """Where the guard remembers."""
+    """Settings for the guard's persistent state."""
 
     model_config = ConfigDict(title="state")
 
@@ -169,7 +168,7 @@ class StateConfig(_Section):
 
 
 class LoggingConfig(_Section):
-    """What the guard says of itself, and where."""
+    """Settings for the guard's own log."""
 
     model_config = ConfigDict(title="logging")
 
@@ -179,7 +178,7 @@ class LoggingConfig(_Section):
 
 
 class WebConfig(_Section):
-    """The HTTP server."""
+    """HTTP server settings."""
 
     model_config = ConfigDict(title="web")
 
@@ -187,13 +186,13 @@ class WebConfig(_Section):
     host: Host = "127.0.0.1"
     port: Port = 5000
     token: Annotated[SecretStr, AfterValidator(_token)] | None = None
-    """None: the variable ``PROCGUARD_TOKEN``, or else one that is made."""
+    """If None, ``PROCGUARD_TOKEN`` or a generated token is used."""
     trust_loopback: bool = True
     certfile: PathText | None = None
     keyfile: PathText | None = None
-    """None: the key stands in ``certfile``."""
+    """If None, the key is read from ``certfile``."""
     lighthouse: Annotated[str, AfterValidator(_address)] | None = None
-    """None: that of ``communication``, or else the variable ``PROCGUARD_LIGHTHOUSE``."""
+    """If None, the lighthouse in ``communication`` or ``PROCGUARD_LIGHTHOUSE`` is used."""
 
 
 class GuardConfig(_Section):
@@ -215,21 +214,21 @@ class GuardConfig(_Section):
 
 
 def replica_id_of(worker: WorkerConfig) -> str:
-    """The member of a lighthouse that this worker is, or is a rank of: as its ``env`` says, else its id."""
+    """Return the ID of the replica that this worker belongs to: from its ``env``, or else its worker ID."""
     return worker.env.get("PROCGUARD_REPLICA_ID") or worker.env.get("REPLICA_ID") or worker.worker_id
 
 
-# --- what cannot stand together ---
+# --- rules that span several keys ---
 
 
 class Broken(NamedTuple):
-    """Settings that each could be, and together cannot."""
+    """A conflict between settings that are each valid alone."""
 
     path: KeyPath
-    """Of the one that a user would change first."""
+    """The key that the user should most likely change."""
     value: object
     phrase: str
-    """What is wrong and what to do, to follow ``key = value``."""
+    """The problem and its fix, worded to follow ``key = value``."""
 
 
 def broken_rules(
@@ -241,14 +240,13 @@ def broken_rules(
     also_there: Collection[str] = (),
     streams: Collection[str] = (),
 ) -> Iterator[Broken]:
-    """What is wrong between several keys.
+    """Yield the conflicts between settings.
 
     Args:
-        workers: with their places in the file's list.
-        monitoring: None where it cannot be read itself.
-        communication, recovery, state: likewise.
-        also_there: names of workers that cannot be read themselves: to depend on them is no mistake.
-        streams: values of ``log_file`` that name a pipe or device, which workers may share.
+        workers: The valid workers, with their indexes in the file's list.
+        monitoring, communication, recovery, state: The sections, or None for one that is invalid.
+        also_there: IDs of invalid workers, which other workers may still depend on.
+        streams: Values of ``log_file`` that name a pipe or device, which workers may share.
     """
     workers = [
         (i, w.model_copy(update={"log_file": None}) if w.log_file in streams else w) for i, w in workers
@@ -318,7 +316,7 @@ def _is_name(value: object) -> bool:
 
 
 def _doubles(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
-    """What two workers cannot share."""
+    """Yield duplicate worker IDs, tasks, PID files, and log files."""
     first: dict[str, int] = {}
     owner: dict[tuple[str, str], str] = {}
     for index, worker in workers:
@@ -349,7 +347,7 @@ def _doubles(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
 
 
 def _mixed_outputs(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Broken]:
-    """Two log files, each its own, of which one is, or has beside it, the other one's file for stderr."""
+    """Yield different ``log_file`` values that collide through the stderr files derived from them."""
     owner: dict[Path, tuple[str, str]] = {}
     for index, worker in workers:
         if worker.log_file is None:
@@ -367,7 +365,7 @@ def _mixed_outputs(workers: Sequence[tuple[int, WorkerConfig]]) -> Iterator[Brok
                     "extension"
                 )
                 yield Broken(("workers", index, "log_file"), worker.log_file, phrase)
-            break  # two that log into one file are told by ``_doubles``, and their stderr goes with it
+            break  # ``_doubles`` reports an identical log_file, so skip its stderr file
 
 
 def _unknown_dependencies(workers: Sequence[tuple[int, WorkerConfig]], known: list[str]) -> Iterator[Broken]:
@@ -381,13 +379,13 @@ def _unknown_dependencies(workers: Sequence[tuple[int, WorkerConfig]], known: li
 
 
 def _cycles(workers: Sequence[tuple[int, WorkerConfig]], first: Mapping[str, int]) -> Iterator[Broken]:
-    """Each circle once, named; what depends on a circle without being in it is not blamed."""
+    """Yield each dependency cycle once, without blaming workers that merely depend on a cycle."""
     waits_for = {worker.worker_id: set(worker.depends_on) for _, worker in workers}
     while True:
         try:
             TopologicalSorter(waits_for).prepare()
         except CycleError as error:
-            circle: list[str] = list(reversed(error.args[1]))  # graphlib goes from what is waited for
+            circle: list[str] = list(reversed(error.args[1]))  # graphlib lists dependencies first
             words = " -> ".join(circle)
             index = first[circle[0]]
             listed = next(worker.depends_on for at, worker in workers if at == index)

@@ -1,12 +1,11 @@
-"""Configuration of the lighthouse: a YAML file, variables and flags merged into one validated model.
+"""Merges the lighthouse's YAML file, environment variables, and options into one validated model.
 
-Three sources, each over the one before: the file, ``PROCGUARD_LIGHTHOUSE_<KEY>`` (read by ``env``), and the
-flags of the command line. Every value remembers where it came from, because "must be at least 300" helps
-only the reader who is told which of the three places to change. All that is wrong is reported at once, as
-one ``ConfigError`` with a line for each problem; pydantic's own errors never reach a user.
+In increasing precedence, the sources are the file, ``PROCGUARD_LIGHTHOUSE_<KEY>`` (read by ``env``), and
+command-line options. Each value records its source, so that an error can name the place to fix. All errors
+are reported in one ``ConfigError``, one per line, and users never see raw pydantic errors.
 
-The model is strict: the text ``"5"`` in the file is not a number, and an unknown key is an error with the
-nearest known one. Nothing here touches a socket or looks up a name.
+The model is strict: the string ``"5"`` is not a number, and an unknown key is an error that suggests the
+closest valid key. This module opens no sockets and resolves no host names.
 """
 
 from __future__ import annotations
@@ -42,7 +41,7 @@ _log = logging.getLogger(__name__)
 DURATION_MS_MAX = 24 * 60 * 60 * 1000
 PROBLEMS_MAX = 25
 REPLICAS_MAX = 100_000
-INTERVALS_PER_TIMEOUT_MIN = 3  # so that neither one lost beat nor two look like a death
+INTERVALS_PER_TIMEOUT_MIN = 3  # so that two lost heartbeats do not look like a failure
 
 
 def _bind_address(text: str) -> str:
@@ -85,7 +84,7 @@ class LighthouseConfig(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, title="the lighthouse")
 
     bind: Annotated[str, AfterValidator(_bind_address)] = "127.0.0.1"
-    port: Annotated[int, Field(ge=0, lt=PORT_MAX)] = LIGHTHOUSE_PORT  # notices use the port after it
+    port: Annotated[int, Field(ge=0, lt=PORT_MAX)] = LIGHTHOUSE_PORT  # notifications use the next port
     keys: Annotated[Path | None, BeforeValidator(_directory)] = None
     insecure: bool = False
     min_replicas: Annotated[int, Field(ge=1, le=REPLICAS_MAX)] = 1
@@ -95,14 +94,14 @@ class LighthouseConfig(BaseModel):
     disconnect_grace_ms: Milliseconds = 300
     join_timeout_ms: Milliseconds = 60_000
     standing_lease_ms: Annotated[int, Field(ge=0, le=DURATION_MS_MAX)] = 45_000
-    stall_timeout_ms: Annotated[int, Field(ge=0, le=DURATION_MS_MAX)] = 0  # 0: learned
-    quarantine_after: Annotated[int, Field(ge=0, le=1000)] = 3  # 0: never
+    stall_timeout_ms: Annotated[int, Field(ge=0, le=DURATION_MS_MAX)] = 0  # 0 learns the timeout
+    quarantine_after: Annotated[int, Field(ge=0, le=1000)] = 3  # 0 disables quarantine
     quarantine_backoff_ms: Milliseconds = 2000
     quarantine_probes: Annotated[int, Field(ge=1, le=1000)] = 5
     evict_stragglers: bool = False
     webhook_url: Annotated[str | None, AfterValidator(_http_url)] = None
     state_dir: Annotated[Path | None, BeforeValidator(_directory)] = None
-    http_port: Annotated[int, Field(ge=0, le=PORT_MAX)] = 0  # 0: no page
+    http_port: Annotated[int, Field(ge=0, le=PORT_MAX)] = 0  # 0 disables the dashboard
     http_host: Annotated[str, AfterValidator(_bind_address)] = "127.0.0.1"
     log_format: Literal["text", "json"] = "text"
     log_level: Annotated[Literal["debug", "info", "warning", "error"], BeforeValidator(_lowercase)] = "info"
@@ -115,7 +114,7 @@ class LighthouseConfig(BaseModel):
 
 
 class _Broken(NamedTuple):
-    """Two keys whose values cannot both stand, and why."""
+    """Two conflicting keys, and the rule that they violate."""
 
     keys: tuple[str, str]
     rule: str
@@ -176,7 +175,7 @@ def load_lighthouse_config(
     problems = list(_fill_in_paths(file, path.absolute().parent, environ)) if path else []
     for source in (file, _from_variables(environ), _from_flags(overrides or {})):
         problems += _move_port_out_of_bind(source)
-        problems += _misfits(source)  # each source alone: what a later one hides is wrong all the same
+        problems += _misfits(source)  # per source, so that overridden values are validated too
         settings.update(source)
     if problems:
         more = [f"and {len(problems) - PROBLEMS_MAX} more errors"] * (len(problems) > PROBLEMS_MAX)
@@ -193,14 +192,14 @@ _BIND_WITH_PORT = re.compile(
 
 
 def _move_port_out_of_bind(source: dict[str, _Setting]) -> Iterator[str]:
-    """In place: ``bind = "[::]:29510"`` of one source becomes its ``bind`` and its ``port``.
+    """Split a value such as ``bind = "[::]:29510"`` into ``bind`` and ``port``, in place.
 
-    So the port has the rank of the source it stands in. Yields what is wrong: another port beside it.
+    The port keeps the precedence of its source. Yields an error if that source also sets a different port.
     """
     bind = source.get("bind")
     found = _BIND_WITH_PORT.fullmatch(bind.value) if bind and isinstance(bind.value, str) else None
     if bind is None or found is None:
-        return  # without a bind there is nothing to move; one that makes no sense is the model's to refuse
+        return  # the model reports a malformed bind
     source["bind"] = bind._replace(value=found["v6"] or found["host"])
     if found["port"] is None:
         return
@@ -221,18 +220,19 @@ def _from_file(path: Path | None) -> dict[str, _Setting]:
 
 
 def _fill_in_paths(file: dict[str, _Setting], folder: Path, environ: Mapping[str, str]) -> Iterator[str]:
-    """In place: paths of the file mean what they mean in the guard's. Yields what is wrong with them."""
+    """Expand the file's paths in place, by the same rules as in a guard's file, and yield any errors."""
     for key in ("keys", "state_dir"):
         setting = file.get(key)
         if setting is None or not isinstance(setting.value, str) or not setting.value:
-            continue  # the model says what is wrong, if anything is
+            continue  # the model reports invalid values
         try:
             path = expand_path(setting.value, folder, environ)
         except ValueError as error:
             yield f"{setting.place}: {key} = {shown(setting.value)} {error}"
             del file[key]
             continue
-        if not os.path.exists(path) and os.path.isdir(setting.value):  # where earlier releases looked
+        # Earlier releases used the working directory.
+        if not os.path.exists(path) and os.path.isdir(setting.value):
             expected, path = path, os.path.abspath(setting.value)
             _log.warning(
                 "%s: %s not found at %s; using %s instead. Move the directory or set an absolute path",
@@ -250,7 +250,7 @@ def _from_variables(environ: Mapping[str, str]) -> dict[str, _Setting]:
 
 
 def _typed(key: str, text: str) -> object:
-    """A variable's text as its key's type; what does not fit stays text, and the model refuses it."""
+    """Convert text to the key's type. Invalid text is returned unchanged for the model to reject."""
     kind = LighthouseConfig.model_fields[key].annotation
     try:
         return int(text) if kind is int else parse_flag(text) if kind is bool else text
@@ -264,7 +264,7 @@ def _from_flags(overrides: Mapping[str, object]) -> dict[str, _Setting]:
 
 
 def _misfits(source: Mapping[str, _Setting]) -> Iterator[str]:
-    """What is wrong with single keys of one source; which two cannot stand together is not judged here."""
+    """Yield the errors in individual keys of one source, ignoring conflicts between keys."""
 
     def place(path: KeyPath) -> str:
         return source[str(path[0])].place

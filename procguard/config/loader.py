@@ -1,11 +1,10 @@
-"""Configuration files: the lighthouse's, in ``lighthouse``, and the guard's, read here.
+"""Loads the guard's configuration file, and re-exports the lighthouse's loader.
 
-``ConfigLoader`` goes through the guard's YAML section by section and worker by worker, so that one mistake
-does not hide the next: a user with five of them is told five, each with its line. What stands in the file is
-judged first; then what two parts of it say of each other; then whether this machine has what the workers
-need.
+``ConfigLoader`` validates each section and worker separately, so that one error does not hide the next, and
+reports every error with its line. It checks individual values first, then conflicts between them, and then
+whether this machine has what the workers need.
 
-Where ``${VAR}`` and ``~`` mean something, and what a relative path is relative to, says ``expansion``.
+See ``expansion`` for ``${VAR}``, ``~``, and relative paths.
 """
 
 from __future__ import annotations
@@ -49,9 +48,9 @@ _PATHS: tuple[KeyPath, ...] = (
 )
 _WORKER_PATHS = ("working_dir", "pid_file", "log_file")
 _OTHERS_BUILD_ON = {"working_dir", "env", "env_file", "restart_delay", "restart_delay_max"}
-"""A worker's keys without which another one of its keys could look wrong."""
+"""Worker keys whose removal could make other keys look invalid."""
 _USERS_OWN = "x-"
-"""Keys at the top that begin so hold what the file's writer wants to refer to, as in compose files."""
+"""Top-level keys with this prefix are ignored and can hold YAML anchors, as in Docker Compose files."""
 
 _LINE = re.compile(r", line ([0-9]+)$")
 
@@ -168,7 +167,7 @@ class ConfigLoader:
             self._problems.append(Problem(str(self.path), "workers", text))
 
     def _look(self, workers: list[tuple[int, WorkerConfig]], sections: Mapping[str, Any]) -> None:
-        """What this machine does not have."""
+        """Report executables, directories, and permissions that are missing on this machine."""
         for index, worker in workers:
             for missing in missing_places(worker):
                 self._tell(("workers", index, missing.key), missing.value, missing.phrase)
@@ -179,7 +178,7 @@ class ConfigLoader:
                 self._tell(path, file, phrase)
 
     def _sections(self, content: dict[str, Any]) -> dict[str, Any]:
-        """The sections by name, those that can be read; a missing one has its defaults."""
+        """Return the sections by name. A missing section has its defaults, and an invalid one is None."""
         sections: dict[str, Any] = {}
         known = GuardConfig.model_fields
         for key, value in content.items():
@@ -195,12 +194,12 @@ class ConfigLoader:
             if key != "workers" and key not in content:
                 sections[key] = field.default
         state = sections.get("state")
-        if isinstance(state, StateConfig) and not os.path.isabs(state.state_file):  # its default is not
+        if isinstance(state, StateConfig) and not os.path.isabs(state.state_file):  # the default is relative
             sections["state"] = state.model_copy(update={"state_file": self._absolute(state.state_file)})
         return sections
 
     def _workers(self, entries: object) -> tuple[list[tuple[int, WorkerConfig]], list[str]]:
-        """The workers that can be read, with their places in the list, and the names of the others."""
+        """Return the valid workers with their list indexes, and the IDs of the invalid ones."""
         if entries is None:
             return [], []
         if not isinstance(entries, list):
@@ -227,7 +226,7 @@ class ConfigLoader:
         return workers, unread
 
     def _worker(self, entry: object, place: KeyPath) -> WorkerConfig | None:
-        """A worker; where some values cannot be, what it is without them: more may be wrong."""
+        """Validate a worker. If some keys are invalid, retry without them so that later checks still run."""
         worker, problems = validated(WorkerConfig, entry, self._file.place, place)
         self._problems += problems
         if worker is None and isinstance(entry, dict):
@@ -239,7 +238,7 @@ class ConfigLoader:
         return worker
 
     def _expanded(self, entry: object, index: int) -> object:
-        """A worker as it is written, with its paths and variables filled in; the models judge the rest."""
+        """Return a worker entry with its paths and variables expanded. Invalid values pass through."""
         if not isinstance(entry, dict):
             return entry
         entry = dict(entry)
@@ -252,7 +251,7 @@ class ConfigLoader:
         return self._with_env_files(entry, ("workers", index, "env_file")) if "env_file" in entry else entry
 
     def _with_env_files(self, entry: dict[str, Any], place: KeyPath) -> dict[str, Any]:
-        """With the paths of ``env_file`` filled in, and what stands in these files added to ``env``."""
+        """Return the entry with its ``env_file`` paths expanded and their variables merged into ``env``."""
         named = entry["env_file"]
         listed = isinstance(named, list)
         files: list[Any] = []
@@ -264,9 +263,9 @@ class ConfigLoader:
         return with_variables({**entry, "env_file": files if listed else files[0]}, variables)
 
     def _env_file(self, file: object, place: KeyPath) -> tuple[object, dict[str, str]]:
-        """Its whole path, and its variables."""
+        """Return an environment file's absolute path and its variables."""
         if not isinstance(file, str) or not file:
-            return file, {}  # the model says what is wrong
+            return file, {}  # the model reports the error
         try:
             path = self._absolute(file)
         except ValueError as error:
@@ -278,7 +277,7 @@ class ConfigLoader:
         return path, variables
 
     def _as_written(self, env: dict[str, Any], path: KeyPath) -> dict[str, Any]:
-        """Variables are text, so a number is taken letter by letter; ``true`` has many spellings."""
+        """Convert numbers to their source text. Booleans have many spellings and are not converted."""
         return {
             name: self._file.written((*path, name)) if type(value) in (int, float) else value
             for name, value in env.items()
@@ -293,7 +292,7 @@ class ConfigLoader:
     def _expand(
         self, content: dict[str, Any], path: KeyPath, expand: Callable[[str], str], above: KeyPath = ()
     ) -> None:
-        """Replace the text at ``path``, if there is one; what holds it is copied, for aliases share it."""
+        """Expand the string at ``path``, if any. Copy its parent mappings, which YAML aliases may share."""
         for part in path[:-1]:
             inner = content.get(str(part))
             if not isinstance(inner, dict):
@@ -308,7 +307,7 @@ class ConfigLoader:
                 content[key] = expand(text)
             except ValueError as error:
                 self._tell((*above, *path), text, str(error))
-                del content[key]  # nothing else is to be said of it
+                del content[key]  # avoid a second error for this key
 
     def _validated(self, model: type[M], content: object, path: KeyPath) -> M | None:
         found, problems = validated(model, content, self._file.place, path)
@@ -320,6 +319,6 @@ class ConfigLoader:
 
 
 def _line(problem: Problem) -> int:
-    """A file is mended from top to bottom."""
+    """Return the line number, so that errors can be sorted in file order."""
     found = _LINE.search(problem.place)
     return int(found[1]) if found else 0

@@ -1,12 +1,10 @@
-"""What is said of settings that cannot work: one line a problem, with place, key, value and remedy.
+"""Formats configuration errors, one per line, with the location, key, value, and fix.
 
-pydantic finds most of what is wrong, in words of its own; here they become ours, the same for the lighthouse,
-the guard and a worker that is registered from Python. A user reads which key is meant, as
-``workers[1].command``, where it stands, what stands there, and what would do; never a traceback, a class name
-or a link.
+Pydantic's errors are reworded consistently for the lighthouse, the guard, and workers registered from Python.
+A message names a key such as ``workers[1].command`` and never includes a traceback, class name, or link. A
+model's ``title`` (such as "a worker") appears in unknown-key errors.
 
-A model's ``title`` says whose keys it holds ("a worker"), so that an unknown key can be told whose it is not.
-Must not read files or variables: those who do say with ``place`` where a value came from.
+This module must not read files or environment variables. Callers identify sources through ``place``.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from pydantic_core import ErrorDetails
 
 KeyPath = tuple[str | int, ...]
 Place = Callable[[KeyPath], str]
-"""Where the value at this path comes from, such as ``train.yaml, line 3``; empty: nowhere in particular."""
+"""Maps a key path to its source, such as ``train.yaml, line 3``, or to an empty string if it has none."""
 
 KEYS_SHOWN_MAX = 40
 
@@ -45,26 +43,26 @@ _PHRASES = {
 
 
 class Problem(NamedTuple):
-    """One thing that cannot work."""
+    """One configuration error or warning."""
 
     place: str
-    """The file and line, the variable or the flag that says so; empty where there is none."""
+    """The file and line, environment variable, or option that set the value. May be empty."""
     key: str
-    """The key's path; empty where the whole is meant."""
+    """The key's path, or empty if the problem concerns the whole configuration."""
     text: str
-    """The sentence, with key, value and remedy."""
+    """The message, with the key, value, and fix."""
 
     def __str__(self) -> str:
         return f"{self.place}: {self.text}" if self.place else self.text
 
 
 def shown(value: object) -> str:
-    """A value as a message shows it: on one line, and cut short."""
+    """Format a value for a message, on one line and truncated."""
     return _short.repr(value)
 
 
 def path_text(path: KeyPath) -> str:
-    """``workers[1].command``."""
+    """Format a key path, for example as ``workers[1].command``."""
     text = ""
     for part in path:
         text += f"[{part}]" if isinstance(part, int) else f".{part}" if text else part
@@ -72,13 +70,13 @@ def path_text(path: KeyPath) -> str:
 
 
 def nearest(key: str, known: list[str], all_of_them: str = "valid keys:") -> str:
-    """The known one that was probably meant, or all of them, as a remedy."""
+    """Return a hint that suggests the closest known key, or lists the known keys."""
     near = difflib.get_close_matches(key, known, n=1)
     return f"did you mean {near[0]}?" if near else f"{all_of_them} {', '.join(known[:KEYS_SHOWN_MAX])}"
 
 
 def problem_at(path: KeyPath, value: object, phrase: str, place: Place) -> Problem:
-    """``place: key = value phrase``."""
+    """Build a problem of the form ``place: key = value phrase``."""
     key = path_text(path)
     return Problem(place(path), key, f"{key} = {shown(value)} {phrase}")
 
@@ -86,7 +84,7 @@ def problem_at(path: KeyPath, value: object, phrase: str, place: Place) -> Probl
 def validated(
     model: type[M], content: Any, place: Place, path: KeyPath = ()
 ) -> tuple[M | None, list[Problem]]:
-    """The model of ``content``, which stands at ``path``; None when there are problems."""
+    """Validate ``content``, located at ``path``. Return ``(model, [])`` or ``(None, problems)``."""
     try:
         return model.model_validate(content), []
     except ValidationError as error:
@@ -95,7 +93,7 @@ def validated(
 
 
 def problem_of(details: ErrorDetails, model: type[BaseModel], place: Place, path: KeyPath = ()) -> Problem:
-    """One of pydantic's errors about ``model``, which stands at ``path``, in our words."""
+    """Convert a pydantic error about ``model``, located at ``path``, to a ``Problem``."""
     inside = tuple(details["loc"])
     at = (*path, *inside)
     kind = details["type"]
@@ -118,7 +116,7 @@ def problem_of(details: ErrorDetails, model: type[BaseModel], place: Place, path
 
 
 def model_at(model: type[BaseModel], path: KeyPath) -> type[BaseModel] | None:
-    """The model that holds what stands at ``path`` within ``model``; None where no model does."""
+    """Return the model class nested at ``path`` within ``model``, or None if there is none."""
     found: Any = model
     for part in path:
         if isinstance(part, int):
@@ -132,7 +130,7 @@ def model_at(model: type[BaseModel], path: KeyPath) -> type[BaseModel] | None:
 
 
 def _bare(annotation: Any) -> Any:
-    """Without ``Annotated`` and ``None``."""
+    """Strip ``Annotated`` and ``None`` from a type annotation."""
     if get_origin(annotation) is Annotated:
         return _bare(get_args(annotation)[0])
     if get_origin(annotation) in (Union, types.UnionType):
@@ -141,7 +139,7 @@ def _bare(annotation: Any) -> Any:
 
 
 def _how_to_write(model: type[BaseModel], path: KeyPath) -> str:
-    """What a missing key could look like: its first example, where its field gives one."""
+    """Return a hint for a missing key, using the field's first example if it has one."""
     owner = model_at(model, path[:-1])
     field = owner.model_fields.get(str(path[-1])) if owner else None
     examples = field.examples if field else None
@@ -149,5 +147,5 @@ def _how_to_write(model: type[BaseModel], path: KeyPath) -> str:
 
 
 def one_line_each(problems: list[Problem]) -> str:
-    """The text of an error that names them all."""
+    """Join problems into one error message."""
     return "\n".join(map(str, problems))

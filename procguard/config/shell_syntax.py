@@ -1,13 +1,13 @@
-"""What in a command line only a shell would understand, and no shell reads it. Pure, but for ``which``.
+"""Detects shell syntax in worker commands, which do not run in a shell. The only I/O is ``which``.
 
-A worker's ``command`` is split into words as a shell does it, and the first word is started. A ``|`` or a
-``> out.log`` would reach the program as an argument, which nobody means who writes one.
+A ``command`` is split into words by shell rules and executed directly, so ``|`` or ``> out.log`` would reach
+the program as arguments, which is almost never intended.
 
-A ``$NAME`` or a ``*.txt`` would, too, but some programs want just that. So ``Outer$Inner``, torchrun's
-``${local_rank}`` and what follows an option, as in ``find . -name *.txt``, pass.
+The same applies to ``$NAME`` and ``*.txt``, but some programs expect those literally. ``Outer$Inner``,
+torchrun's ``${local_rank}``, and option values as in ``find . -name *.txt`` are therefore accepted.
 
-Lines are joined as a shell joins them, by a backslash at their end. YAML may have joined them before, which
-leaves a backslash and a blank in the middle: no part of any word that somebody means.
+A trailing backslash continues a line, as in a shell. If YAML has already folded the lines, the result is a
+backslash followed by a space, which is reported.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _IN_A_SHELL = "use sh -c '...'"
 
 
 def without_line_joints(command: str) -> str:
-    """Without a backslash at the end of a line, and that end; within single quotes both mean themselves."""
+    """Remove backslash-newline continuations, except within single quotes."""
 
     def joined(found: re.Match[str]) -> str:
         if found[0].startswith("'"):
@@ -50,10 +50,10 @@ def leading_assignment(command: str) -> str:
 
 
 def shells_own(command: str, which: Callable[[str], str | None] = shutil.which) -> str:
-    """What is wrong with it, and the remedy; empty where nothing is. Quoted text means itself.
+    """Describe any unquoted shell syntax in ``command`` and its fix, or return an empty string.
 
     Args:
-        which: finds a program; what begins another line is an argument unless it is one.
+        which: Looks up a program. A later line counts as a second command only if it starts with one.
     """
     words = _WORD.findall(command)
     if problem := leading_assignment(command):
@@ -70,7 +70,7 @@ def shells_own(command: str, which: Callable[[str], str | None] = shutil.which) 
             f"{_IN_A_SHELL}, or indent continuation lines"
         )
     if any(word.rpartition("/")[2] in _SHELLS for word in words):
-        return ""  # which reads the rest
+        return ""  # that shell interprets the rest
     unquoted = re.sub(r"'[^']*'|\\.", "", command)
     if found := _SUBSTITUTION.search(unquoted):
         return f"contains {found[0]!r}, which is passed literally; for shell syntax, {_IN_A_SHELL}"
@@ -85,7 +85,7 @@ def shells_own(command: str, which: Callable[[str], str | None] = shutil.which) 
 
 
 def _second_command(command: str, which: Callable[[str], str | None]) -> str:
-    """A program that begins a line of its own; one that is indented goes on with the line above."""
+    """Return a program name that starts a later, unindented line, or an empty string."""
     for before, word in pairwise(_WORD.finditer(command)):
         if command[before.end() : word.start()].endswith("\n") and which(word[0]):
             return word[0]

@@ -1,4 +1,4 @@
-"""TLS from the two files of ``web.certfile`` and ``web.keyfile``. Needs the standard library only."""
+"""Builds a TLS context from ``web.certfile`` and ``web.keyfile``, using only the standard library."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from procguard.errors import ConfigError
 
 
 def tls_context(certfile: str, keyfile: str | None) -> ssl.SSLContext:
-    """For a server. Raises ``ConfigError``: a file cannot be read, or the two do not belong together."""
+    """Return a server context. Raises ``ConfigError`` if the files are unreadable, invalid, or mismatched."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
 
     def refuse_password() -> str:

@@ -1,8 +1,8 @@
-"""What a worker is told to be: one entry of the YAML's ``workers``, validated.
+"""The validated settings of one worker: an entry of the YAML ``workers`` list.
 
-The field names are the YAML's keys, so that an error can name what the user has written. Durations are
-seconds. Built by ``config`` from a file and by ``ProcessManager.register_worker_config`` from a mapping
-(``parse_worker``). What must exist on this machine for it to start is asked in ``worker_requirements``.
+Field names match the YAML keys, so that errors can quote what the user wrote. Durations are in seconds.
+``ConfigLoader`` builds these from a file, and ``parse_worker`` from a mapping. ``worker_requirements`` checks
+what a worker needs on this machine.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ TASK_BYTES_MAX = 1024
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,127}")
 _VARIABLE = re.compile(r"[A-Za-z_][A-Za-z0-9_.]*")
 STOP_SIGNALS = {number.name for number in signal.Signals} - {"SIGCHLD", "SIGCONT", "SIGSTOP", "SIGTSTP"}
-"""Names that may be asked for; those left out end no process."""
+"""Valid ``stop_signal`` names. The excluded signals cannot terminate a process."""
 
 
 def _tuple(value: Any) -> Any:
@@ -48,7 +48,7 @@ def _listed(value: Any) -> Any:
 
 
 def _words(command: Any) -> Any:
-    """A line is split as a shell splits it; nothing else of a shell happens to it."""
+    """Split a command string into words by shell rules, without any expansion."""
     if not isinstance(command, str):
         return _tuple(command)
     command = without_line_joints(command)
@@ -112,7 +112,7 @@ def _url(text: str) -> str:
 
 
 def _signal_name(text: str) -> str:
-    """``TERM`` and ``sigterm`` are what ``kill`` takes for ``SIGTERM``."""
+    """Normalize names such as ``TERM`` and ``sigterm`` to ``SIGTERM``, as ``kill`` does."""
     name = text.upper() if text.upper().startswith("SIG") else f"SIG{text.upper()}"
     if name not in STOP_SIGNALS:
         near = difflib.get_close_matches(name, sorted(STOP_SIGNALS), n=1)
@@ -129,7 +129,7 @@ Names = Annotated[tuple[Name, ...], BeforeValidator(_tuple), Field(max_length=NA
 
 
 class LogRotation(BaseModel):
-    """When a worker's log file begins anew, and how many old ones are kept."""
+    """The size at which a worker's log is rotated, and the number of backups to keep."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, strict=True, title="log_rotation")
 
@@ -154,7 +154,7 @@ class WorkerConfig(BaseModel):
     env_file: Annotated[
         tuple[PathText, ...], BeforeValidator(_listed), Field(max_length=ENV_FILES_COUNT_MAX)
     ] = ()
-    """Their variables are in ``env`` already, put there by whoever read the settings."""
+    """The loader has already merged these files' variables into ``env``."""
     pid_file: PathText | None = None
     worker_type: str = "process"
     """A free-form label. Only ``notify`` has an effect: the worker must send READY=1 to NOTIFY_SOCKET."""
@@ -172,7 +172,7 @@ class WorkerConfig(BaseModel):
     start_period: Seconds = 30.0
     depends_on: Names = ()
     takes_tasks: bool = True
-    """Whether it may be given the tasks of a worker that failed."""
+    """Whether the tasks of a failed worker may be reassigned to this one."""
     tasks: Annotated[
         tuple[Annotated[str, AfterValidator(_task)], ...],
         BeforeValidator(_tuple),
@@ -197,19 +197,19 @@ def worker_warnings(entry: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
 
 
 def error_file_of(log_file: Path) -> Path:
-    """Where stderr goes when stdout goes to ``log_file``: ``x.err`` beside ``x.log``."""
+    """Return the stderr file that goes with ``log_file``: ``x.err`` for ``x.log``."""
     beside = log_file.with_suffix(".err")
     return beside if beside != log_file else log_file.with_name(log_file.name + ".err")
 
 
 def parse_worker(worker_id: str, config: WorkerConfig | Mapping[str, Any]) -> WorkerConfig:
-    """The settings of one worker, as given from Python.
+    """Validate worker settings that were passed from Python.
 
     Args:
-        config: the YAML's keys; ``worker_id`` may be left out.
+        config: The same keys as in YAML. ``worker_id`` is optional.
 
     Raises:
-        UsageError: a line for each key that cannot be.
+        UsageError: A setting is invalid. The message has one line per error.
     """
     if isinstance(config, WorkerConfig):
         if config.worker_id != worker_id:

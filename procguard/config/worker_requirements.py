@@ -1,8 +1,7 @@
-"""What a worker needs of this machine before it can start: its program, its folder, room for its files.
+"""Checks that a worker's executable and directory exist, and that its files can be written.
 
-Asked when a file is checked and again when a worker is registered, because files come and go; that something
-is there now is no promise that it will be. Nothing is created here, and nothing that exists is opened for
-writing.
+The result is only a snapshot, because files can change before the worker starts. The checks create nothing
+and open nothing for writing.
 """
 
 from __future__ import annotations
@@ -19,16 +18,16 @@ from procguard.system.files import own_descriptor
 
 
 class Missing(NamedTuple):
-    """What is not as it must be."""
+    """An unmet requirement."""
 
     key: str
     value: object
     phrase: str
-    """What is wrong and what to do, to follow ``key = value``."""
+    """The problem and its fix, worded to follow ``key = value``."""
 
 
 def missing_places(worker: WorkerConfig) -> Iterator[Missing]:
-    """All that stands in the way of this worker's start."""
+    """Yield every unmet requirement that would prevent this worker from starting."""
     try:
         folder = Path(worker.working_dir or Path.cwd())
     except FileNotFoundError:  # the current directory was removed, but a worker can still inherit it
@@ -44,12 +43,12 @@ def missing_places(worker: WorkerConfig) -> Iterator[Missing]:
 
 
 def _out_of_reach(path: Path) -> str:
-    """What keeps this user from even looking; until that is asked ``exists`` and ``is_dir`` may raise."""
+    """Describe a permission error, if any. Call this before ``exists`` or ``is_dir``, which may raise it."""
     try:
         path.stat()
     except PermissionError:
         return "is in a directory that this user cannot access; check its permissions"
-    except OSError:  # it is not there, which is told in other words
+    except OSError:  # the caller reports a missing path
         pass
     return ""
 
@@ -67,7 +66,7 @@ def _no_folder(folder: Path) -> str:
 
 
 def _no_program(worker: WorkerConfig, folder: Path) -> str:
-    """A name with a slash is a file, seen from the worker's folder; any other is looked for in its PATH."""
+    """Check the executable: relative to the worker's directory if it has a slash, otherwise in its PATH."""
     program = worker.command[0]
     if "/" not in program:
         search = worker.env.get("PATH") or os.environ.get("PATH") or os.defpath
@@ -91,10 +90,10 @@ def _no_program(worker: WorkerConfig, folder: Path) -> str:
 
 
 def not_writable(path: Path, *, makes_folders: bool) -> str:
-    """Why this file could not be written, to follow ``key = value``; empty where it could.
+    """Return why the file cannot be written, worded to follow ``key = value``, or an empty string.
 
     Args:
-        makes_folders: its folders are made when it is; so the first that exists is asked.
+        makes_folders: The writer creates missing parent directories, so check the nearest existing one.
     """
     if own_descriptor(path) in (1, 2):
         return ""

@@ -1,10 +1,8 @@
-"""A YAML file read strictly, with the line of each of its keys.
+"""Reads a YAML file strictly and tracks the line of each key. Independent of any schema.
 
-PyYAML lets the last of two equal keys win, and takes ``on`` for a key that is a truth; a configuration in
-which that happens is not the one its writer meant, so here each is an error with its line. Whatever the file
-holds, the outcome is a mapping or a ``ConfigError``, and neither costs more than the file.
-
-Knows nothing of what the keys mean.
+PyYAML lets the last duplicate key win and parses a key such as ``on`` as a boolean. Neither is likely to be
+intended, so both are errors here. Any input produces a mapping or a ``ConfigError``, at a cost that is
+bounded by the file's size.
 """
 
 from __future__ import annotations
@@ -26,7 +24,7 @@ PYTHON_PARSER_CHARACTERS_MAX = 32 << 10
 ITEMS_COUNT_MAX = 20_000
 """Per list or mapping; twice as many as any setting accepts."""
 MERGED_COUNT_MAX = 100_000
-"""Keys that merge keys (``<<``) may bring in; more is a file made to fill the memory."""
+"""The limit on keys added through merge keys (``<<``), which prevents memory exhaustion."""
 _MERGE = "tag:yaml.org,2002:merge"
 _REMEDIES = {
     r"found character '\t'": "use spaces instead of tabs",
@@ -34,20 +32,20 @@ _REMEDIES = {
     "mapping values are not allowed here": ("quote values that contain ': ', or check the indentation"),
     "expected <block end>, but found": ("check the indentation, or quote the entire value"),
 }
-"""By how PyYAML's message begins; the first that fits."""
+"""Hints by PyYAML message prefix. The first match wins."""
 
 
 class YamlFile(NamedTuple):
-    """A file's mapping, and where in the file things stand."""
+    """A parsed file, with the node tree that locates its keys."""
 
     path: Path
     content: dict[str, object]
     root: yaml.Node | None
 
     def place(self, path: KeyPath) -> str:
-        """``FILE, line N``: of the key or item at this path or, where there is none, of what would hold it.
+        """Return ``FILE, line N`` for the key or item at ``path``, or for its nearest existing parent.
 
-        Looked up on demand: aliases can make a small file's paths too many to be listed.
+        Lines are looked up on demand, because aliases can give a small file too many paths to enumerate.
         """
         node, line = self.root, None if self.root is None else self.root.start_mark.line
         for part in path:
@@ -59,7 +57,7 @@ class YamlFile(NamedTuple):
         return str(self.path) if line is None else f"{self.path}, line {line + 1}"
 
     def written(self, path: KeyPath) -> str:
-        """The scalar at this path, letter by letter: ``0123`` and ``0.10`` are no numbers to everybody."""
+        """Return the source text of the scalar at ``path``, which preserves ``0123`` and ``0.10``."""
         node = self.root
         for part in path:
             found = _within(node, part)
@@ -74,7 +72,7 @@ _key_indexes: WeakKeyDictionary[yaml.Node, dict[str | int, int]] = WeakKeyDictio
 
 
 def _within(node: yaml.Node | None, part: str | int) -> tuple[yaml.Mark, yaml.Node] | None:
-    """Where the key or item begins, and its value."""
+    """Return the position and value of a key or item in ``node``, or None if it is absent."""
     if isinstance(node, yaml.MappingNode):
         if node not in _key_indexes:
             _key_indexes[node] = {
@@ -89,10 +87,7 @@ def _within(node: yaml.Node | None, part: str | int) -> tuple[yaml.Mark, yaml.No
 
 
 class _StrictLoader(yaml.SafeLoader):
-    """YAML in which each key is text and stands once; ``<<`` brings in the keys of other mappings.
-
-    PyYAML itself lets the last of two equal keys win, and unfolds merge keys without a limit.
-    """
+    """A loader that requires unique string keys and limits the expansion of merge keys (``<<``)."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -123,7 +118,7 @@ class _StrictLoader(yaml.SafeLoader):
     def _brought_in(
         self, node: yaml.MappingNode, merges: list[tuple[yaml.Node, yaml.Node]], seen: set[str]
     ) -> list[tuple[yaml.Node, yaml.Node]]:
-        """The keys of the mappings merged here, but for those that are set already: the first one wins."""
+        """Return the merged keys that are not already set. The first definition wins."""
         self._merging.add(id(node))
         pairs = []
         for key, value in merges:
@@ -168,13 +163,13 @@ def _with_remedy(problem: str) -> str:
 
 
 def read_yaml(path: Path, remedy: str) -> YamlFile:
-    """The mapping in the file; an empty file is an empty mapping.
+    """Read a YAML mapping. An empty file gives an empty mapping.
 
     Args:
-        remedy: what to do about a file that cannot be read.
+        remedy: The hint to show if the file cannot be read.
 
     Raises:
-        ConfigError: it cannot be read, or is no such mapping.
+        ConfigError: The file is unreadable or is not a valid mapping.
     """
     try:
         text = decode_text(_read_bounded(path, remedy))
@@ -197,7 +192,7 @@ def read_yaml(path: Path, remedy: str) -> YamlFile:
             f"{path}, line {number}: invalid character U+{error.character:04X}; remove it"
         ) from None
     except (yaml.YAMLError, ValueError, LookupError, AttributeError) as error:
-        # Besides its own errors, PyYAML lets through what Python says to a scalar of the wrong tag (!!int x).
+        # PyYAML also lets built-in exceptions escape for a scalar with the wrong tag, such as "!!int x".
         raise ConfigError(f"{path}: invalid YAML: {' '.join(str(error).split())}") from None
     except RecursionError:
         raise ConfigError(f"{path}: nested too deeply for a configuration") from None

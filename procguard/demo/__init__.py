@@ -1,6 +1,6 @@
-"""``procguard demo``: real replicas are killed and stopped before one's eyes, and the job goes on.
+"""``procguard demo``: kills and suspends real replicas to show that training continues.
 
-``story`` says what happens, ``timeline`` what became of it, ``report`` what it means; these three are pure.
-``run`` plays a story with real ``processes`` and a ``view``; ``command`` is the door. ``train_digits`` is the
-file of the same name in ``examples/``, linked here so that an installed ProcGuard has it, too.
+``story`` scripts the faults, ``timeline`` tracks their effects, and ``report`` evaluates the result, all
+without I/O. ``run`` executes the script with real ``processes`` and a ``view``, and ``command`` is the entry
+point. ``train_digits`` is a link to the file in ``examples/``, so that it ships with the package.
 """

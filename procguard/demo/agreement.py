@@ -1,8 +1,7 @@
-"""Compares the incidents of the lighthouse with what the survivors themselves wrote down. Pure.
+"""Checks the lighthouse's incidents against the survivors' journals, without I/O.
 
-The two have seen the same from different sides, by one clock; but the lighthouse hears of a step a moment
-after it was taken. So times are compared by their order, which holds on a slow machine, too, and the steps
-that were lost by their number.
+Both use the same clock, but the lighthouse learns of a step slightly later. Times are therefore compared by
+order, which also holds on a slow machine, and lost steps by count.
 """
 
 from __future__ import annotations
@@ -13,21 +12,21 @@ from procguard.demo.timeline import Chronicle, Incident
 from procguard.wire.snapshot_messages import IncidentView, JobView
 
 SLACK_S = 0.1
-"""The lighthouse reads its clock once for all messages that wait, which may be a moment before they came."""
+"""The lighthouse reads its clock once per batch of messages, possibly just before some of them arrive."""
 
 
 class LastLook(NamedTuple):
-    """The job as the lighthouse saw it at the end, between these two times (monotonic seconds)."""
+    """The lighthouse's final view of the job, and the monotonic times of the request and the response."""
 
     job: JobView
     asked_at: float
     answered_at: float
     since: float
-    """When the lighthouse was started: it knows of nothing before."""
+    """When the lighthouse started. It has no record of earlier incidents."""
 
 
 def disagreements(chronicle: Chronicle, look: LastLook) -> list[str]:
-    """A sentence for each thing that the lighthouse says and the survivors do not."""
+    """Return one sentence for each claim of the lighthouse that the journals contradict."""
     failures = [incident for incident in reversed(look.job.incidents) if not incident.departure]
     noted = [incident for incident in chronicle.incidents if incident.at > look.since]
     struck = [incident.fault.replica_id for incident in noted]
@@ -49,7 +48,7 @@ def disagreements(chronicle: Chronicle, look: LastLook) -> list[str]:
 
 
 def _steps(noted: Incident, seen: IncidentView) -> list[str]:
-    """A step that several gave up counts once; they may have given up different ones."""
+    """Check the lost steps against a range, because survivors may have discarded different steps."""
     least, most = noted.steps_lost, noted.lost.total()
     if least <= seen.steps_lost <= most:
         return []
@@ -57,7 +56,7 @@ def _steps(noted: Incident, seen: IncidentView) -> list[str]:
 
 
 def _times(noted: Incident, seen: IncidentView, look: LastLook, proactive: bool) -> list[str]:
-    """The fault, then the notice, then the survivors who hear it; their step, then the lighthouse."""
+    """Check the order: fault, notification, receipt. The lighthouse also cannot see a step early."""
     earliest, latest = look.asked_at - seen.age_s - SLACK_S, look.answered_at - seen.age_s + SLACK_S
     found = []
     if latest < noted.at:

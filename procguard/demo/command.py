@@ -1,4 +1,4 @@
-"""``procguard demo``: the door. Checks what is there, plays one story, prints the report."""
+"""The ``procguard demo`` entry point: checks dependencies, runs the scenario, and prints the report."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ RANKS_MAX = 8
 SEEDS = 10_000
 OUTAGE_S = 10.0
 OUTAGE_S_MAX = 35.0
-"""The standing lease of a lighthouse is 45 s, and the last renewal may be some seconds old."""
+"""Stays below the 45 s quorum lease, whose last renewal may be several seconds old."""
 NEEDED = {"numpy": "numpy", "sklearn": "scikit-learn", "psutil": "psutil"}
-"""Modules of the extra, and what they are called where they are installed from."""
+"""The modules that the ``demo`` extra provides, with their distribution names."""
 
 
 @click.command()
@@ -101,7 +101,7 @@ def demo(
             "--lighthouse-outage requires failure notifications, because replicas otherwise "
             "contact the lighthouse before every step; remove --compare and --no-proactive"
         )
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # as Ctrl-C: nothing is left behind
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up as for Ctrl-C
     setting = Setting(
         replicas=replicas or (4 if ranks == 1 else 3),
         kills=kills if kills is not None else (1 if ranks == 1 else 2),
@@ -124,7 +124,7 @@ def demo(
 
 
 def _played(setting: Setting, *, silent: bool) -> Result:
-    """Play a story and show it; its folder is kept if a promise was broken."""
+    """Run and display one scenario. Its log directory is kept if a check fails."""
     from procguard.demo.report import broken_promises
     from procguard.demo.run import play
     from procguard.demo.view import chosen_view, print_report
@@ -148,7 +148,7 @@ def _played(setting: Setting, *, silent: bool) -> Result:
 
 
 def _facts(result: Result) -> dict[str, Any]:
-    """All of them as JSON, with what the lighthouse says."""
+    """Return the result as JSON values, including the lighthouse's view."""
     from procguard.admin.query import as_json as message_as_json
     from procguard.demo.report import as_json
 

@@ -1,4 +1,4 @@
-"""What will be done to whom, and when: drawn from a seed, so that a run can be told again. Pure."""
+"""Draws a reproducible fault schedule from a seeded random generator."""
 
 from __future__ import annotations
 
@@ -10,18 +10,18 @@ if TYPE_CHECKING:
     from random import Random
 
 STEPS_BEFORE = (60, 140)
-"""How many steps are trained undisturbed before a fault: at least and at most."""
+"""The minimum and maximum number of undisturbed steps before a fault."""
 
 
 class Kind(Enum):
     KILL = "kill"
-    """SIGKILL; a new process takes the replica's place."""
+    """SIGKILL, after which a new process replaces the replica."""
     STOP = "stop"
-    """SIGSTOP, until the others have gone on for a while; then SIGCONT."""
+    """SIGSTOP, followed by SIGCONT once the other replicas have trained for a while."""
 
 
 def name_of(replica_id: str, rank: int, ranks: int) -> str:
-    """What a process is called: by its replica, and by its rank where a replica has several."""
+    """Return a process's display name: its replica ID, plus its rank if the replica has several."""
     return replica_id if ranks == 1 else f"{replica_id}/{rank}"
 
 
@@ -29,18 +29,18 @@ class Fault(NamedTuple):
     kind: Kind
     replica_id: str
     rank: int
-    """Of the process in its replica group."""
+    """The target's rank within its replica group."""
     steps_before: int
-    """Undisturbed steps that come first."""
+    """The number of undisturbed steps before the fault."""
     moment: float
-    """When within a step, from 0 (its begin) to 1 (its end)."""
+    """When the fault occurs within a step, from 0 (start) to 1 (end)."""
 
 
 def draw(random: Random, replica_ids: Sequence[str], kills: int, ranks: int = 1) -> tuple[Fault, ...]:
-    """``kills`` replicas to kill, then one to stop; never the same one twice in a row.
+    """Draw ``kills`` kills and then one suspension, never targeting the same replica twice in a row.
 
-    Of replicas of several ranks, a rank that is not 0 is killed first, then a rank 0, and so on. None is
-    stopped: a group that was given up is started anew, whatever became of its processes.
+    With multiple ranks, kills alternate between a nonzero rank and rank 0. There is then no suspension,
+    because an evicted group is always restarted as a whole.
     """
     faults: list[Fault] = []
     kinds = [Kind.KILL] * kills + [Kind.STOP] * (ranks == 1)

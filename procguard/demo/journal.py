@@ -1,6 +1,6 @@
-"""What a replica's journal says: the JSON lines of ``examples/train_digits.py``, as typed entries. Pure.
+"""Parses the JSON lines that ``examples/train_digits.py`` writes to its journal.
 
-All times are seconds of the machine's monotonic clock, which all processes of one machine share.
+Times are seconds on the monotonic clock, which all processes on a machine share.
 """
 
 from __future__ import annotations
@@ -10,30 +10,30 @@ from typing import NamedTuple
 
 
 class Stepped(NamedTuple):
-    """A process has been through a step."""
+    """A process finished a step attempt."""
 
     name: str
     at: float
     step: int
-    """Steps committed by then."""
+    """The number of steps committed so far."""
     committed: bool
-    """False: this step has to be repeated."""
+    """False if the step must be repeated."""
     quorum: int
     """The packed id of the quorum in which ``step`` was committed."""
 
 
 class Told(NamedTuple):
-    """A process has heard that a replica is gone."""
+    """A process was notified that a replica failed or left."""
 
     name: str
     at: float
     about: str
     left: bool
-    """It left in good order."""
+    """Whether the replica left gracefully."""
 
 
 class Ended(NamedTuple):
-    """A process has done its last step."""
+    """A process finished training."""
 
     name: str
     at: float
@@ -46,7 +46,7 @@ Entry = Stepped | Told | Ended
 
 
 def parse(name: str, line: str) -> Entry:
-    """One line of the journal of that process."""
+    """Parse one journal line of the process called ``name``."""
     facts = json.loads(line)
     event, at = facts["event"], facts["at"]
     if event == "step":

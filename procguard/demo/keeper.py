@@ -1,8 +1,8 @@
-"""``python -m procguard.demo.keeper MARK``: ends what is left of a run when the demo itself has been killed.
+"""``python -m procguard.demo.keeper MARK``: cleans up a run's processes if the demo is killed.
 
-The demo holds the other end of the keeper's stdin. When that end closes, by whatever death of the demo, the
-keeper ends every process that carries the run's mark in its environment: there is no list of pids that could
-miss the latest one, and listeners, which live in sessions of their own, are found as well.
+The demo holds the write end of this process's stdin, which closes however the demo exits. The keeper then
+kills every process that has the run's marker in its environment. Unlike a PID list, this cannot miss the
+newest process, and it also finds listeners, which run in their own sessions.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ from contextlib import suppress
 import psutil
 
 MARK = "PROCGUARD_DEMO_RUN"
-"""The variable; its value is the run's folder, which no other run has."""
+"""The marker environment variable. Its value is the run's unique directory."""
 SWEEP_PAUSE_S = 0.02
 SWEEPS_MAX = 250
-"""Five seconds. A process that even then has not died is in a system call that nothing ends."""
+"""Five seconds. A process that survives this long is stuck in an uninterruptible system call."""
 
 
 def sweep(mark: str) -> None:
-    """Kill all processes with this mark, and return when there are none."""
+    """Kill all processes with this marker, and wait a bounded time for them to exit."""
     for _ in range(SWEEPS_MAX):
         found = [process for process in psutil.process_iter() if _carries(process, mark)]
         if not found:
             return
         for process in found:
-            with suppress(psutil.Error):  # it was faster
+            with suppress(psutil.Error):  # already exited
                 process.kill()
         time.sleep(SWEEP_PAUSE_S)
 
@@ -37,12 +37,12 @@ def sweep(mark: str) -> None:
 def _carries(process: psutil.Process, mark: str) -> bool:
     try:
         return process.pid != os.getpid() and process.environ().get(MARK) == mark
-    except psutil.Error:  # gone meanwhile, or another user's
+    except psutil.Error:  # already exited, or owned by another user
         return False
 
 
 def main(mark: str) -> None:
-    """Wait for the end of the demo."""
+    """Wait for the demo to exit, then kill its remaining processes."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     sys.stdin.buffer.read()

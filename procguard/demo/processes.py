@@ -1,7 +1,7 @@
-"""The processes of a run: a lighthouse, the replicas, their logs and journals; none of them outlives it.
+"""Starts and cleans up a demo run's lighthouse and replicas, and reads their logs and journals.
 
-All of them carry the run's mark, by which ``close`` (or the keeper, if the demo is killed) finds them. They
-run in sessions of their own, so that a Ctrl-C in the terminal is the demo's alone.
+Every process carries the run's marker, so that ``close`` can find it, as can the keeper if the demo is
+killed. Each runs in its own session, so that Ctrl-C reaches only the demo.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from procguard.demo.keeper import MARK, sweep
 STEP_TIME_MS = 20
 COLLECTIVE_TIMEOUT_S = 5
 STEPS_MAX = 1_000_000
-"""The demo asks the replicas to end long before."""
+"""Never reached, because the demo stops the replicas much earlier."""
 KEEPER_TIMEOUT_S = 10.0
 LOG_LINES_SHOWN = 5
 STEERING = (
@@ -37,11 +37,11 @@ STEERING = (
     "RANK",
     "WORLD_SIZE",
 )
-"""Variables that begin like this are left behind: the user's own settings must not change the demo."""
+"""Environment variables with these prefixes are removed, so that user settings cannot affect the demo."""
 
 
 class Life:
-    """One process of a replica, and what it writes."""
+    """One process of a replica, with its log and journal."""
 
     def __init__(
         self,
@@ -58,12 +58,12 @@ class Life:
         self.process = process
         self.log = log
         self.doomed = False
-        """It, or another rank of its group, was killed: it may end as it likes."""
+        """Whether the demo killed a rank of its group, in which case any exit code is expected."""
         self._journal = journal.open("rb")
         self._unread = b""
 
     def entries(self) -> Iterator[Entry]:
-        """What it wrote since the last call."""
+        """Yield the journal entries written since the last call."""
         *lines, self._unread = (self._unread + self._journal.read()).split(b"\n")
         for line in lines:
             yield parse(self.name, line.decode())
@@ -74,10 +74,10 @@ class Life:
 
 
 class Processes:
-    """Starts everything in ``folder``; use as a context manager.
+    """A context manager that runs the demo's processes in ``folder``.
 
     Args:
-        port: of the lighthouse; 0: any, but then it cannot be started again.
+        port: The lighthouse's port. 0 picks a free one, but then the lighthouse cannot be restarted.
     """
 
     def __init__(self, folder: Path, *, ranks: int, proactive: bool, seed: int, port: int = 0) -> None:
@@ -105,14 +105,14 @@ class Processes:
         return self.folder / "lighthouse.log"
 
     def start_lighthouse(self) -> None:
-        """Start it, for the first time or again."""
+        """Start or restart the lighthouse."""
         command = ["procguard.lighthouse.cli", f"--port={self._port}", "--log-format=json"]
         state = [f"--state-dir={self.folder / 'lighthouse'}"] if self._port else []
         self._lighthouse = self._start([*command, *state], self._lighthouse_log, {})
         self._starts += 1
 
     def kill_lighthouse(self) -> float:
-        """SIGKILL; the time right before."""
+        """Kill the lighthouse with SIGKILL, and return the time just before the signal."""
         assert self._lighthouse is not None
         at = time.monotonic()
         self._lighthouse.kill()
@@ -121,14 +121,14 @@ class Processes:
         return at
 
     def lighthouse_address(self) -> str | None:
-        """Where it listens; None until it does, after each start."""
+        """Return the lighthouse's address, or None until its latest start is listening."""
         *lines, _ = self._lighthouse_log.read_text().split("\n")
         said = [json.loads(line) for line in lines if line.startswith("{")]
         addresses = [str(each["address"]) for each in said if "address" in each]
         return addresses[-1] if len(addresses) == self._starts else None
 
     def start_replica(self, replica_id: str, address: str) -> None:
-        """Start the processes of this replica, its first or new ones."""
+        """Start or restart all ranks of a replica."""
         run = sum(life.replica_id == replica_id and life.rank == 0 for life in self.lives)
         for rank in range(self._ranks):
             self._start_rank(replica_id, rank, run, address)
@@ -160,11 +160,11 @@ class Processes:
         self.lives.append(Life(replica_id, rank, name, process, log, journal))
 
     def group(self, replica_id: str) -> list[Life]:
-        """The present processes of a replica, by rank."""
+        """Return a replica's current processes, by rank."""
         return [life for life in self.lives if life.replica_id == replica_id][-self._ranks :]
 
     def strike(self, replica_id: str, rank: int, number: signal.Signals) -> float:
-        """Send a signal to one process; the time right before."""
+        """Signal one process, and return the time just before the signal."""
         group = self.group(replica_id)
         for life in group:
             life.doomed = number is signal.SIGKILL
@@ -173,20 +173,20 @@ class Processes:
         return at
 
     def ask_to_end(self, replica_id: str) -> None:
-        """Ask one replica; the others hear of it from its ranks, each from the one of its own number."""
+        """Ask one replica to finish. Each of its ranks relays that to the same rank of the others."""
         for life in self.group(replica_id):
             os.kill(life.process.pid, signal.SIGUSR1)
 
     def has_ended(self, replica_id: str) -> bool:
-        """No process of this replica is left."""
+        """Whether all processes of this replica have exited."""
         return all(life.process.poll() is not None for life in self.group(replica_id))
 
     def entries(self) -> list[Entry]:
-        """What all replicas wrote since the last call, by time."""
+        """Return all replicas' new journal entries, sorted by time."""
         return sorted((entry for life in self.lives for entry in life.entries()), key=lambda entry: entry.at)
 
     def unexpected_end(self) -> str:
-        """Says which process has ended that should not have; empty if none. With 0, a replica may end."""
+        """Describe an unexpected exit, or return an empty string. Replicas may exit with code 0."""
         if self._lighthouse is not None and (code := self._lighthouse.poll()) is not None:
             return _obituary("the lighthouse", code, self._lighthouse_log)
         for life in self.lives:
@@ -196,15 +196,15 @@ class Processes:
         return ""
 
     def all_exited(self) -> bool:
-        """All replicas' processes have ended."""
+        """Whether all replica processes have exited."""
         return all(life.process.poll() is not None for life in self.lives)
 
     def died_count(self) -> int:
-        """Processes that neither the demo killed nor ended well: somebody would have to restart them."""
+        """Count the processes that failed without being killed by the demo, and would need a restart."""
         return sum(not life.doomed and bool(life.process.poll()) for life in self.lives)
 
     def close(self) -> None:
-        """End all that still runs."""
+        """Kill all remaining processes."""
         sweep(str(self.folder))
         if self._lighthouse is not None:
             self._lighthouse.wait()
@@ -234,7 +234,7 @@ class Processes:
 
 
 def free_port() -> int:
-    """One that is free on this machine together with the next, which a lighthouse needs for its notices."""
+    """Return a free port whose successor, which a lighthouse uses for notifications, is also free."""
     while True:
         with socket.socket() as one, socket.socket() as other, suppress(OSError):
             one.bind(("127.0.0.1", 0))
@@ -244,7 +244,7 @@ def free_port() -> int:
 
 
 def _environment(folder: Path) -> dict[str, str]:
-    """Of all processes of a run: they find the modules that the demo finds, and compute in one thread."""
+    """Return the child environment, with the demo's module search path and one compute thread."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(STEERING)}
     search = os.pathsep.join(map(os.path.abspath, sys.path))
     return {**inherited, MARK: str(folder), "PYTHONPATH": search, "OMP_NUM_THREADS": "1"}

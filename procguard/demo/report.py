@@ -1,4 +1,4 @@
-"""What a run means: facts as JSON, rows of a table, one sentence, and the promises that were broken. Pure."""
+"""Evaluates a demo run's checks, and formats its result as JSON, a table, and a summary."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from procguard.demo.timeline import Chronicle, Incident, Milestone, Outage, Stag
 
 ACCURACY_MIN = 0.9
 STEP_WITHOUT_LIGHTHOUSE_S_MAX = 2.0
-"""It takes some 25 ms; more only on a machine that is busy."""
+"""A step normally takes about 25 ms. The rest is a margin for a busy machine."""
 SURVIVORS_LISTED_MAX = 4
-"""More of them share a line."""
+"""Above this count, survivors are listed on one line."""
 
 
 class Result(NamedTuple):
-    """A run that is over."""
+    """The result of a finished run."""
 
     seed: int
     proactive: bool
@@ -25,30 +25,30 @@ class Result(NamedTuple):
     survivors_restarted: int
     duration_s: float
     trouble: str
-    """Why the story could not be played to its end; empty if it could."""
+    """Why the scenario was aborted, or empty if it completed."""
     look: LastLook | None = None
-    """What the lighthouse says of it all; None: it could not be asked."""
+    """The lighthouse's final view, or None if it could not be queried."""
 
     @property
     def weights(self) -> set[str]:
-        """Digests of the final weights of those that reached the end, of each replica its ranks in a row."""
+        """The distinct final weights, each as the digests of one replica's finished ranks in order."""
         ends = self.chronicle.ends
         groups = [self.chronicle.names_of(replica_id) for replica_id in self.chronicle.replica_ids]
         return {" ".join([ends[name].digest for name in group if name in ends]) for group in groups}
 
     @property
     def weights_equal(self) -> bool:
-        """Each rank ended with the weights that the same rank of every other replica has."""
+        """Whether all ranks finished with the same weights as the same rank of every other replica."""
         return len(self.weights) == 1 and len(self.chronicle.ends) == len(self.chronicle.names)
 
     @property
     def accuracy(self) -> float:
-        """Of the worst replica; 0 if none reached the end."""
+        """The lowest accuracy of any replica, or 0 if none finished."""
         return min((end.accuracy for end in self.chronicle.ends.values()), default=0.0)
 
 
 def broken_promises(result: Result) -> list[str]:
-    """What should be true after every run and is not, a sentence each."""
+    """Return one sentence for each check that the run failed."""
     chronicle = result.chronicle
     broken = [result.trouble] if result.trouble else []
     for incident in chronicle.incidents:
@@ -77,7 +77,7 @@ def broken_promises(result: Result) -> list[str]:
 
 
 def as_json(result: Result) -> dict[str, Any]:
-    """All facts, for a program."""
+    """Return the result as JSON values."""
     return {
         "events": [_incident_as_json(incident) for incident in result.chronicle.incidents],
         "lighthouse_outage": _outage_as_json(result.chronicle.outage),
@@ -125,7 +125,7 @@ def _rounded(milliseconds: float | None) -> float | None:
     return None if milliseconds is None else round(milliseconds, 3)
 
 
-# --- words
+# --- text
 
 
 _DEEDS = {Kind.KILL: "kill -9", Kind.STOP: "SIGSTOP"}
@@ -135,13 +135,13 @@ _HEALED_SINCE = {Kind.KILL: "the kill, in a new process", Kind.STOP: "SIGCONT"}
 
 
 def headings(result: Result) -> tuple[str, ...]:
-    """Of the table's columns."""
+    """Return the table's column headings."""
     told = "Survivors notified after" if result.proactive else "Failure detected after"
     return ("Replica", "Fault", told, "Next step after", "Healed", "Steps lost")
 
 
 def rows(result: Result) -> list[tuple[str, ...]]:
-    """The table, a row for each incident."""
+    """Return one table row per incident."""
     return [
         (
             _victim(incident),
@@ -156,7 +156,7 @@ def rows(result: Result) -> list[tuple[str, ...]]:
 
 
 def _victim(incident: Incident) -> str:
-    """The process that was struck, as it is called."""
+    """Return the name of the process that the fault was injected into."""
     return incident.victims[incident.fault.rank]
 
 
@@ -174,7 +174,7 @@ def _span(milliseconds: float | None) -> str:
 
 
 def outcome(result: Result) -> str:
-    """The end of the run in a few figures."""
+    """Summarize the run's final figures in one line."""
     chronicle = result.chronicle
     weights = "equal" if result.weights_equal else "NOT equal"
     lost = "1 step" if chronicle.steps_lost == 1 else f"{chronicle.steps_lost} steps"
@@ -187,7 +187,7 @@ def outcome(result: Result) -> str:
 
 
 def _without_lighthouse(outage: Outage | None) -> str:
-    """What an outage has cost, a sentence."""
+    """Describe the effect of the lighthouse outage, if there was one."""
     if outage is None:
         return ""
     return (
@@ -198,7 +198,7 @@ def _without_lighthouse(outage: Outage | None) -> str:
 
 
 def closing_sentence(result: Result) -> str:
-    """What was shown, in words; for a run that broke no promise."""
+    """Summarize a run that passed all checks."""
     chronicle = result.chronicle
     told = [
         f"replica {_victim(i)} was {_PARTICIPLES[i.fault.kind]} and its peers detected it after "
@@ -213,7 +213,7 @@ def closing_sentence(result: Result) -> str:
 
 
 def comparison(proactive: Result, other: Result) -> str:
-    """What the same faults cost without proactive recovery."""
+    """Compare the recovery times with and without proactive recovery."""
     pairs = zip(proactive.chronicle.incidents, other.chronicle.incidents, strict=True)
     costs = [
         f"{_span(without.next_step_ms)} instead of {_span(with_it.next_step_ms)} after the "
@@ -224,7 +224,7 @@ def comparison(proactive: Result, other: Result) -> str:
 
 
 def timeline(milestones: Sequence[Milestone], from_s: float) -> list[str]:
-    """A line for each milestone; ``from_s`` is the time that the lines count from."""
+    """Return one line per milestone, with times relative to ``from_s``."""
     return [f"{milestone.at - from_s:7.3f} s  {_in_words(milestone)}" for milestone in milestones]
 
 

@@ -1,4 +1,4 @@
-"""Plays a story: performs its acts on real processes, and follows the journals until a condition holds."""
+"""Runs the demo scenario on real processes, following their journals to decide when to proceed."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from procguard.errors import LighthouseError
 
 TICK_S = 0.01
 PATIENCE_S = 60.0
-"""How long anything may take that is waited for; on an idle machine it is a few seconds."""
+"""The timeout for each wait. On an idle machine, a wait takes a few seconds."""
 
 
 class Setting(NamedTuple):
-    """What the user asked for."""
+    """The demo's options."""
 
     replicas: int
     kills: int
@@ -32,27 +32,27 @@ class Setting(NamedTuple):
     proactive: bool
     ranks: int = 1
     outage_s: float = 0.0
-    """For so long the lighthouse is away; 0: it is not."""
+    """The duration of the lighthouse outage, or 0 for none."""
 
 
 class View(Protocol):
-    """Shows a run while it goes on."""
+    """Displays a run in progress."""
 
     def watch(self, address: str) -> None:
-        """The lighthouse is there, at this address."""
+        """Called when the lighthouse is listening at ``address``."""
         ...
 
     def show(self, chronicle: Chronicle, waiting_for: str) -> None:
-        """Called at every tick; must not take long."""
+        """Display the progress so far. Called on every tick, so it must be fast."""
         ...
 
 
 class _Trouble(Exception):
-    """The story cannot go on."""
+    """The scenario cannot continue."""
 
 
 def play(setting: Setting, folder: Path, view: View) -> Result:
-    """Play the story that the setting's seed tells. All processes have ended when it returns, or raises."""
+    """Run the scenario for the setting's seed. No process outlives this call, even if it raises."""
     replica_ids = [str(number) for number in range(setting.replicas)]
     faults = draw(Random(setting.seed), replica_ids, setting.kills, setting.ranks)
     chronicle = Chronicle(replica_ids, proactive=setting.proactive, ranks=setting.ranks)
@@ -94,7 +94,7 @@ class _Run:
         self._address = ""
 
     def start(self, replica_ids: list[str]) -> None:
-        """Start the lighthouse's replicas once it listens."""
+        """Wait for the lighthouse to listen, then start the replicas."""
         self.wait(
             Until("the lighthouse is listening", lambda: self._processes.lighthouse_address() is not None)
         )
@@ -104,7 +104,7 @@ class _Run:
             self._processes.start_replica(replica_id, self._address)
 
     def perform(self, act: Act) -> None:
-        """Do what the story says."""
+        """Perform one action of the scenario."""
         if isinstance(act, Until):
             self.wait(act)
         elif isinstance(act, Strike):
@@ -117,7 +117,7 @@ class _Run:
             self._processes.ask_to_end(self._chronicle.replica_ids[0])
 
     def wait(self, until: Until) -> None:
-        """Follow the run until it has come so far."""
+        """Follow the journals until the condition holds."""
         deadline = time.monotonic() + PATIENCE_S + self._outage_s
         while True:
             self._read()
@@ -131,7 +131,7 @@ class _Run:
             time.sleep(TICK_S)
 
     def last_look(self) -> LastLook:
-        """What the lighthouse says of all that has happened."""
+        """Fetch the lighthouse's final view of the job."""
         asked_at = time.monotonic()
         try:
             snapshot = ask(Target(parse_address(self._address), "of this demo"), "", PATIENCE_S)
@@ -164,7 +164,7 @@ class _Run:
         self.wait(Until("all replicas have reconnected to the lighthouse", lambda: outage.is_over))
 
     def _bring_back(self, fault: Fault) -> None:
-        """As an agent does: a replica is started anew as a whole, once nothing of it is left."""
+        """Resume a suspended replica, or restart a killed one after all its ranks exit, as an agent does."""
         victim = fault.replica_id
         if fault.kind is Kind.KILL:
             self.wait(

@@ -1,8 +1,8 @@
-"""The story: replicas are killed and stopped, and what has to happen in between. Pure.
+"""The demo scenario: the sequence of faults, and the conditions to wait for between them.
 
-A story is a generator of acts, to be read like a script. Whoever plays it does what an act says, and at an
-``Until`` lets time pass until the condition holds. Every condition is about what the replicas themselves
-wrote down, so a slow machine makes the play longer and never different.
+``story`` is a generator of actions that performs no I/O. The runner performs each action, and waits at each
+``Until``. Conditions depend only on the replicas' journals, so a slow machine changes the duration but not
+the sequence.
 """
 
 from __future__ import annotations
@@ -14,51 +14,51 @@ from procguard.demo.faults import Fault, Kind
 from procguard.demo.timeline import Chronicle, Incident
 
 ALONE_STEPS = {Kind.KILL: 3, Kind.STOP: 40}
-"""How many steps the survivors go on without the victim before it comes back."""
+"""How many steps the survivors train before the failed replica returns."""
 STEPS_BEFORE_OUTAGE = 20
-"""After a healing: the step that follows it asks for a quorum once more."""
+"""Leaves time for the extra quorum request in the step after a heal."""
 LAST_STEPS = 60
-"""How many steps all train together at the end."""
+"""How many steps all replicas train together at the end."""
 END_EVERY_STEPS = 50
 """As in examples/train_digits.py."""
 STEPS_MIN = 300
-"""No run is shorter, that it may learn something."""
+"""The minimum length of a run, so that the model has time to learn."""
 
 
 class Until(NamedTuple):
-    """Let time pass until this holds."""
+    """Wait until ``holds`` returns True."""
 
     what: str
     holds: Callable[[], bool]
 
 
 class Strike(NamedTuple):
-    """Do it, at its moment within a step."""
+    """Inject the fault at its scheduled moment within a step."""
 
     fault: Fault
 
 
 class BringBack(NamedTuple):
-    """Start a new process for the killed one, or continue the stopped one."""
+    """Restart the killed replica, or resume the suspended one."""
 
     fault: Fault
 
 
 class LighthouseOutage(NamedTuple):
-    """Kill the lighthouse, and start it again after so many seconds."""
+    """Kill the lighthouse, and restart it after ``length_s`` seconds."""
 
     length_s: float
 
 
 class Finish(NamedTuple):
-    """Ask one replica to end; all end with it."""
+    """Ask one replica to finish, which stops all of them."""
 
 
 Act = Until | Strike | BringBack | LighthouseOutage | Finish
 
 
 def story(faults: Sequence[Fault], chronicle: Chronicle, outage_s: float = 0.0) -> Iterator[Act]:
-    """The whole run, from the start of the replicas to their end."""
+    """Yield the actions of a whole run."""
     yield Until("all replicas train together", lambda: chronicle.training)
     for fault in faults:
         yield _steps(chronicle, fault.steps_before)
@@ -77,8 +77,10 @@ def story(faults: Sequence[Fault], chronicle: Chronicle, outage_s: float = 0.0) 
 
 
 def _safe_to_ask(chronicle: Chronicle) -> bool:
-    """The ranks of a group hear apart that they should end, and end at the next round number of steps: all
-    must hear before the same one."""
+    """Whether all ranks will receive a finish request before the same stopping point.
+
+    Ranks receive it at different times, and each stops at the next multiple of ``END_EVERY_STEPS``.
+    """
     return chronicle.ranks == 1 or chronicle.step % END_EVERY_STEPS < END_EVERY_STEPS // 4
 
 

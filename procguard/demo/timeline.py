@@ -1,7 +1,7 @@
-"""What has happened so far, put together from what was done to the replicas and from their journals. Pure.
+"""Builds a run's timeline from the injected faults and the replicas' journals, without I/O.
 
-Entries of different replicas come in almost any order; what counts is the time that stands in them. Between
-a fault and its healing no other fault begins, so one incident at most is open.
+Entries from different replicas arrive in almost any order, so their timestamps decide. Faults do not overlap,
+so at most one incident is open.
 """
 
 from __future__ import annotations
@@ -16,19 +16,19 @@ from procguard.demo.faults import Fault, Kind, name_of
 from procguard.demo.journal import Ended, Entry, Stepped, Told
 
 RETURN_S = 2.0
-"""Within it all replicas have found the lighthouse again."""
+"""The time within which all replicas reconnect to a restarted lighthouse."""
 
 
 @dataclass
 class Incident:
-    """One fault and what became of it. Times are monotonic seconds; the dicts are by survivor."""
+    """One fault and its effects. Times are monotonic seconds, and dicts are keyed by survivor."""
 
     fault: Fault
     at: float
     survivors: tuple[str, ...]
     """Processes of the other replicas."""
     victims: tuple[str, ...]
-    """Processes of the replica that was struck."""
+    """The processes of the targeted replica."""
     step: int
     """The step in which it happened."""
     quorum: int
@@ -39,30 +39,30 @@ class Incident:
     gone_on: Counter[str] = field(default_factory=Counter)
     """Steps committed without the victim."""
     lost: Counter[str] = field(default_factory=Counter)
-    """Steps that did not commit because of it."""
+    """Steps that did not commit because of the fault."""
     returned_at: float | None = None
-    """When the new process was started, or the stopped one continued."""
+    """When the replica was restarted or resumed."""
     return_step: int = 0
-    """How far the survivors were then."""
+    """The survivors' step at that time."""
     healed: set[str] = field(default_factory=set)
-    """Victims that take part again."""
+    """The victims that have rejoined training."""
     healed_at: float | None = None
 
     @property
     def told_ms(self) -> list[float]:
-        """In the order of ``survivors``, without those that were not told."""
+        """The notification delays, in the order of ``survivors``, omitting those not notified."""
         return [(self.told[s] - self.at) * 1000 for s in self.survivors if s in self.told]
 
     @property
     def next_step_ms(self) -> float | None:
-        """Until the last survivor had committed a step again."""
+        """The time until every survivor had committed another step."""
         if len(self.resumed) < len(self.survivors):
             return None
         return (max(self.resumed.values()) - self.at) * 1000
 
     @property
     def healed_ms(self) -> float | None:
-        """Until the victim took part again: from the kill, or from the SIGCONT after a stop."""
+        """The time until the victim rejoined, measured from the kill or from SIGCONT."""
         since = self.at if self.fault.kind is Kind.KILL else self.returned_at
         return None if self.healed_at is None or since is None else (self.healed_at - since) * 1000
 
@@ -74,19 +74,19 @@ class Incident:
 
 @dataclass
 class Outage:
-    """A time without the lighthouse, and what became of the training meanwhile. Monotonic seconds."""
+    """A lighthouse outage and the training progress during it. Times are monotonic seconds."""
 
     at: float
     back_at: float | None = None
     committed: Counter[str] = field(default_factory=Counter)
-    """Steps by replica, from the kill until the lighthouse was back and for a moment after that."""
+    """Committed steps by process, from the kill until ``RETURN_S`` after the lighthouse returned."""
     lost: Counter[str] = field(default_factory=Counter)
     longest_s: float = 0.0
-    """Between two steps of a replica."""
+    """The longest time between two steps of one process."""
     _last: dict[str, float] = field(default_factory=dict)
 
     def stepped(self, entry: Stepped) -> None:
-        """Take in a step, if it belongs here."""
+        """Record a step if it falls within the outage."""
         if entry.at < self.at or (self.back_at is not None and entry.at > self.back_at + RETURN_S):
             return
         (self.committed if entry.committed else self.lost)[entry.name] += 1
@@ -95,12 +95,12 @@ class Outage:
 
     @property
     def away_s(self) -> float:
-        """From the kill until it listened again."""
+        """The time from the kill until the lighthouse was listening again."""
         return 0.0 if self.back_at is None else self.back_at - self.at
 
     @property
     def is_over(self) -> bool:
-        """The lighthouse has been back for a moment, and all have gone on."""
+        """Whether every process has taken a step well after the lighthouse returned."""
         return (
             self.back_at is not None and min(self._last.values(), default=0.0) > self.back_at + RETURN_S / 2
         )
@@ -120,7 +120,7 @@ class Stage(Enum):
 
 
 class Milestone(NamedTuple):
-    """Something worth a line in the timeline."""
+    """An event that gets a line in the timeline."""
 
     at: float
     stage: Stage
@@ -128,12 +128,12 @@ class Milestone(NamedTuple):
 
 
 class Chronicle:
-    """The facts of one run.
+    """The record of one run.
 
     Args:
-        ranks: processes of each replica.
-        proactive: False: nobody is told by a notice. Then a survivor knows from its own collective's error,
-            or at the latest from the first step without the victim.
+        ranks: The number of processes per replica.
+        proactive: Whether failure notifications are enabled. Without them, a survivor detects a failure from
+            its collective's error, or at the latest from its first step without the victim.
     """
 
     def __init__(self, replica_ids: Sequence[str], *, proactive: bool, ranks: int = 1) -> None:
@@ -146,26 +146,26 @@ class Chronicle:
         self.steps: dict[str, int] = dict.fromkeys(self.names, 0)
         self.ends: dict[str, Ended] = {}
         self.false_notices = 0
-        """Notices of replicas to which nothing had been done."""
+        """The number of failure notifications that match no injected fault."""
         self.proactive = proactive
         self._quorums: dict[str, int] = dict.fromkeys(self.names, 0)
         self._stray: defaultdict[int, Counter[str]] = defaultdict(Counter)
 
-    # --- what may be asked --------------------------------------------------------------------------
+    # --- queries ---
 
     def names_of(self, replica_id: str) -> tuple[str, ...]:
-        """The processes of a replica, by rank."""
+        """Return the names of a replica's processes, by rank."""
         return tuple([name_of(replica_id, rank, self.ranks) for rank in range(self.ranks)])
 
     @property
     def step(self) -> int:
-        """How far the last of those is that are not away."""
+        """The lowest step of any process, excluding the victims of the open incident."""
         away = self._open.victims if self._open else ()
         return min(step for name, step in self.steps.items() if name not in away)
 
     @property
     def training(self) -> bool:
-        """All processes have committed steps, together."""
+        """Whether all processes have committed steps and are in the same quorum."""
         return all(self.steps.values()) and len(set(self._quorums.values())) == 1
 
     @property
@@ -179,10 +179,10 @@ class Chronicle:
         last = self.incidents[-1] if self.incidents else None
         return last if last is not None and last.healed_at is None else None
 
-    # --- what was done ------------------------------------------------------------------------------
+    # --- injected faults ---
 
     def strike(self, fault: Fault, at: float) -> None:
-        """A fault was injected; ``at`` was taken right before."""
+        """Record a fault. ``at`` is the time just before it was injected."""
         assert self._open is None
         victims = self.names_of(fault.replica_id)
         survivors = tuple([name for name in self.names if name not in victims])
@@ -192,27 +192,27 @@ class Chronicle:
         self._note(at, Stage.STRUCK, incident)
 
     def bring_back(self, at: float) -> None:
-        """The victim's new process was started, or the stopped one continued."""
+        """Record that the victim was restarted or resumed."""
         incident = self.incidents[-1]
         incident.returned_at = at
         incident.return_step = max(self.steps[s] for s in incident.survivors)
         self._note(at, Stage.RETURNED, incident)
 
     def lighthouse_killed(self, at: float) -> None:
-        """It is not there; ``at`` was taken right before."""
+        """Record that the lighthouse was killed. ``at`` is the time just before the signal."""
         self.outage = Outage(at)
         self._note(at, Stage.LIGHTHOUSE_KILLED)
 
     def lighthouse_back(self, at: float) -> None:
-        """It listens again."""
+        """Record that the lighthouse is listening again."""
         assert self.outage is not None
         self.outage.back_at = at
         self._note(at, Stage.LIGHTHOUSE_BACK)
 
-    # --- what the replicas wrote down ---------------------------------------------------------------
+    # --- journal entries ---
 
     def hear(self, entry: Entry) -> None:
-        """Take in an entry of a journal."""
+        """Record a journal entry."""
         if isinstance(entry, Stepped):
             self._stepped(entry)
         elif isinstance(entry, Told):
@@ -246,7 +246,7 @@ class Chronicle:
         if not entry.committed:
             if self.milestones:
                 self._stray[entry.step][entry.name] += 1
-        elif incident is not None:  # read late
+        elif incident is not None:  # committed before the fault, but read after it
             incident.quorum = max(incident.quorum, entry.quorum)
             if entry.name == incident.victims[incident.fault.rank]:
                 incident.step = entry.step + 1
@@ -271,7 +271,7 @@ class Chronicle:
 
     @staticmethod
     def _has_healed(incident: Incident, entry: Stepped) -> bool:
-        """It has caught up: not merely finished the step in which it had been stopped."""
+        """Whether the victim has caught up, and not just finished the step in which it was suspended."""
         back = incident.returned_at is not None and entry.at > incident.returned_at
         return back and entry.committed and entry.step > incident.return_step
 

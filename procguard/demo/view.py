@@ -1,4 +1,4 @@
-"""How a run looks: a live picture on a terminal, plain lines elsewhere, nothing for ``--json``."""
+"""Displays a demo run: live on a terminal, as plain lines elsewhere, and not at all for ``--json``."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from procguard.wire.codec import decode, encode
 from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, Snapshot, SnapshotRequest
 
 PLAIN_WIDTH = 120
-"""Of the table where there is no terminal."""
+"""The table width when there is no terminal."""
 REDRAW_S = 0.15
 LINES_AROUND_TIMELINE = 9
-"""What the picture needs besides its members and its timeline."""
+"""The lines that the display needs in addition to the member rows and the timeline."""
 LINES_MIN = 5
 ANSWERS_MAX = 10
 MEMBER_COLUMNS = {
@@ -38,14 +38,14 @@ MEMBER_COLUMNS = {
     "Pid": 10,
     "Cause": None,
 }
-"""Of fixed widths, so that the picture stands still."""
+"""Fixed column widths, which keep the layout stable."""
 DISPENSABLE = ("Incarnation", "Pid", "Phase", "Cause")
-"""Left out one by one where the terminal is too narrow for all."""
+"""The columns to drop, in order, if the terminal is too narrow."""
 WHY_WIDTH_MIN = 17
 BORDER_WIDTH = 3
-"""Of each column, and one more on the left."""
+"""The border width per column. The table adds one more character on the left."""
 ROWS_WIDTH_MIN = 70
-"""Narrower than this, the report has one fact a line."""
+"""Below this width, the report shows one value per line."""
 HEADING_WIDTH_MAX = 14
 STYLES = {
     MemberState.ALIVE: "green",
@@ -59,10 +59,10 @@ class SilentView:
     """Shows nothing. A view is a context manager around its run."""
 
     def watch(self, address: str) -> None:
-        """The lighthouse listens at this address."""
+        """Called when the lighthouse is listening at ``address``."""
 
     def show(self, chronicle: Chronicle, waiting_for: str) -> None:
-        """What has happened so far; called at every tick of the run."""
+        """Display the progress so far. Called on every tick."""
 
     def __enter__(self) -> SilentView:
         return self
@@ -72,7 +72,7 @@ class SilentView:
 
 
 class LineView(SilentView):
-    """Says each thing when it has happened."""
+    """Prints each milestone as it happens."""
 
     def __init__(self, console: Console) -> None:
         self._console = console
@@ -87,7 +87,7 @@ class LineView(SilentView):
 
 
 class LiveView(LineView):
-    """Members and quorum as the lighthouse sees them, and the timeline, which alone stays at the end."""
+    """Shows the lighthouse's members and quorum, and the timeline. Only the timeline remains afterward."""
 
     def __init__(self, console: Console) -> None:
         super().__init__(console)
@@ -131,7 +131,7 @@ class LiveView(LineView):
 
 
 class Window:
-    """Looks into the lighthouse without ever waiting for it: each look asks, and shows the last answer."""
+    """Polls the lighthouse without blocking: each call sends a request and uses the latest response."""
 
     def __init__(self, address: str) -> None:
         where = parse_address(address)
@@ -139,7 +139,7 @@ class Window:
         self._snapshot: Snapshot | None = None
 
     def job(self) -> JobView | None:
-        """The demo's job as it was a moment ago."""
+        """Return the most recently received view of the demo's job."""
         for frame in self._transport.receive(ANSWERS_MAX):
             answer = decode(frame)
             if isinstance(answer, Snapshot):
@@ -152,7 +152,7 @@ class Window:
 
 
 def chosen_view(*, silent: bool) -> SilentView:
-    """The view that fits to where the output goes."""
+    """Return the view that suits the output destination."""
     if silent:
         return SilentView()
     console = Console()
@@ -160,7 +160,7 @@ def chosen_view(*, silent: bool) -> SilentView:
 
 
 def print_report(result: Result) -> None:
-    """The table and the figures below it."""
+    """Print the result table and the summary."""
     width_is_known = sys.stdout.isatty() or "COLUMNS" in os.environ
     console = Console() if width_is_known else Console(width=PLAIN_WIDTH)
     recovery = "on" if result.proactive else "off"
@@ -175,8 +175,7 @@ def print_report(result: Result) -> None:
 
 
 def _print_incidents(console: Console, look: LastLook, *, since_restart: bool) -> None:
-    """What the lighthouse says of it, as ``procguard failures`` does. It remembers nothing of an earlier
-    start."""
+    """Print the lighthouse's incidents since its last start, as ``procguard failures`` does."""
     told = incidents.worth_telling(look.job.incidents)
     at = time.time() - (time.monotonic() - look.answered_at)
     console.print()
@@ -210,7 +209,7 @@ def _narrow_table(result: Result, title: str) -> Table:
 
 
 def say(console: Console, line: str) -> None:
-    """Print a line as it is."""
+    """Print a line without markup or highlighting."""
     console.print(line, markup=False, highlight=False, soft_wrap=True)
 
 
@@ -236,7 +235,7 @@ def _members_table(members: tuple[MemberView, ...], width: int) -> Table:
 
 
 def _columns_within(width: int) -> list[str]:
-    """The members' columns for which a terminal of this width has room."""
+    """Return the member columns that fit a terminal of this width."""
     shown = list(MEMBER_COLUMNS)
     for heading in DISPENSABLE:
         if 1 + sum((MEMBER_COLUMNS[name] or WHY_WIDTH_MIN) + BORDER_WIDTH for name in shown) <= width:

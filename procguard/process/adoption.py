@@ -67,7 +67,7 @@ def unregistered_workers(book: RecordBook, registered: Collection[str]) -> dict[
 
 
 def _stop_settings(record: Record) -> WorkerConfig:
-    """Settings for a worker that is only to be stopped; the defaults, where a record holds none that fit."""
+    """Return settings sufficient to stop a worker, using the defaults if the recorded ones are invalid."""
     nameless = {"command": ("-",)}
     try:
         return parse_worker(record.worker_id, {**nameless, **record.ending})

@@ -1,6 +1,6 @@
-"""The status of a worker, and the events that subscribers of a ``ProcessManager`` get.
+"""Worker status and the events that a ``ProcessManager`` publishes.
 
-Plain values, made on the loop's thread and safe to keep and to pass on.
+These are immutable values, created on the event loop's thread and safe to share between threads.
 """
 
 from __future__ import annotations
@@ -14,12 +14,16 @@ from procguard.process.exits import Exit, WorkerState
 
 @dataclass(frozen=True, slots=True)
 class WorkerStatus:
-    """A worker as it is now. Fields can be read by attribute or, as of a mapping, by key.
+    """A snapshot of a worker's status. Fields can be read by attribute or by key.
 
-    ``started_at`` is Unix seconds, ``restarts`` counts the starts after the first one. ``pid`` is None when
-    no process runs. ``adopted``: it was started by an earlier guard. ``next_start_at`` (Unix seconds) is when
-    a delayed start is due. ``outdated``: it was started with other settings than it has by now.
-    ``host`` is empty for a worker of this machine.
+    Attributes:
+        pid: None if no process is running.
+        started_at: Start time, in Unix seconds.
+        restarts: Number of starts after the first.
+        adopted: Whether a previous guard started the process.
+        next_start_at: When a delayed start is due, in Unix seconds.
+        outdated: Whether the settings have changed since the process started.
+        host: Empty for a local worker.
     """
 
     worker_id: str
@@ -41,11 +45,11 @@ class WorkerStatus:
         return getattr(self, key)
 
     def get(self, key: str, default: Any = None) -> Any:
-        """As of a mapping."""
+        """Return the field named ``key``, or ``default`` if there is none."""
         return self[key] if key in self.keys() else default
 
     def keys(self) -> tuple[str, ...]:
-        """The names of the fields, so that ``dict(status)`` works."""
+        """Return the field names, so that ``dict(status)`` works."""
         return tuple(field.name for field in fields(self))
 
     def __iter__(self) -> Iterator[str]:
@@ -54,7 +58,7 @@ class WorkerStatus:
 
 @dataclass(frozen=True, slots=True)
 class WorkerStarted:
-    """A worker's process runs; ``at`` is Unix seconds. ``adopted``: it has done so since an earlier guard."""
+    """A worker's process was started, or adopted from a previous guard. ``at`` is in Unix seconds."""
 
     worker_id: str
     pid: int
@@ -64,9 +68,9 @@ class WorkerStarted:
 
 @dataclass(frozen=True, slots=True)
 class WorkerEnded:
-    """A worker's process has ended (or a delayed start failed); ``at`` is Unix seconds.
+    """A worker's process exited, or a delayed start failed. ``at`` is in Unix seconds.
 
-    Published the moment it is known. Its orphans are ended after that; a start waits for it.
+    This is published immediately, before orphans are terminated. The next start waits for them to exit.
     """
 
     worker_id: str
@@ -76,7 +80,7 @@ class WorkerEnded:
 
 @dataclass(frozen=True, slots=True)
 class WorkerUnkillable:
-    """Something of a worker outlives SIGKILL: it is no longer waited for. ``WorkerEnded`` may still come."""
+    """A worker's process survived SIGKILL and is no longer waited for. ``WorkerEnded`` may still follow."""
 
     worker_id: str
     pid: int | None

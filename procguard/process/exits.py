@@ -1,10 +1,8 @@
-"""How a worker's process has exited, and the states a worker can be in.
+"""Worker states and the classification of exits, without I/O.
 
-An exit is judged by what was asked of the worker *before* it ended: one that we stopped was stopped, whatever
-code or signal it ended with. So our own kills are never blamed on the worker, nor its crash on us: who asks
-for a stop says why (``StopReason``), and a crash that came before the asking stays a crash.
-
-Pure: a wait status comes in, an ``Exit`` goes out.
+If a stop was requested *before* a worker exited, the exit counts as a stop, whatever its code or signal.
+ProcGuard's own signals are therefore never reported as crashes, and a crash that precedes the request remains
+a crash. Every stop request carries a ``StopReason``.
 """
 
 from __future__ import annotations
@@ -16,38 +14,38 @@ from enum import Enum
 from procguard.system.signals import signal_name
 
 EXEC_FAILED_CODES = {126: "the command cannot be executed", 127: "a command was not found"}
-"""What a shell exits with."""
+"""Exit codes that a shell uses when it cannot run a command."""
 
 
 class WorkerState(str, Enum):
     """The state of a worker, as users see it."""
 
     STOPPED = "stopped"
-    """Nothing of it lives and nothing is due: never started, or stopped on request."""
+    """Never started, or stopped on request. No process is running and no start is scheduled."""
     STARTING = "starting"
     RUNNING = "running"
     STOPPING = "stopping"
-    """A stop was asked for, and something of it still lives."""
+    """A stop was requested, and at least one process is still running."""
     WAITING = "waiting"
     """A start is due after a delay."""
     FINISHED = "finished"
-    """It ended by itself, with exit code 0."""
+    """Exited on its own with code 0."""
     FAILED = "failed"
-    """It ended otherwise, and nothing is due."""
+    """Exited abnormally, and no start is scheduled."""
     UNKILLABLE = "unkillable"
-    """Something of it outlives SIGKILL: a system call that does not return (state D)."""
+    """A process survived SIGKILL because it is stuck in a system call (state D)."""
     UNREACHABLE = "unreachable"
-    """Its launcher, on another machine, is silent: it may live."""
+    """The remote agent is not responding, so the worker may still be running."""
     EXHAUSTED = "exhausted"
-    """It failed too often and was given up. The recovery decides that: only the guard's snapshot says so."""
+    """Reached its restart limit. Recovery decides this, so it appears only in the guard's snapshot."""
 
 
 class StopReason(str, Enum):
-    """Why a worker is stopped by us."""
+    """Why ProcGuard stops a worker."""
 
     OPERATOR = "operator"
     RECOVERY = "recovery"
-    """To be started again; with ``GAVE_UP`` it is not."""
+    """The worker will be restarted, unlike with ``GAVE_UP``."""
     GAVE_UP = "gave_up"
     WATCHDOG = "watchdog"
     SHUTDOWN = "shutdown"
@@ -64,21 +62,19 @@ class ExitKind(str, Enum):
     OOM = "oom"
     WATCHDOG = "watchdog"
     OPERATOR = "operator"
-    """Stopped on request, whoever asked: an operator, the recovery, the guard's own end."""
+    """Stopped on request: by an operator, recovery, a reload, or guard shutdown."""
     UNKILLABLE = "unkillable"
     UNKNOWN = "unknown"
-    """It is gone, and nobody can tell how: it ended unseen, or this kernel keeps no status of adopted
-    ones."""
+    """The exit was not observed, or this kernel does not keep the status of adopted processes."""
 
 
 FAILURES = frozenset({ExitKind.ERROR, ExitKind.SIGNAL, ExitKind.OOM, ExitKind.WATCHDOG, ExitKind.UNKNOWN})
-"""The kinds after which a worker counts as failed."""
+"""The exit kinds that count as a worker failure."""
 
 
 @dataclass(frozen=True, slots=True)
 class Exit:
-    """How a worker ended. ``text`` is for people; ``code`` and ``signal`` (a name) are what the kernel
-    said."""
+    """How a worker exited. ``text`` is human-readable, and ``signal`` is a signal name."""
 
     kind: ExitKind
     code: int | None = None
@@ -89,14 +85,14 @@ class Exit:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """A stop that was asked for; ``because`` tells people more than the reason does."""
+    """A stop request. ``because`` adds human-readable detail to ``reason``."""
 
     reason: StopReason
     because: str = ""
 
 
 def killed_late(stop: Stop, timeout_s: float) -> Stop:
-    """The stop of a worker that got SIGKILL because it ignored the stop signal, or was too slow."""
+    """Add to ``stop`` that the worker was killed because it did not exit within ``timeout_s``."""
     late = f"killed because it did not exit within {timeout_s:g} s (stop_timeout)"
     return replace(stop, because=f"{stop.because}; {late}" if stop.because else late)
 
@@ -112,7 +108,7 @@ _STOPPED_TEXTS = {
 
 
 def may_have_message(status: int | None) -> bool:
-    """Whether one that ended like this, by itself, is likely to have written the reason to stderr."""
+    """Whether a process that exited with this wait status probably wrote the reason to stderr."""
     if status is None:
         return False
     number = status & 0x7F
@@ -120,12 +116,13 @@ def may_have_message(status: int | None) -> bool:
 
 
 def classify(status: int | None, *, stop: Stop | None = None, oom: bool = False, message: str = "") -> Exit:
-    """The exit for a wait status (``man 2 wait``), None where nobody can tell it.
+    """Convert a wait status to an ``Exit``.
 
     Args:
-        stop: what was asked before the worker ended, if anything was.
-        oom: the kernel killed somebody around here for memory since the last time we looked.
-        message: the reason that it wrote to stderr; empty where none is known.
+        status: The wait status (see ``man 2 wait``), or None if it is unknown.
+        stop: The stop that was requested before the exit, if any.
+        oom: Whether the kernel's OOM kill count has risen since the last check.
+        message: The reason that the worker wrote to stderr, or empty if unknown.
     """
     exit_ = _as_the_kernel_says(status, oom=oom)
     if stop is None:
@@ -151,12 +148,12 @@ def _as_the_kernel_says(status: int | None, *, oom: bool) -> Exit:
 
 
 def not_started(why: str) -> Exit:
-    """The exit of a worker whose start, due after a delay, failed."""
+    """Return the ``Exit`` that represents a failed start."""
     return Exit(ExitKind.ERROR, text=f"could not be started: {why}")
 
 
 def state_after(exit_: Exit) -> WorkerState:
-    """The state of a worker of which nothing lives any longer."""
+    """Return the state of a worker after all its processes have exited."""
     if exit_.kind is ExitKind.CLEAN:
         return WorkerState.FINISHED
     if exit_.kind is ExitKind.UNKILLABLE:

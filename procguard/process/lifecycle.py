@@ -1,25 +1,23 @@
-"""The lifecycle of one worker: from requests and from what happens to its processes to what is to be done.
+"""The state machine for one worker: takes events and ``now`` (monotonic seconds), and returns effects.
 
-Commands are queued and taken in the order in which they came, each when the one before it is done; none is
-refused as busy, and none is done twice (a start of what runs and a stop of what does not are done at once).
+Commands are queued and run in order, so none is rejected as busy. Starting a running worker or stopping a
+stopped one succeeds immediately.
 
 ==========  =========================================  ====================================================
-stage       what lives                                 leaves it on
+stage       running                                    left on
 ==========  =========================================  ====================================================
 IDLE        nothing                                    a start
 WAITING     nothing; a start is due                    the time; a start; a stop (cancels it)
 RUNNING     the main process                           its exit; a stop
-STOPPING    the main process, told to end              its exit; the deadline (SIGKILL; then UNKILLABLE)
+STOPPING    the main process, signaled                 its exit; the deadline (SIGKILL; then UNKILLABLE)
 CLEANUP     perhaps orphans of the main process        none is left; the deadline (SIGKILL; then UNKILLABLE)
-UNKILLABLE  something that SIGKILL does not end        its end
+UNKILLABLE  a process that survived SIGKILL            its exit
 ==========  =========================================  ====================================================
 
-A stop signals the main process alone: it knows best how to end its own children, and a signal to all at once
-looks to it as if they had crashed. Its orphans get the same signal, and have until the same deadline (a main
-process may be no more than a shell around the program). The orphans of a *crash* are killed at once: they
-hold the memory of a GPU, or a port, that the replacement needs. No start happens before all of them are gone.
-
-Pure: events and ``now`` (monotonic seconds) come in, effects go out. Never a process, a clock or a file.
+A stop signals only the main process, so that it can shut down its children without seeing them crash. Its
+orphans then get the same signal and deadline, because the main process may be just a shell wrapper. After a
+*crash*, orphans are killed immediately, because they may hold GPU memory or a port that the replacement
+needs. A start waits until all orphans have exited.
 """
 
 from __future__ import annotations
@@ -42,11 +40,11 @@ from procguard.process.exits import (
 )
 
 KILL_WAIT_S = 5.0
-"""How long something may outlive SIGKILL before it is called unkillable."""
+"""Seconds after SIGKILL before a surviving process is reported as unkillable."""
 
 
 class Stage(Enum):
-    """See the module's table."""
+    """Lifecycle stages. See the table in the module docstring."""
 
     IDLE = auto()
     WAITING = auto()
@@ -56,12 +54,12 @@ class Stage(Enum):
     UNKILLABLE = auto()
 
 
-# --- what happens ---
+# --- events ---
 
 
 @dataclass(frozen=True, slots=True)
 class StartRequested:
-    """``command`` is the caller's number for it, given back by ``CommandDone``."""
+    """A request to start the worker. ``command`` is a caller-chosen ID that ``CommandDone`` returns."""
 
     command: int
     delay_s: float = 0.0
@@ -69,7 +67,7 @@ class StartRequested:
 
 @dataclass(frozen=True, slots=True)
 class StopRequested:
-    """``force``: SIGKILL at once, also for a stop that is going on."""
+    """A request to stop the worker. ``force`` sends SIGKILL immediately, even during an earlier stop."""
 
     command: int
     stop: Stop
@@ -78,42 +76,42 @@ class StopRequested:
 
 @dataclass(frozen=True, slots=True)
 class Spawned:
-    """The answer to ``Spawn``; also said of a living worker of an earlier guard."""
+    """``Spawn`` succeeded, or a running worker was adopted from a previous guard."""
 
 
 @dataclass(frozen=True, slots=True)
 class SpawnFailed:
-    """The other answer to ``Spawn``."""
+    """``Spawn`` failed."""
 
     why: str
 
 
 @dataclass(frozen=True, slots=True)
 class MainProcessExited:
-    """The process has ended; ``status`` is its wait status, None where nobody can tell it."""
+    """The main process exited. ``status`` is its wait status, or None if unknown."""
 
     status: int | None
     oom: bool = False
     message: str = ""
-    """The reason that it wrote to stderr."""
+    """The reason that the process wrote to stderr."""
 
 
 @dataclass(frozen=True, slots=True)
 class OrphansFound:
-    """The answer to ``EndOrphans``, given again whenever an orphan has ended."""
+    """The result of ``EndOrphans``, sent again after orphans exit."""
 
     count: int
 
 
 @dataclass(frozen=True, slots=True)
 class Tick:
-    """Look at the deadlines."""
+    """A timer event that makes the lifecycle check its deadlines."""
 
 
 Event = StartRequested | StopRequested | Spawned | SpawnFailed | MainProcessExited | OrphansFound | Tick
 
 
-# --- what is to be done ---
+# --- effects ---
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,37 +131,36 @@ class KillProcessGroup:
 
 @dataclass(frozen=True, slots=True)
 class EndOrphans:
-    """Look for orphans of the main process and send them SIGKILL, or the stop signal (once); answer
-    ``OrphansFound``."""
+    """Find orphans, send them SIGKILL or (once) the stop signal, and answer with ``OrphansFound``."""
 
     kill: bool
 
 
 @dataclass(frozen=True, slots=True)
 class PublishStarted:
-    """Tell subscribers that the process runs."""
+    """Notify subscribers that the process is running."""
 
 
 @dataclass(frozen=True, slots=True)
 class PublishExit:
-    """Tell subscribers how it has ended."""
+    """Notify subscribers of the exit."""
 
     exit: Exit
 
 
 @dataclass(frozen=True, slots=True)
 class PublishUnkillable:
-    """Tell subscribers that something outlives SIGKILL."""
+    """Notify subscribers that a process survived SIGKILL."""
 
 
 @dataclass(frozen=True, slots=True)
 class CleanUp:
-    """Nothing lives any longer: reap the main process, remove its records."""
+    """Reap the main process and remove its records, now that all processes have exited."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommandDone:
-    """A command is done. ``error``: why a start failed, for its caller to raise."""
+    """A command completed. If a start failed, ``error`` is the message to raise to its caller."""
 
     command: int
     ok: bool
@@ -184,7 +181,7 @@ Effect = (
 
 
 class Lifecycle:
-    """One worker's; ``stop_timeout_s`` is between the stop signal and SIGKILL."""
+    """One worker's state machine. ``stop_timeout_s`` is the time between the stop signal and SIGKILL."""
 
     def __init__(self, stop_timeout_s: float) -> None:
         self.stop_timeout_s = stop_timeout_s
@@ -193,11 +190,11 @@ class Lifecycle:
         self.start_at = inf
         """When a delayed start is due (monotonic seconds)."""
         self._state_at_rest = WorkerState.STOPPED
-        """The state while nothing lives and nothing is due."""
+        """The state to report when no process is running and no start is scheduled."""
         self._queue: deque[StartRequested | StopRequested] = deque()
         self._spawning: StartRequested | None = None
         self._stopping: list[int] = []
-        """Commands that wait for the end of everything."""
+        """IDs of the stop commands that are waiting for all processes to exit."""
         self._stop: Stop | None = None
         self._killed = False
         self._main_process_lives = False
@@ -205,7 +202,7 @@ class Lifecycle:
 
     @property
     def state(self) -> WorkerState:
-        """As others see it."""
+        """The state that is shown to users."""
         if self.stage is Stage.IDLE:
             return WorkerState.STARTING if self._spawning else self._state_at_rest
         if self.stage is Stage.CLEANUP:
@@ -219,15 +216,15 @@ class Lifecycle:
 
     @property
     def stoppable(self) -> bool:
-        """Whether a stop has something to do: a process, what it left, or a start that is due."""
+        """Whether the worker has a process, orphans, a scheduled start, or a queued command."""
         return self.stage is not Stage.IDLE or bool(self._queue)
 
     def next_deadline(self) -> float:
-        """When ``Tick`` is due."""
+        """Return when the next ``Tick`` is due."""
         return self.start_at if self.stage is Stage.WAITING else self._deadline
 
     def step(self, event: Event, now: float) -> tuple[Effect, ...]:
-        """Take in what has happened; the effects are to be performed in their order."""
+        """Process an event and return the effects, which must be performed in order."""
         return tuple(self._step(event, now))
 
     def _step(self, event: Event, now: float) -> Iterator[Effect]:
@@ -304,7 +301,7 @@ class Lifecycle:
     def _kill_all(self) -> Effect:
         return KillProcessGroup() if self._main_process_lives else EndOrphans(kill=True)
 
-    # --- what happens to the process ---
+    # --- process events ---
 
     def _spawned(self) -> Iterator[Effect]:
         self.stage, self._state_at_rest = Stage.RUNNING, WorkerState.STOPPED
@@ -319,7 +316,7 @@ class Lifecycle:
         self.last_exit = not_started(why)
         self._state_at_rest = WorkerState.FAILED
         command, self._spawning = self._spawning.command, None
-        # A start that was due has no caller who could be told: it is a failure like others.
+        # A delayed start has no caller to raise to, so it is published like any other failure.
         yield CommandDone(command, False, why) if command else PublishExit(self.last_exit)
 
     def _main_process_exited(self, event: MainProcessExited, now: float) -> Iterator[Effect]:

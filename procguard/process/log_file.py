@@ -1,11 +1,11 @@
-"""``LogFile``: one file that a worker writes into, of which the front can be cut off and kept as a backup.
+"""A worker's log file, which is rotated in place by moving its oldest output to a backup.
 
-Where the file system can take a range out of the front of a file (ext4, xfs), not a byte is lost; elsewhere
-the file is truncated, and what is written between the last copied byte and that is lost: microseconds' worth.
+Rotation is lossless on file systems that can remove a range from the front of a file (ext4, XFS). Elsewhere
+the file is truncated, which loses the output of the microseconds between the last copy and the truncation.
 
-A byte keeps its offset whatever happens. Nobody can see afterwards whether a file was cut: it may be full of
-the same line. So before the cut a mark is written over its front, which is copied by then, and the
-mark is gone when the front is.
+Byte offsets stay valid across rotations and crashes. The content alone cannot show whether an interrupted
+rotation cut the file, because a log may repeat the same line. A unique mark is therefore written over the
+already copied front before the cut, and disappears with it.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ CATCH_UP_ROUNDS_MAX = 100
 
 
 class LogFile:
-    """Thread-safe; reading waits for a rotation that is going on.
+    """A rotating log file. Thread-safe; reads wait for a rotation in progress.
 
-    ``bytes_max`` and ``backups`` may be changed; until they are set the file is not rotated.
+    ``bytes_max`` and ``backups`` may be changed. The file is not rotated until they are set.
     """
 
     def __init__(self, path: Path) -> None:
@@ -50,25 +50,25 @@ class LogFile:
         self.bytes_max: int | None = None
         self.backups = 0
         self.size_seen = 0
-        """For whoever looks how fast it grows."""
+        """The size at the last check, which ``LogFiles`` uses to estimate the growth rate."""
         self._lock = threading.Lock()
-        """Held while the file is cut, so that nobody reads it meanwhile."""
+        """Held for a whole rotation, to keep readers out."""
         self._run_lock = threading.Lock()
-        """Held for the moment of the cut."""
+        """Held only briefly, such as for the cut itself."""
         self._run_start = 0
-        """Where the present run's output begins, from the file's start; negative when that much of it is in
-        the first backup already."""
+        """File position of the current run's first byte. Negative if that many bytes are in the backup."""
         self._position: Position | None = None
         self._size_known = 0
-        """When it is shorter, somebody else has cut it."""
+        """The last observed size. A smaller size means that another program truncated the file."""
         self._open_log: OpenLog | None = None
         """Set while a worker writes to the file. Guarded by ``_run_lock``."""
 
     def begin_run(self, descriptor: int | None, writer: tuple[int, int] | None = None) -> None:
-        """What is in it by now is an earlier run's; without a descriptor it is the present one's.
+        """Mark the start of a worker's run.
 
         Args:
-            writer: the PID of an adopted worker, and its descriptor for this file.
+            descriptor: If given, the existing content belongs to earlier runs. Otherwise, to this run.
+            writer: The PID of an adopted worker, and its descriptor for this file.
         """
         self.end_run()
         with self._run_lock:
@@ -91,10 +91,9 @@ class LogFile:
             self._open_log = None
 
     def tail(self, bytes_max: int, *, wait: bool = True) -> bytes:
-        """The last bytes of the present run's output, as far as they are kept.
+        """Return up to ``bytes_max`` of the last retained bytes of the current run's output.
 
-        Args:
-            wait: for a rotation that is going on; otherwise there are none then.
+        During a rotation, ``wait=False`` returns no bytes instead of blocking.
         """
         if not self._lock.acquire(blocking=wait):
             return b""
@@ -108,27 +107,26 @@ class LogFile:
             self._lock.release()
 
     def read(self, offset: int | None, bytes_max: int) -> LogPart:
-        """From ``offset`` on, or from the next one that is kept; None: the last ``bytes_max`` bytes."""
+        """Read from ``offset`` or the next retained byte. None reads the last ``bytes_max`` bytes."""
         with self._lock:
             return read_part(self.path, self._settled(), offset, bytes_max)
 
     def advance(self, offset: int) -> None:
-        """What the file holds now counts from ``offset`` on, if it ends before: others know more of this log,
-        so the file was begun anew."""
+        """Renumber the file to start at ``offset`` if it ends before that, because it was recreated."""
         with self._lock:
             if self._settled().start + size_of(self.path) < offset:
                 self._note(Position(offset, offset))
 
     def settle(self) -> None:
-        """Finish a rotation that was interrupted, and notice when somebody else has cut the file."""
+        """Finish an interrupted rotation, and detect changes that other programs made to the file."""
         with self._lock:
             self._settled()
 
     def cut_front(self, *, keep: bool) -> None:
-        """Cut all whole blocks but the last; what is cut off becomes the newest backup, or is given up.
+        """Remove whole blocks from the front. With ``keep``, they become the newest backup.
 
         Raises:
-            OSError: it was not cut.
+            OSError: The file was not cut.
         """
         with self._lock, opened(self.path, os.O_RDWR) as source:
             self._settled()
@@ -139,7 +137,7 @@ class LogFile:
                     copy(source, target, 0, whole)
                 self._mark(source)
                 self._cut_copied(source)
-                with contextlib.suppress(OSError):  # tried again at the next look
+                with contextlib.suppress(OSError):  # retried at the next check
                     self._name_backup()
             elif not keep and size >= BLOCK_BYTES:
                 self._mark(source, size // BLOCK_BYTES * BLOCK_BYTES)
@@ -148,12 +146,12 @@ class LogFile:
             self._follow_external_changes()
 
     def drop_unfinished_backup(self) -> None:
-        """The disk did not take it."""
+        """Remove a backup that could not be written completely."""
         with contextlib.suppress(OSError):
             self._unfinished.unlink()
 
     def drop_oldest_backup(self) -> None:
-        """To have room on a disk that is full."""
+        """Remove the oldest backup to free disk space."""
         for number in range(self.backups, 0, -1):
             if backup(self.path, number).exists():
                 with contextlib.suppress(OSError):
@@ -220,7 +218,7 @@ class LogFile:
             self._cut_copied(source)
 
     def _mark(self, source: int, cut: int = 0) -> None:
-        """Only over what is given up, or copied."""
+        """Write a unique mark over the front of the file, which must be already copied or disposable."""
         assert self._position is not None
         mark = f"[{secrets.token_hex(16)}]\n"
         marking = self._position._replace(stage=Stage.MARKING, mark=mark, cut=cut)
@@ -245,7 +243,7 @@ class LogFile:
                 os.ftruncate(source, 0)
                 self._run_start -= size
         self._note(self._position.after_cut(size, kept=False))
-        self._run_start = max(0, self._run_start)  # what was cut off is in no backup
+        self._run_start = max(0, self._run_start)  # the removed output has no backup
 
     def _copy_rest_and_truncate(self, source: int, copied: int) -> int:
         with opened(self._unfinished, os.O_WRONLY) as target:
@@ -274,23 +272,23 @@ class LogFile:
 
     def _note(self, position: Position) -> None:
         self._position = position
-        with contextlib.suppress(OSError):  # a full disk; it is right as long as this process lives
+        with contextlib.suppress(OSError):  # on a full disk, the in-memory position stays valid
             write_position(self.path, position)
 
 
 def copy(source: int, target: int, begin: int, size: int) -> None:
-    """So many bytes, to the same place."""
+    """Copy ``size`` bytes at offset ``begin`` to the same offset in ``target``."""
     os.lseek(target, begin, os.SEEK_SET)
     end = begin + size
     while begin < end:
         sent = os.sendfile(target, source, begin, min(COPY_BYTES, end - begin))
-        if not sent:  # somebody else has truncated it
+        if not sent:  # truncated by another program
             return
         begin += sent
 
 
 def collapse_front(descriptor: int, size: int) -> bool:
-    """Take whole blocks out of the front of a file; False where that cannot be done."""
+    """Remove whole blocks from the front of a file. Return False if that is not possible."""
     return 0 < size < os.fstat(descriptor).st_size and collapse_range(descriptor, 0, size)
 
 

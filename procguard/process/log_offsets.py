@@ -1,4 +1,4 @@
-"""A part of a worker's output, found by its offset from the first byte that was ever written to it."""
+"""A range of a worker's output, addressed by offsets that survive log rotation."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 
 class LogPart(NamedTuple):
-    """Some bytes of a log. Offsets count from its first byte ever, also where that is kept no longer."""
+    """Bytes from a log. Offsets count from the first byte ever written, even if it was rotated out."""
 
     offset: int
-    """Of the first byte here; greater than what was asked for where older bytes are kept no longer."""
+    """The offset of ``content``. Greater than requested if older bytes were rotated out."""
     content: bytes
     end: int
-    """The end of the log, so far."""
+    """The offset of the current end of the log."""

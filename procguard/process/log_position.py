@@ -1,9 +1,9 @@
-"""Where a log begins, counted from the first byte that was ever written to it; kept in a file beside it.
+"""Tracks the offset at which a rotated log file starts, counted from the first byte ever written.
 
-A log that was cut never is what it was: ``x.log`` holds the newest part, ``x.log.1`` the one before, and so
-on. The offset of the newest part's first byte stands in ``.x.log.start``, from the first cut on. Cutting a
-file and noting it are two things, and a SIGKILL may come between them: so what is going to be done is noted
-first, and whoever opens the log next finishes it.
+``x.log`` holds the newest output, ``x.log.1`` the output before that, and so on. From the first rotation on,
+``.x.log.start`` stores the offset of the first byte of ``x.log``. A SIGKILL can arrive between cutting the
+file and recording the cut, so each step is recorded first, and the next process that opens the log finishes
+it.
 """
 
 from __future__ import annotations
@@ -18,41 +18,41 @@ from procguard.process.log_offsets import LogPart
 from procguard.system.files import opened
 
 _RECORD_BYTES = 256
-"""One write of so few bytes into a file's first page is not torn by a SIGKILL."""
+"""SIGKILL cannot tear a single write of this size to a file's first page."""
 
 
 class Stage(str, Enum):
-    """How far a rotation has come."""
+    """The progress of a rotation."""
 
     IDLE = "idle"
     MARKING = "marking"
-    """The file may begin with the mark already."""
+    """The mark may already have been written."""
     MARKED = "marked"
-    """As long as the file begins with the mark, its front was not cut off."""
+    """The mark was written. If the file still starts with it, the cut has not happened."""
     MOVING = "moving"
-    """It was cut; the newest backup has still to get its name."""
+    """The file was cut, but the new backup has not been renamed yet."""
 
 
 class Position(NamedTuple):
-    """Offsets count from the first byte ever."""
+    """A log's offsets, counted from the first byte ever written, and its rotation state."""
 
     start: int = 0
-    """Of the file's first byte."""
+    """The offset of the file's first byte."""
     kept_from: int = 0
-    """From here on nothing is missing between the backups and the file."""
+    """The offset from which the backups and the file have no gaps."""
     stage: Stage = Stage.IDLE
     mark: str = ""
     cut: int = 0
-    """How many bytes go without a backup; 0: those go that the unfinished backup holds."""
+    """The number of bytes to discard without a backup. 0 means to cut what the unfinished backup holds."""
 
     def after_cut(self, size: int, *, kept: bool) -> Position:
-        """The file begins so many bytes later."""
+        """Return the position after ``size`` bytes were removed from the front."""
         start = self.start + size
         return Position(start, self.kept_from if kept else start, Stage.MOVING if kept else Stage.IDLE)
 
 
 def read_position(path: Path) -> Position:
-    """Of the log ``path``; a record that cannot be understood counts as none."""
+    """Return the saved position of the log at ``path``, or the default if it is missing or invalid."""
     try:
         start, kept_from, stage, mark, cut = json.loads(position_file(path).read_bytes())
         if not all(type(number) is int and number >= 0 for number in (start, kept_from, cut)):
@@ -63,26 +63,26 @@ def read_position(path: Path) -> Position:
 
 
 def write_position(path: Path, position: Position) -> None:
-    """Note it, also on a disk that is full by now. Raises ``OSError``."""
+    """Save the position in place, which also works on a full disk. Raises ``OSError``."""
     record = json.dumps(position).ljust(_RECORD_BYTES).encode()
     with opened(position_file(path), os.O_WRONLY | os.O_CREAT) as descriptor:
         os.pwrite(descriptor, record, 0)
 
 
 def position_file(path: Path) -> Path:
-    """Hidden, so that it is no log to anybody."""
+    """Return the path of the position file, which is hidden so that it is not mistaken for a log."""
     return path.with_name(f".{path.name}.start")
 
 
 def backup(path: Path, number: int) -> Path:
-    """1 is the newest."""
+    """Return the path of a backup. Number 1 is the newest."""
     return path.with_name(f"{path.name}.{number}")
 
 
 def keep_as_backup(source: Path, path: Path, backups: int) -> None:
-    """Make ``source`` the newest backup of the log ``path``, and drop the oldest of more than ``backups``.
+    """Make ``source`` the newest backup of the log at ``path``, keeping at most ``backups`` backups.
 
-    It may be repeated after it was interrupted. Raises ``OSError``.
+    Safe to repeat after an interruption. Raises ``OSError``.
     """
     if not source.exists():
         return
@@ -93,7 +93,7 @@ def keep_as_backup(source: Path, path: Path, backups: int) -> None:
 
 
 def read_part(path: Path, position: Position, offset: int | None, bytes_max: int) -> LogPart:
-    """From ``offset`` on, or the last bytes; what a backup holds too."""
+    """Read from ``offset``, or the last bytes if it is None, across the backups and the file."""
     end = position.start + size_of(path)
     wanted = end - bytes_max if offset is None else offset
     wanted = min(max(wanted, position.kept_from), end)
@@ -109,13 +109,13 @@ def read_part(path: Path, position: Position, offset: int | None, bytes_max: int
         file = backup(path, each) if each else path
         content += _read(file, wanted + len(content) - begin, bytes_max - len(content))
         begin += size_of(file)
-        if wanted + len(content) < begin:  # full, or somebody has cut it
+        if wanted + len(content) < begin:  # reached bytes_max, or the file was truncated
             break
     return LogPart(wanted, content, max(end, wanted + len(content)))
 
 
 def size_of(path: Path) -> int:
-    """0 where there is none."""
+    """Return the file size, or 0 if it is unavailable."""
     try:
         return os.stat(path).st_size
     except OSError:

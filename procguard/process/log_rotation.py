@@ -1,12 +1,12 @@
-"""Log files of the workers' stdout and stderr, and their rotation by size.
+"""Log files for worker stdout and stderr, rotated by size.
 
-A worker writes into its file by itself (O_APPEND), never through a pipe of ours: it costs us nothing, it
-cannot stall on us, and it goes on when the guard is killed. So a file cannot be *renamed* away from under its
-writer; its oldest part is copied to ``x.log.1`` and then cut off in place (``log_file``).
+A worker appends directly to its file (O_APPEND) instead of writing to a pipe. That costs the guard nothing,
+never blocks on the guard, and keeps working if the guard is killed. It also means that rotation cannot rename
+the file. Instead, ``log_file`` copies the oldest part to ``x.log.1`` and removes it in place.
 
-A thread of its own looks at the sizes, at least once a second and earlier when a file grows fast; copying
-tens of megabytes must not delay the news of a death. A full disk is reported: then old files give way, and
-what is cut off is not kept. No worker is stopped for that.
+Rotation has its own thread, so that copying tens of megabytes does not delay failure detection. It checks
+sizes every second, or more often if a file grows quickly. On a full disk it logs an error, deletes old
+backups, and discards rotated output. Workers keep running.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ JOIN_TIMEOUT_S = 10.0
 
 
 class LogFiles:
-    """The log files of all workers, and the thread that rotates them (from the first file on).
+    """The log files of all workers, and the rotation thread, which starts with the first file.
 
-    Thread-safe; nothing but ``tail``, ``read`` and ``close`` waits for a rotation.
+    Thread-safe. Opening a file does not wait for a rotation, but ``tail``, ``read`` and ``close`` do.
     """
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -51,10 +51,10 @@ class LogFiles:
         """Log directories whose disk was full at the last check."""
 
     def open(self, path: Path, *, bytes_max: int, backups: int) -> int:
-        """Open a file for a new run to append to, and rotate it from now on; the caller closes it.
+        """Open a file for a new run to append to, and start rotating it. The caller closes the descriptor.
 
         Raises:
-            UsageError: it cannot be written; names the path and the remedy.
+            UsageError: The file cannot be written.
         """
         try:
             descriptor = open_for_appending(path)
@@ -78,7 +78,7 @@ class LogFiles:
         descriptor: int | None = None,
         writer: tuple[int, int] | None = None,
     ) -> None:
-        """Rotate this file from now on; with its ``descriptor``, what is in it by now is an earlier run's."""
+        """Start rotating a file. With ``descriptor``, its existing content belongs to earlier runs."""
         file = self._file(path)
         file.begin_run(descriptor, writer)
         file.bytes_max, file.backups = bytes_max, backups
@@ -105,30 +105,29 @@ class LogFiles:
             file.end_run()
 
     def remove(self, path: Path) -> None:
-        """Nobody writes into it any more."""
+        """Stop managing a file that is no longer written to."""
         self.end_run(path)
         self.forward(path, None)
         with self._lock:
             self._files.pop(path, None)
 
     def tail(self, path: Path, bytes_max: int, *, wait: bool = True) -> bytes:
-        """The last bytes of the present run's output, as far as they are kept.
+        """Return up to ``bytes_max`` of the last retained bytes of the current run's output.
 
-        Args:
-            wait: for a rotation that is going on; otherwise there are none then.
+        During a rotation, ``wait=False`` returns no bytes instead of blocking.
         """
         return self._file(path).tail(bytes_max, wait=wait)
 
     def read(self, path: Path, offset: int | None, bytes_max: int) -> LogPart:
-        """From ``offset`` on, or from the next one that is kept; None: the last ``bytes_max`` bytes."""
+        """Read from ``offset`` or the next retained byte. None reads the last ``bytes_max`` bytes."""
         return self._file(path).read(offset, bytes_max)
 
     def advance(self, path: Path, offset: int) -> None:
-        """What a file holds now counts from ``offset`` on, if it ends before."""
+        """Renumber a file to start at ``offset`` if it ends before that."""
         self._file(path).advance(offset)
 
     def close(self) -> None:
-        """End the thread."""
+        """Stop the rotation thread, release the files, and flush the forwarders."""
         self._ending.set()
         if self._thread is not None:
             self._thread.join(JOIN_TIMEOUT_S)
@@ -138,9 +137,9 @@ class LogFiles:
             forwarder.close()
 
     def rotate(self, elapsed_s: float) -> float:
-        """Rotate the files that have grown too large; returns in how many seconds to look again.
+        """Rotate oversized files, and return the seconds until the next check.
 
-        ``elapsed_s``: since the last time.
+        ``elapsed_s`` is the time since the previous check.
         """
         with self._lock:
             files = list(self._files.values())
@@ -169,7 +168,7 @@ class LogFiles:
             now = self._clock()
             try:
                 pause_s = self.rotate(now - looked_at)
-            except Exception:  # noqa: BLE001 - a bug of ours: logged, and the loop goes on
+            except Exception:  # noqa: BLE001 - log the bug and keep rotating
                 _log.exception("Internal error while rotating log files; please report this bug")
                 pause_s = CHECK_INTERVAL_S
             looked_at = now
@@ -196,7 +195,7 @@ class LogFiles:
             self._report(f"space {folder}", f"{folder}: the disk is full; worker output may be lost")
 
     def _report(self, about: str, text: str) -> None:
-        """Say it at most once a minute."""
+        """Log an error at most once per minute for each ``about`` key."""
         now = self._clock()
         if now >= self._silent_until.get(about, now):
             self._silent_until[about] = now + REPORT_INTERVAL_S
@@ -204,7 +203,7 @@ class LogFiles:
 
 
 def next_check_s(size: int, grown: int, elapsed_s: float, bytes_max: int) -> float:
-    """When to look again at a file that grew by so much in ``elapsed_s``: before it is too large."""
+    """Return when to check a file again so that, at its current growth rate, it stays within the limit."""
     if grown <= 0 or elapsed_s <= 0:
         return CHECK_INTERVAL_S
     room_s = max(0, bytes_max - size) / (grown / elapsed_s)

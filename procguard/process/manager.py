@@ -4,13 +4,12 @@
     manager.register_worker_config("w0", {"command": "python train.py"})
     manager.start_worker("w0")
 
-Its methods may be called from any thread and wait until what they ask for is done; what is asked of one
-worker is done in the order of asking, and nothing is refused because something else is going on. All the work
-is done on one thread, started at first need, which waits for the workers' pidfds: a death is known when the
-kernel knows it.
+Methods may be called from any thread, and block until done unless documented otherwise. Commands for one
+worker run in order and are never rejected as busy. All work runs on one lazily started thread that waits on
+the workers' pidfds, so exits are detected immediately.
 
-It restarts nothing by itself, and decides nothing about tasks or health. It installs no signal handlers and
-never waits for a child that is not its own.
+It does not restart workers automatically, assign tasks, or check health. It installs no signal handlers and
+never waits for children that belong to the host program.
 """
 
 from __future__ import annotations
@@ -72,7 +71,7 @@ _log = logging.getLogger(__name__)
 LOGS = "logs"
 TAIL_BYTES = 64 << 10
 LISTENERS_WAIT_S = 1.0
-"""For trainers' listeners to reach a lighthouse, which may not be there."""
+"""How long ``close`` waits for trainers' listeners to reach a lighthouse, which may be down."""
 
 
 class ProcessManager:
@@ -96,7 +95,7 @@ class ProcessManager:
         self._closed = False
         self._made_context: WorkerContext | None = None
         try:
-            # A worker's working_dir may be another one, and ours may change.
+            # Absolute, because a worker's working_dir may differ and this process may change directory.
             self.state_dir = Path(state_dir or tempfile.mkdtemp(prefix="procguard-")).absolute()
             self._book = RecordBook(self.state_dir)
         except OSError as error:
@@ -248,7 +247,7 @@ class ProcessManager:
         number = signal_number(signal, "signal")
         return self._run(lambda future: future.set_result(worker.send_signal(number)))
 
-    # --- what is known ---
+    # --- status and logs ---
 
     def get_worker_status(self, worker_id: str) -> WorkerStatus:
         """Return a worker's status without blocking. Raises ``UsageError`` if it is not registered."""
@@ -294,7 +293,7 @@ class ProcessManager:
         with self._lock:
             self._subscribers.append(callback)
 
-    # --- beginning and end ---
+    # --- adoption and shutdown ---
 
     def adopt(self) -> list[str]:
         """Adopt registered workers that a previous guard with the same ``state_dir`` left running.
@@ -353,7 +352,7 @@ class ProcessManager:
         for callback in tuple(self._subscribers):
             try:
                 callback(event)
-            except Exception:  # noqa: BLE001 - a subscriber's mistake: logged, the others hear of it
+            except Exception:  # noqa: BLE001 - log it and notify the remaining subscribers
                 _log.exception("A worker event subscriber raised an exception for %s", event)
 
     # --- from other threads to the loop ---
@@ -368,7 +367,7 @@ class ProcessManager:
 
     @property
     def _context(self) -> WorkerContext:
-        """What the workers share, made at first need."""
+        """The state that all workers share, created on first use."""
         with self._lock:
             if self._made_context is None:
                 if self._closed:
@@ -421,7 +420,7 @@ class ProcessManager:
         return self._submit(call).result()
 
     def _run_on_loop(self, call: Callable[[], None]) -> None:
-        """Wait for a call on the loop's thread, where nothing else happens meanwhile."""
+        """Run ``call`` on the event loop's thread, serialized with all other work, and wait for it."""
 
         def run(future: Future[bool]) -> None:
             call()

@@ -1,9 +1,8 @@
-"""Whether the kernel has killed a process for memory (OOM killer): tells its SIGKILL from one that a person
-sent.
+"""Distinguishes a SIGKILL from the OOM killer from one that a user sent.
 
-The kernel counts its kills, in the control group that workers share with us where it is there to be read, for
-the whole machine otherwise; the log that names the victim is for root alone. So the question that can be
-answered is: has the count risen since we last looked? Asked after each SIGKILL that was not ours.
+Only root can read the kernel log that names the victim. The kernel's kill counter is readable, either for the
+cgroup that workers share with the guard or for the whole machine. A SIGKILL is therefore attributed to the
+OOM killer if that counter has risen since the previous check.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ COUNTERS_BYTES_MAX = 64 << 10
 
 
 class OomWatch:
-    """Reads the first of ``files`` that counts kills for memory; never risen where none does.
+    """Watches the first of ``files`` that has an OOM kill counter. Without one, it reports no kills.
 
-    The question stands between a death and its news, so the file stays open (measured: 4 us).
+    The check delays the exit event, so the file stays open (a read takes about 4 us).
     """
 
     def __init__(self, files: Sequence[Path] | None = None) -> None:
@@ -33,7 +32,7 @@ class OomWatch:
             self._descriptor = None
 
     def has_risen(self) -> bool:
-        """Since the last time this was asked."""
+        """Whether the counter has risen since the previous call."""
         before, self._seen = self._seen, self._now()
         return self._seen > before
 
@@ -42,8 +41,7 @@ class OomWatch:
 
 
 def counter_files(cgroups: Path = Path("/proc/self/cgroup")) -> list[Path]:
-    """Where the kernel may count, the narrowest first: control groups of version 2, of version 1, the
-    machine."""
+    """Return the candidate counter files: the cgroup's (v2 or v1) first, then the machine's."""
     files = []
     try:
         lines = cgroups.read_text(encoding="ascii").splitlines()
@@ -60,7 +58,7 @@ def counter_files(cgroups: Path = Path("/proc/self/cgroup")) -> list[Path]:
 
 
 def _opened(file: Path) -> int | None:
-    """A descriptor of a file that counts."""
+    """Open ``file`` and return its descriptor, or None if it has no readable counter."""
     try:
         descriptor = os.open(file, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
     except OSError:
@@ -76,5 +74,5 @@ def _count(descriptor: int) -> int | None:
         content = b"\n" + os.pread(descriptor, COUNTERS_BYTES_MAX, 0)
         begin = content.index(_COUNTER) + len(_COUNTER)
         return int(content[begin:].split(b"\n", 1)[0])
-    except (OSError, ValueError):  # it is none of those files, or the control group is gone
+    except (OSError, ValueError):  # the file has no counter, or the cgroup was removed
         return None

@@ -10,7 +10,7 @@ ORPHANS_INTERVAL_S = 5.0
 
 
 class OrphanSweeper:
-    """Runs on the event loop's thread."""
+    """Batches orphan searches. Use it only on the event loop's thread."""
 
     def __init__(self, context: Callable[[], WorkerContext], workers: Callable[[], list[Worker]]) -> None:
         self._context, self._workers = context, workers
@@ -21,7 +21,7 @@ class OrphanSweeper:
         self._requested[worker] = kill or self._requested.get(worker, False)
 
     def sweep(self) -> None:
-        """At the end of a turn: one search for all workers of which something may be left."""
+        """Run one search for all requested workers. Called at the end of each event loop turn."""
         requested, self._requested = self._requested, {}
         searches = {worker: search for worker in requested if (search := worker.orphan_search)}
         if requested:

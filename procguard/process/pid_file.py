@@ -1,6 +1,6 @@
-"""A worker's ``pid_file``: the pid of its present process and a newline, for those who look for it there.
+"""A worker's ``pid_file``, which contains its current PID and a newline.
 
-For others only: the guard itself never believes one.
+The file is for external tools. The guard never relies on it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ CONTENT_BYTES_MAX = 64
 
 
 class PidFile:
-    """``path`` is made whole or not at all."""
+    """A PID file that is written atomically."""
 
     def __init__(self, worker_id: str, path: Path) -> None:
         self._worker_id = worker_id
@@ -28,10 +28,10 @@ class PidFile:
         self._unfinished = path.with_name(f"{path.name}.tmp")
 
     def prepare(self) -> None:
-        """Find out whether it can be written. A full disk is reported only, and later.
+        """Check that the file can be written. A full disk is not an error here; ``write`` logs it.
 
         Raises:
-            UsageError: it cannot; names the path and the remedy.
+            UsageError: The file cannot be written.
         """
         if self._path.is_dir():
             raise self._unusable("it is a directory")
@@ -42,14 +42,14 @@ class PidFile:
                 raise self._unusable(str(error.strerror)) from None
 
     def write(self, pid: int) -> None:
-        """Say that this process runs."""
+        """Write the PID, and log an error on failure."""
         try:
             replace_file(self._path, b"%d\n" % pid, mode=0o644)
         except OSError as error:
             _log.error("%s: pid_file: %s was not written: %s", self._worker_id, self._path, error.strerror)
 
     def remove(self, pid: int) -> None:
-        """Say so no longer, unless it is by now about another process."""
+        """Remove the file, unless it now contains another PID."""
         with contextlib.suppress(OSError):
             with opened(self._path, os.O_RDONLY) as descriptor:
                 content = os.read(descriptor, CONTENT_BYTES_MAX)
@@ -57,7 +57,7 @@ class PidFile:
                 self._path.unlink()
 
     def withdraw(self) -> None:
-        """There will be no process."""
+        """Undo ``prepare`` after a failed start."""
         with contextlib.suppress(OSError):
             self._unfinished.unlink()
 

@@ -1,7 +1,7 @@
-"""Starts and feeds ``reaper_program``, which ends workers that must not outlive the guard.
+"""Runs ``reaper_program``, which kills workers that must not outlive the guard.
 
-It is started with the first such worker. When it dies it is started again and gets all tokens anew; for the
-moment between, those workers would outlive the guard, which is said in the log.
+The reaper starts with the first such worker. If it exits, it is restarted with a warning and receives all
+tokens again. Until then, those workers would survive the guard.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ _log = logging.getLogger(__name__)
 
 PROGRAM = Path(__file__).with_name("reaper_program.py")
 STARTS_MAX = 5
-"""A reaper that dies as often as this is given up."""
+"""The maximum number of times that the reaper is started."""
 QUIT_TIMEOUT_S = 2.0
 
 
 class Reaper:
-    """For the loop's thread."""
+    """The handle of the reaper process. Use it only on the event loop's thread."""
 
     def __init__(self, loop: EventLoop) -> None:
         self._loop = loop
@@ -40,11 +40,11 @@ class Reaper:
 
     @property
     def pid(self) -> int | None:
-        """The reaper process's, while there is one."""
+        """The reaper's PID, or None if it is not running."""
         return self._process.pid if self._process else None
 
     def add(self, token: str) -> None:
-        """Have everything with this token end with us. To be said before the process is started."""
+        """Have processes with this token killed if the guard dies. Call this before starting the process."""
         self._tokens[token[:KEY_LENGTH]] = token
         if self._process is None:
             self._start()
@@ -52,7 +52,7 @@ class Reaper:
             self._send(token)
 
     def close(self) -> None:
-        """The guard ends in good order: end the reaper, which then kills nobody."""
+        """Stop the reaper without killing any workers, for a graceful shutdown."""
         reaper, self._process = self._process, None
         if reaper is None:
             return
@@ -63,7 +63,7 @@ class Reaper:
             os.write(reaper.stdin.fileno(), f"{QUIT}\n".encode())
         try:
             reaper.wait(QUIT_TIMEOUT_S)
-        except subprocess.TimeoutExpired:  # somebody has stopped it
+        except subprocess.TimeoutExpired:  # the reaper is suspended
             reaper.kill()
             reaper.wait()
         _close_pipe(reaper)
@@ -100,7 +100,7 @@ class Reaper:
         assert self._process is not None and self._process.stdin is not None
         try:
             os.write(self._process.stdin.fileno(), f"{token}\n".encode())
-        except BrokenPipeError:  # it has just died: _restart tells the next one
+        except BrokenPipeError:  # the reaper just exited, and _restart resends the tokens
             pass
         except BlockingIOError:
             _log.error("The reaper process (pid %d) is unresponsive; restarting it", self._process.pid)

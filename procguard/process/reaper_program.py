@@ -1,12 +1,13 @@
-"""``reaper_program.py PID START_TICKS``: ends workers that must not outlive their guard, once it has died.
+"""``reaper_program.py PID START_TICKS``: kills workers that must not outlive their guard.
 
-It waits for the guard's pidfd, by whatever death that becomes readable, and then kills whatever carries the
-token of one of those workers, with the sessions that they lead. Its stdin tells it the tokens, a line each,
-each before the process exists that will carry it; the line ``quit`` says that the guard ends in good order.
-The end of stdin says nothing: a fork of the guard may hold the other end.
+The program waits on the guard's pidfd, which becomes readable however the guard exits. It then kills every
+process that carries a registered token, along with the process groups of those that lead a session.
 
-It is run as a file of its own, isolated and without site packages, so that it starts in ten milliseconds and
-holds little memory: standard library only, and nothing of ProcGuard.
+Tokens arrive on stdin, one per line, before their processes start. The line ``quit`` announces a graceful
+shutdown. End of file is not used as a signal, because a fork of the guard may hold the pipe open.
+
+This file runs in isolated mode without site packages, so that it starts in 10 ms and uses little memory. It
+may import only the standard library.
 """
 
 from __future__ import annotations
@@ -21,26 +22,26 @@ import time
 
 VARIABLE = b"PROCGUARD_START="
 LISTENER = "listener"
-"""The last token of one that ends by itself, after it has told a lighthouse of its trainer's death."""
+"""The last token of a listener, which exits on its own after reporting its trainer's exit."""
 QUIT = "quit"
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 """As in ``procguard.system.signals``."""
 KEY_LENGTH = 16
-"""A token's first half is the worker's own: a newer token replaces the one before it."""
+"""The first half of a token identifies the worker, so a newer token replaces the previous one."""
 POLL_INTERVAL_MS = 50
-"""Without pidfds. This program cannot import psutil, so it reads /proc directly."""
+"""The polling interval without pidfds. This program cannot import psutil, so it reads /proc directly."""
 ROUND_PAUSE_S = 0.02
 ROUNDS_MAX = 500
-"""Ten seconds. What even then has not died is in a system call that nothing ends."""
+"""Ten seconds. A process that survives this long is stuck in an uninterruptible system call."""
 TRACKER = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;")
 TORCH_MANAGER = re.compile(rb"([^\0]*/)?torch_shm_manager\0")
 """The command lines of processes that remove shared memory. See ``procguard.process.cleaners``."""
 CLEANER_ROUNDS = 250
-"""They are spared for five seconds."""
+"""The number of rounds (five seconds) for which those processes are spared."""
 
 
 def main(guard: int, start_ticks: int) -> None:
-    """Wait for the guard's end."""
+    """Wait for the guard to exit, then kill its registered workers."""
     for number in SENT_TO_ALL:
         signal.signal(number, signal.SIG_IGN)
     tokens = await_end(guard, start_ticks)
@@ -52,7 +53,7 @@ def main(guard: int, start_ticks: int) -> None:
 
 
 def await_end(guard: int, start_ticks: int) -> set[str]:
-    """Return when the guard is dead, with the tokens of those that must die too; none if it said quit."""
+    """Wait for the guard to exit and return the registered tokens, or an empty set after ``quit``."""
     tokens: dict[str, str] = {}
     unread = b""
     poll = select.poll()
@@ -61,7 +62,7 @@ def await_end(guard: int, start_ticks: int) -> set[str]:
     if pidfd is not None:
         poll.register(pidfd, select.POLLIN)
     while True:
-        # The guard first, the pipe after it: what was written before the death is then read for sure.
+        # Check the guard before the pipe, so that everything it wrote before exiting is read.
         dead = start_ticks_of(guard) != start_ticks
         dead = dead or pidfd in dict(poll.poll(POLL_INTERVAL_MS if pidfd is None else None))
         while 0 in {fd for fd, _ in poll.poll(0)}:
@@ -80,13 +81,13 @@ def await_end(guard: int, start_ticks: int) -> set[str]:
 
 
 def kill_all(tokens: set[str], groups: set[int], *, spares_cleaners: bool) -> bool:
-    """Run one round, and return whether it found a process. ``groups`` collects those that they lead."""
+    """Run one kill round, and return whether it found a process. ``groups`` collects session leaders."""
     me, found = os.getpid(), False
     for name in os.listdir("/proc"):
         if not name.isdigit() or int(name) == me:
             continue
         pid = int(name)
-        with contextlib.suppress(OSError, ValueError):  # gone meanwhile, or another user's
+        with contextlib.suppress(OSError, ValueError):  # already exited, or owned by another user
             pidfd = pidfd_open(pid)
             try:
                 if (os.getpgid(pid) in groups and start_ticks_of(pid) >= 0) or carries(pid, tokens):
@@ -143,7 +144,7 @@ def kill(pid: int, pidfd: int | None) -> None:
 
 
 def call(number: int, *arguments: int) -> int:
-    """Of the kernel."""
+    """Make a raw system call. Raises ``OSError``."""
     import ctypes
 
     result = int(ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (number, *arguments))))

@@ -1,13 +1,12 @@
-"""Records of started processes, one file a worker, by which the next guard adopts those that still run.
+"""Process records, one file per worker, which let a restarted guard adopt running workers.
 
-A record is written twice: as an *intent* before the process exists, and again with the process's
-identity (pid, start time, boot) once it does. A guard killed between the two has a worker that no record
-names, but it carries the token of the intent in its environment. The first half of that token is the worker's
-own for this directory, so even with the files lost (a full disk, a hand too quick) its process is found.
+A record is written twice: as an *intent* before the process starts, and then with its PID and start time. If
+the guard is killed in between, the process is found by the intent's token in its environment. The first half
+of a token depends only on the worker ID and the state directory, so the process is found even if the record
+was deleted or could not be written.
 
-Each file is replaced as a whole, without fsync: a power failure ends the processes too, and the boot id
-tells. A file that cannot be understood counts as lost. A full disk is reported, and the start
-goes on.
+Files are replaced atomically without fsync, because a power failure also kills the processes and changes the
+boot ID. An invalid file is ignored. A full disk is logged and does not prevent a start.
 """
 
 from __future__ import annotations
@@ -30,15 +29,18 @@ _log = logging.getLogger(__name__)
 VERSION = 1
 FOLDER = "processes"
 KEY_LENGTH = 16
-"""Of the first half of a token, in hexadecimal digits; the second half is as long."""
+"""The length of each half of a token, in hexadecimal digits."""
 RECORD_BYTES_MAX = 4 << 20
-"""A worker may depend on ten thousand others."""
+"""Large enough for a worker that depends on ten thousand others."""
 
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One start; ``pid`` and ``start_ticks`` are None as long as it is an intent. ``started_at``: Unix
-    seconds. ``ending``: settings by which it is stopped, should the next guard's file no longer name it."""
+    """The record of one start.
+
+    ``pid`` and ``start_ticks`` are None in an intent. ``started_at`` is in Unix seconds. ``ending`` holds the
+    settings needed to stop the worker if the next guard's configuration no longer lists it.
+    """
 
     worker_id: str
     token: str
@@ -54,11 +56,7 @@ _FIELDS = [each.name for each in fields(Record)]
 
 
 class RecordBook:
-    """The records in ``directory``/processes.
-
-    Raises:
-        OSError: the directory cannot be made.
-    """
+    """The records in ``directory``/processes. Raises ``OSError`` if that directory cannot be created."""
 
     def __init__(self, directory: Path) -> None:
         self._folder = directory / FOLDER
@@ -66,15 +64,15 @@ class RecordBook:
         self._owner = os.path.realpath(directory)
 
     def key_of(self, worker_id: str) -> str:
-        """With what each token of this worker begins, in this directory."""
+        """Return the prefix that all tokens of this worker share in this state directory."""
         return hashlib.sha256(f"{self._owner}\0{worker_id}".encode()).hexdigest()[:KEY_LENGTH]
 
     def new_token(self, worker_id: str) -> str:
-        """For one start."""
+        """Return a unique token for one start."""
         return self.key_of(worker_id) + secrets.token_hex(KEY_LENGTH // 2)
 
     def write(self, record: Record) -> None:
-        """Replace the worker's record; a disk that does not take it is reported."""
+        """Replace the worker's record. A write error is logged, not raised."""
         path = f"{self._folder}/{record.worker_id}.json"
         content = json.dumps({"version": VERSION, **{name: getattr(record, name) for name in _FIELDS}})
         try:
@@ -87,12 +85,12 @@ class RecordBook:
             )  # fmt: skip
 
     def remove(self, worker_id: str) -> None:
-        """Nothing of the worker lives any longer."""
+        """Remove the record of a worker whose processes have all exited."""
         with contextlib.suppress(OSError):
             self._path(worker_id).unlink()
 
     def read_all(self) -> dict[str, Record]:
-        """By worker, what can be understood."""
+        """Return the valid records by worker ID."""
         found = (self._read(path) for path in sorted(self._folder.glob("*.json")))
         return {record.worker_id: record for record in found if record is not None}
 
@@ -109,7 +107,7 @@ class RecordBook:
 
 
 def parse(content: Any) -> Record:
-    """A record from its JSON. Raises ``ValueError``."""
+    """Build a record from decoded JSON. Raises ``ValueError``."""
     if not isinstance(content, dict) or content.get("version") != VERSION:
         raise ValueError(f"expected record version {VERSION}")
     texts = [content.get(name) for name in ("worker_id", "token", "boot_id", "config_hash")]
@@ -131,5 +129,5 @@ def parse(content: Any) -> Record:
 
 
 def config_hash(config: Mapping[str, Any]) -> str:
-    """Alike for configurations that are equal."""
+    """Return a hash that is identical for equal configurations."""
     return hashlib.sha256(json.dumps(config, sort_keys=True, default=str).encode()).hexdigest()[:16]

@@ -1,14 +1,14 @@
-"""What a launcher and the guard say to each other; JSON over HTTP.
+"""The JSON-over-HTTP messages between a launcher (``procguard-worker``) and the guard.
 
-A launcher registers once, and again whenever the guard does not know it (``epoch`` is another one). Then it
-has two kinds of heartbeats under way, each on a connection of its own: one that waits at the guard until a
-command is there (``wait_s``), and one that is sent at once when something has happened to the worker.
+A launcher registers at startup, and again when the guard no longer knows it (the ``epoch`` has changed). It
+then sends two kinds of heartbeats on separate connections: a long poll for commands (``wait_s``), and an
+immediate heartbeat for each worker event.
 
-Nothing is lost and nothing is done twice, whichever side dies or repeats itself: events are numbered by the
-launcher, commands by the guard within its epoch, and a byte of a log by its offset. Each side repeats what
-the other has not confirmed, and drops what it knows. A newer version may send more fields; they are ignored.
+Delivery is exactly once, even if either side crashes or retries. The launcher numbers events, the guard
+numbers commands within its epoch, and log bytes have offsets. Each side resends what is unacknowledged and
+drops duplicates. Unknown fields from newer versions are ignored.
 
-All times are Unix seconds of the machine that says them; nobody compares those of two machines.
+Timestamps are Unix seconds on the sender's clock and are never compared across machines.
 """
 
 from __future__ import annotations
@@ -23,19 +23,21 @@ from procguard.process.health.events import HealthStatus
 
 TEXT_CHARS_MAX = 10_000
 REPORT_BYTES_MAX = 1 << 20
-"""Of one failure report, as JSON."""
+"""The size limit of one failure report, as JSON."""
 EVENTS_COUNT_MAX = 100
-"""In one heartbeat."""
+"""The event limit per heartbeat."""
 RESULTS_COUNT_MAX = 1_000
 LOG_PART_BYTES_MAX = 1 << 20
-"""Of a log, in one request."""
+"""The limit on log bytes per request."""
 WAIT_S_MAX = 60.0
 REMOTE_VARIABLES = {
     *("PROCGUARD_GUARD", "PROCGUARD_WORKER_ID", "PROCGUARD_TASKS"),
     *("PROCGUARD_LIGHTHOUSE", "PROCGUARD_JOB_ID", "REPLICA_ID"),
 }
-"""What ProcGuard's adapters and the recovery tell a worker. A launcher takes no others: with ``PATH`` or
-``LD_PRELOAD``, whoever answers at its manager's URL would choose what runs as the launcher's user."""
+"""The only environment variables that a launcher accepts from the guard.
+
+With ``PATH`` or ``LD_PRELOAD``, any server at the guard's URL could run code as the launcher's user.
+"""
 
 Text = Annotated[str, Field(max_length=TEXT_CHARS_MAX)]
 Number = Annotated[int, Field(ge=0, lt=1 << 62)]
@@ -70,14 +72,14 @@ class WorkerReport(_Message):
     """Starts after the first one."""
     next_start_in_s: Time | None = None
     stays_down: bool = False
-    """It does not start by itself, not even while the guard is silent: finished, or stopped for good."""
+    """The worker finished or was stopped, so the launcher will not restart it even without the guard."""
     last_exit: ExitReport | None = None
     adopted: bool = False
     rss_bytes: Number | None = None
     cpu_percent: Time | None = None
-    """Of one CPU."""
+    """Percent of one CPU."""
     number: Number = 0
-    """Grows with each report: of two heartbeats under way at once the older may arrive last. 0: not said."""
+    """A sequence number, because concurrent heartbeats can arrive out of order. 0 means not set."""
 
 
 class EventKind(str, Enum):
@@ -86,7 +88,7 @@ class EventKind(str, Enum):
     STARTED = "started"
     ENDED = "ended"
     FAILED = "failed"
-    """It has ended by its own fault, or hangs; follows ``ended`` where there was an end."""
+    """The worker crashed or is hung. After a crash, this follows ``ended``."""
     UNKILLABLE = "unkillable"
 
 
@@ -94,7 +96,7 @@ class RemoteEvent(_Message):
     """A worker process event."""
 
     seq: Annotated[int, Field(gt=0, lt=1 << 62)]
-    """Grows by one with each event of this launcher, also over its own restart."""
+    """Increases by one with each event of this launcher, also across launcher restarts."""
     kind: EventKind
     at: Time
     pid: Annotated[int, Field(gt=0)] | None = None
@@ -102,9 +104,9 @@ class RemoteEvent(_Message):
     exit: ExitReport | None = None
     """With ``ended``."""
     text: Text = ""
-    """With ``failed``: why."""
+    """With ``failed``: the reason."""
     hung: bool = False
-    """With ``failed``: the process still lives."""
+    """With ``failed``: the process is still running."""
     report: dict[str, Any] | None = None
     """With ``failed``: the failure report (``health.reports``), with the end of stderr, and stacks."""
 
@@ -113,7 +115,7 @@ class CommandVerb(str, Enum):
     """The type of a launcher command."""
 
     START = "start"
-    """Have the worker run; nothing happens when it does."""
+    """Start the worker, unless it is already running."""
     STOP = "stop"
     SIGNAL = "signal"
 
@@ -126,14 +128,14 @@ class RemoteCommand(_Message):
     delay_s: Time = 0.0
     """With ``start``."""
     environment: dict[str, str] = {}
-    """With ``start``: those in ``REMOTE_VARIABLES`` win over the launcher's own; others are left out."""
+    """With ``start``: overrides the launcher's values. Names not in ``REMOTE_VARIABLES`` are ignored."""
     tasks: tuple[dict[str, Any], ...] = ()
     """With ``start``: ``{"task_id", "payload"}`` of each task, for the file ``PROCGUARD_TASKS_FILE``."""
     reason: StopReason = StopReason.OPERATOR
-    """With ``stop``; ``because`` tells people more."""
+    """With ``stop``. ``because`` adds human-readable detail."""
     because: Text = ""
     force: bool = False
-    """With ``stop``: SIGKILL at once."""
+    """With ``stop``: send SIGKILL immediately."""
     signal: Annotated[int, Field(gt=0, le=64)] | None = None
     """With ``signal``."""
 
@@ -151,30 +153,29 @@ class Registration(_Message):
 
     worker_id: WorkerId
     launcher_id: LauncherId
-    """Random, kept over the launcher's own restart: two with one worker id are told apart by it."""
+    """A random ID that survives launcher restarts and distinguishes launchers with the same worker ID."""
     host: Annotated[str, Field(max_length=255)]
     pid: Annotated[int, Field(gt=0)]
-    """Of the launcher."""
+    """The launcher's PID."""
     command: Annotated[tuple[Text, ...], Field(min_length=1, max_length=10_000)]
     settings: dict[str, Any] = {}
-    """Further keys of the YAML's ``workers`` that matter for its recovery, such as ``max_restarts``,
-    ``restart_delay``, ``restart``, ``stop_timeout``."""
+    """Worker settings that affect recovery, such as ``max_restarts``, ``restart`` and ``stop_timeout``."""
     worker: WorkerReport
     next_event: Annotated[int, Field(gt=0)] = 1
-    """The number of the first event that it will send."""
+    """The sequence number of the first event that the launcher will send."""
 
 
 class Registered(_Message):
     """The response to a successful registration."""
 
     epoch: Number
-    """Of this start of the guard; command numbers count within it."""
+    """Identifies this start of the guard. Command numbers are scoped to it."""
     heartbeat_interval_s: float
-    """At most so long without a word."""
+    """The maximum time between heartbeats."""
     heartbeat_timeout_s: float
-    """After so long a silence each side goes on without the other."""
+    """After this much silence, each side continues without the other."""
     recovers: bool
-    """The guard restarts the worker when it fails, as long as it is in touch; False: the launcher does."""
+    """If True, the guard restarts a failed worker while connected. Otherwise, the launcher does."""
     log_ends: dict[str, int]
     """By stream (``stdout``, ``stderr``): the offset of the first byte that the guard does not have."""
 
@@ -185,12 +186,12 @@ class Heartbeat(_Message):
     launcher_id: LauncherId
     epoch: Number
     received: Number = 0
-    """The greatest command number that has arrived."""
+    """The highest command number received."""
     worker: WorkerReport
     events: Annotated[tuple[RemoteEvent, ...], Field(max_length=EVENTS_COUNT_MAX)] = ()
     results: Annotated[tuple[CommandResult, ...], Field(max_length=RESULTS_COUNT_MAX)] = ()
     wait_s: Annotated[float, Field(ge=0.0, le=WAIT_S_MAX)] = 0.0
-    """How long the answer may wait for a command."""
+    """How long the guard may hold the response while waiting for a command."""
 
 
 class HeartbeatAnswer(_Message):
@@ -198,9 +199,9 @@ class HeartbeatAnswer(_Message):
 
     epoch: Number
     event_seq: Number
-    """Events up to this one have arrived."""
+    """Acknowledges all events up to this sequence number."""
     commands: tuple[RemoteCommand, ...] = ()
-    """All those after ``received``."""
+    """All commands numbered above the heartbeat's ``received``."""
 
 
 class LogEnd(_Message):

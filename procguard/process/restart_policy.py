@@ -1,15 +1,13 @@
-"""When a worker that failed may start again: at once, later, or not any more. Pure.
+"""Decides, without I/O, whether and when to restart a failed worker.
 
-The first restart comes at once, because most failures happen once. Each further one waits twice as long, so
-that a worker which crashes for ever costs little; a random part is taken off, so that many that failed
-together do not come back together. Two numbers are remembered, because one cannot serve both ends: how many
-failures stand in a row without a stable time between them (for the delay), and when the last restarts were
-due (for the limit within ``restart_window``). A worker that has run for a whole ``restart_window`` is
-stable: it begins anew.
+The first restart is immediate, because most failures do not repeat. Later ones back off exponentially, so a
+crash loop is cheap, with jitter so that workers that failed together do not restart together. The delay
+depends on the number of consecutive failures, and the limit on the restart times within ``restart_window``. A
+worker that runs for a whole ``restart_window`` is stable, which resets the backoff.
 
-Uptime counts from the moment a start was due, not from the failure before it: otherwise a long delay would
-count as stability. Times are seconds of one monotonic clock, so a jump of the wall clock restarts nobody;
-they mean nothing after a reboot, and the caller drops them then.
+Uptime counts from when a start was due, not from the preceding failure, so that a long delay does not count
+as stability. Times are monotonic seconds, so wall clock jumps have no effect. The caller must discard them
+after a reboot.
 """
 
 from __future__ import annotations
@@ -18,14 +16,14 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 JITTER = 0.25
-"""Up to this part of a delay is taken off at random."""
+"""The largest fraction of a delay that is randomly subtracted."""
 TIMES_COUNT_MAX = 1000
-"""Restarts that are remembered of one worker; ``max_restarts`` above this is no limit at all."""
+"""The number of restart times kept per worker. A larger ``max_restarts`` is effectively unlimited."""
 DOUBLINGS_MAX = 64
 
 
 class RestartPolicy(NamedTuple):
-    """How often and how fast; seconds."""
+    """The restart limit and backoff settings."""
 
     max_restarts: int = 5
     window_s: float = 300.0
@@ -34,7 +32,7 @@ class RestartPolicy(NamedTuple):
 
     @property
     def limit_text(self) -> str:
-        """Why a worker does not start again that has reached the limit."""
+        """The message for a worker that has reached the limit."""
         if self.max_restarts == 0:
             return "failed, and restarts are disabled (max_restarts 0)"
         return f"failed again after {self.max_restarts} restarts within {self.window_s:g} s (max_restarts)"
@@ -42,30 +40,29 @@ class RestartPolicy(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class RestartHistory:
-    """What is remembered of a worker's restarts."""
+    """A worker's recent restarts."""
 
     due: tuple[float, ...] = ()
-    """When the last ones were due, oldest first."""
+    """When the recent restarts were due, oldest first."""
     in_a_row: int = 0
-    """Failures since it was last stable."""
+    """The number of failures since the worker was last stable."""
 
 
 class RestartDecision(NamedTuple):
-    """Whether a worker that failed starts again, and when."""
+    """Whether and when a failed worker restarts."""
 
     restarts: RestartHistory
-    """To be remembered from now on."""
+    """The updated history, which the caller stores."""
     delay_s: float | None = None
-    """None: the limit is reached."""
+    """None if the limit is reached."""
 
 
 def decide_restart(
     restarts: RestartHistory, policy: RestartPolicy, now: float, chance: float
 ) -> RestartDecision:
-    """Whether a worker that failed at ``now`` starts again, and when.
+    """Decide whether and when to restart a worker that failed at ``now``.
 
-    Args:
-        chance: from 0 to below 1, at random; how much of the jitter is taken off.
+    ``chance`` is a random number in [0, 1) that scales the jitter.
     """
     due = tuple([at for at in restarts.due if at > now - policy.window_s])
     stable = not restarts.due or now - restarts.due[-1] >= policy.window_s
@@ -78,7 +75,7 @@ def decide_restart(
 
 
 def backoff_delay(failures: int, delay_s: float, delay_max_s: float, chance: float) -> float:
-    """Seconds to wait after that many earlier failures in a row: nothing, then a delay that doubles."""
+    """Return the delay after ``failures`` earlier consecutive failures: zero first, then exponential."""
     if failures == 0:
         return 0.0
     full = delay_s * 2.0 ** min(failures - 1, DOUBLINGS_MAX)

@@ -1,9 +1,8 @@
-"""The main process of a worker: started in a session of its own, or adopted; signalled and reaped.
+"""Starts a worker's main process in its own session, or adopts it, and signals and reaps it.
 
-Never ``preexec_fn`` (it runs Python between fork and exec) and never PR_SET_PDEATHSIG (it fires when the
-*thread* ends that started the child). All descriptors but the three are closed on the way. A dead main
-process is not reaped before its orphans are gone: until then its pid, its group and its session are not given
-to others.
+This avoids ``preexec_fn``, which runs Python between fork and exec, and PR_SET_PDEATHSIG, which fires when
+the parent *thread* exits. The child inherits only the standard streams. An exited main process is reaped only
+after its orphans are gone, so that its PID, group ID and session ID cannot be reused until then.
 """
 
 from __future__ import annotations
@@ -33,14 +32,17 @@ GUARDS_OWN_VARIABLES = (
     "WATCHDOG_USEC",
     "PROCGUARD_TOKEN",
 )
-"""What is said to the guard alone: a worker must not answer its supervisor in its place, nor print the token
-with all its other variables."""
+"""Environment variables that workers do not inherit.
+
+A worker must not answer the guard's supervisor on its behalf, or leak the API token by printing its
+environment.
+"""
 NO_ROOM = "cannot create another process"
-"""So an error begins that is not the command's fault."""
+"""The prefix of errors that are caused by resource limits, not by the command."""
 
 
 class MainProcess:
-    """A running process, by its pidfd; ``close`` when it and its orphans have ended."""
+    """A process tracked by its pidfd. Call ``close`` after it and its orphans have exited."""
 
     def __init__(
         self, pid: int, pidfd: int, start_ticks: int, popen: subprocess.Popen[bytes] | None = None
@@ -53,7 +55,7 @@ class MainProcess:
 
     @classmethod
     def reparented(cls, pid: int) -> MainProcess:
-        """Take over a session leader that became our child because its parent exited. Raises ``OSError``."""
+        """Adopt a session leader that was reparented to this process. Raises ``OSError``."""
         stat = proc.find_stat(pid)
         if stat is None or stat.parent != os.getpid():
             raise OSError("the forked process did not become a child of this one")
@@ -63,28 +65,28 @@ class MainProcess:
 
     @classmethod
     def adopted(cls, pid: int, start_ticks: int) -> MainProcess | None:
-        """The process of an earlier guard; None when it is gone."""
+        """Adopt a process that a previous guard started. Return None if it has exited."""
         pidfd = proc.open_pidfd(pid, start_ticks)
         if pidfd is None:
             return None
-        if proc.has_ended(pidfd):  # and nobody has reaped it yet
+        if proc.has_ended(pidfd):  # a zombie
             os.close(pidfd)
             return None
         return cls(pid, pidfd, start_ticks)
 
     @property
     def is_adopted(self) -> bool:
-        """Whether an earlier guard has started it: then it is no child of ours."""
+        """Whether a previous guard started the process, which is then not a child of this one."""
         return not self._is_child
 
     def has_ended(self) -> bool:
-        """Whether it has, this moment; ``status`` tells how."""
+        """Whether the process has exited. ``status`` returns how."""
         return proc.has_ended(self.pidfd)
 
     def status(self) -> int | None:
-        """The wait status of one that has ended, without reaping it; None when nobody can tell."""
+        """Return the wait status of the exited process without reaping it, or None if unknown."""
         if self._is_child:
-            with contextlib.suppress(OSError):  # somebody else has reaped it
+            with contextlib.suppress(OSError):  # already reaped by other code
                 found = pidfd_wait(self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT)
                 if found is not None:
                     return proc.wait_status(found)
@@ -117,7 +119,7 @@ class MainProcess:
         return False
 
     def kill_group(self) -> None:
-        """SIGKILL to the process and, where that can only be its own, to its process group.
+        """Send SIGKILL to the process, and to its process group if the group ID cannot have been reused.
 
         A resource tracker in that group is spared, and is then handled as an orphan.
         """
@@ -125,7 +127,7 @@ class MainProcess:
         if not self._is_child:
             return
         with contextlib.suppress(OSError):
-            # Not reaped by anybody, so the group's number is still its own.
+            # This raises if the process was reaped, in which case its group ID may have been reused.
             pidfd_wait(self.pidfd, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             members = [pid for pid in proc.all_pids() if self.leads(pid)]
             others = [pid for pid in members if not is_resource_tracker(pid)]
@@ -137,16 +139,16 @@ class MainProcess:
                     os.kill(pid, signal.SIGKILL)
 
     def close(self) -> None:
-        """Reap it and close its pidfd."""
+        """Reap the process and close its pidfd."""
         if self._is_child:
             with contextlib.suppress(OSError):
                 pidfd_wait(self.pidfd, os.WEXITED | os.WNOHANG)
         if self._popen is not None:
-            self._popen.returncode = 0  # we have its status; Popen must not look for it any more
+            self._popen.returncode = 0  # keep Popen from waiting for the reaped process
         os.close(self.pidfd)
 
     def release(self) -> None:
-        """Close the pidfd of one that runs on."""
+        """Close the pidfd and leave the process running."""
         if self._popen is not None:
             self._popen.returncode = 0
         os.close(self.pidfd)
@@ -167,11 +169,7 @@ def spawn(
     inherit_stdin: bool = False,
     forker: Forker | None = None,
 ) -> MainProcess:
-    """Start a process in a session of its own.
-
-    Raises:
-        UsageError: it cannot be started; names the key, the value and the remedy.
-    """
+    """Start a process in its own session. Raises ``UsageError`` if it cannot be started."""
     if working_dir is not None and not os.path.isdir(working_dir):
         raise UsageError(
             f"{worker_id}: working_dir: {working_dir!r} is not a directory; create it or correct the path"
@@ -196,7 +194,7 @@ def spawn(
     try:
         stat = proc.find_stat(popen.pid)
         return MainProcess(popen.pid, _pidfd_of(popen.pid), stat.start_ticks if stat else 0, popen)
-    except OSError as error:  # it cannot be watched, so it must not run
+    except OSError as error:  # never leave an unmonitored process running
         with contextlib.suppress(ProcessLookupError):
             os.killpg(popen.pid, signal.SIGKILL)
         popen.wait()
@@ -206,7 +204,7 @@ def spawn(
 def environment_of(
     inherited: Mapping[str, str], own: Mapping[str, str], added: Mapping[str, str], token: str
 ) -> dict[str, str]:
-    """A worker's environment; later ones win. Its token comes after those of the guards above us."""
+    """Merge a worker's environment, with later arguments winning, and append its token to inherited ones."""
     kept = {name: value for name, value in inherited.items() if name not in GUARDS_OWN_VARIABLES}
     above = inherited.get(START_VARIABLE, "")
     tokens = f"{above}:{token}" if above else token
@@ -217,8 +215,8 @@ def _pidfd_of(pid: int) -> int:
     try:
         return pidfd_open(pid)
     except ProcessLookupError:
-        # It has ended, and was reaped by a program that ignores SIGCHLD or waits for any child. What stands
-        # in is readable, as the pidfd of an ended process is, and knows of no status either.
+        # The process was already reaped, because the host program ignores SIGCHLD or waits for any child.
+        # Substitute a descriptor that is readable, like the pidfd of an exited process, but has no status.
         return os.eventfd(1, os.EFD_CLOEXEC)
 
 
@@ -247,7 +245,7 @@ def _explain(
 
 
 def _exists(program: str, working_dir: str | None, environment: Mapping[str, str]) -> bool:
-    """Whether the worker would find this file: from its own folder, and by its own PATH, not by ours."""
+    """Whether the program exists, resolved against the worker's working directory and PATH."""
     here = working_dir or os.curdir
     if "/" in program:
         return os.path.isfile(os.path.join(here, program))

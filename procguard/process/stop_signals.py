@@ -1,7 +1,7 @@
-"""The signals that tell a guard something, and those that it goes on ignoring without making workers deaf.
+"""Signal handling for a guard, which keeps ignored signals from being inherited by its workers.
 
-SIGHUP has two meanings: whoever sends it wants the configuration to be read again, and the kernel says with
-it that the terminal is gone.
+SIGHUP is ambiguous: a user sends it to reload the configuration, and the kernel sends it when the terminal
+closes. ``Terminal`` distinguishes the two.
 """
 
 from __future__ import annotations
@@ -16,19 +16,18 @@ from collections.abc import Callable, Collection, Iterator
 
 _TOLD = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _RESTORED_BY_PYTHON = (signal.SIGPIPE, signal.SIGXFSZ)
-"""Which it ignores itself, and ``subprocess`` sets right for children."""
+"""Python ignores these itself, and ``subprocess`` restores them in children."""
 
 
 @contextlib.contextmanager
 def stop_signals(
     told: Callable[[int], None], numbers: Collection[int] = _TOLD, *, although_ignored: Collection[int] = ()
 ) -> Iterator[None]:
-    """While it lasts, these signals are told; on another thread than the main one, none are.
+    """Call ``told`` on a helper thread for each signal in ``numbers``. Does nothing off the main thread.
 
-    One that was ignored before is not told, unless it is ``although_ignored``.
+    Signals that were already ignored stay ignored, unless they are in ``although_ignored``.
 
-    A handler runs in the middle of whatever the main thread does, and that may hold any lock. So it takes
-    none itself: it only puts the signal's number where a thread waits for it.
+    A handler can interrupt the main thread while it holds any lock, so it only queues the signal number.
     """
     if threading.current_thread() is not threading.main_thread():
         yield
@@ -45,8 +44,8 @@ def stop_signals(
     for number in signal.valid_signals():
         is_ignored = signal.getsignal(number) is signal.SIG_IGN and number not in _RESTORED_BY_PYTHON
         if is_ignored and number not in although_ignored:
-            # As under nohup, or behind a shell's "&". We go on ignoring it; but workers would inherit that,
-            # and be deaf to their stop_signal. A signal that is caught is a default again after exec.
+            # Ignored, for example under nohup or a shell's "&". Workers would inherit SIG_IGN and miss their
+            # stop_signal, so use a no-op handler instead, which exec resets to the default.
             before[number] = signal.signal(number, lambda number, frame: None)
         elif number in numbers:
             before[number] = signal.signal(number, lambda number, frame: given.put(number))
@@ -60,10 +59,11 @@ def stop_signals(
 
 
 class Terminal:
-    """The controlling terminal of this process, if it has one.
+    """Detects whether a SIGHUP means that the controlling terminal has closed.
 
-    The kernel takes it away before it sends SIGHUP, so who had one a moment ago, and has none now, was hung
-    up on. A shell may also go quietly and leave us behind: then it was gone at the last looks already.
+    The kernel detaches the terminal before it sends SIGHUP, so a terminal that was present recently and is
+    now missing indicates a hangup. If the shell exited earlier without a SIGHUP, the recent checks already
+    show no terminal.
     """
 
     def __init__(self, is_there: Callable[[], bool] = lambda: _can_be_opened("/dev/tty")) -> None:
@@ -71,12 +71,12 @@ class Terminal:
         self._looks = deque([is_there()], maxlen=2)
 
     def look(self) -> None:
-        """To be called now and then, some seconds apart."""
+        """Record whether the terminal is present. Call this every few seconds."""
         self._looks.append(self._is_there())
 
     @property
     def hung_up(self) -> bool:
-        """Whether a SIGHUP that has just come says that it is gone."""
+        """Whether a SIGHUP that just arrived was caused by a hangup."""
         return any(self._looks) and not self._is_there()
 
 

@@ -14,7 +14,7 @@ from procguard.system.files import replace_file
 TASKS_VARIABLE = "PROCGUARD_TASKS"
 TASKS_FILE_VARIABLE = "PROCGUARD_TASKS_FILE"
 TASKS_VARIABLE_BYTES_MAX = 100_000
-"""Linux takes 128 KiB for one variable; a worker with longer a list has the file alone."""
+"""Linux limits one environment variable to 128 KiB. A longer list is passed only in the file."""
 
 _log = logging.getLogger(__name__)
 

@@ -1,14 +1,13 @@
-"""The termination message: why a process has ended, by the end of its stderr; one short line, or nothing.
-Pure.
+"""Extracts a one-line reason for a process's exit from the end of its stderr, without I/O.
 
-An exit code says little: that of torchrun is 1 whatever became of its ranks. Known are
+The exit code is often uninformative: torchrun exits with 1 however its ranks failed. This module recognizes:
 
-- torchrun's "Root Cause", with the exception of that rank where it stands there or above,
-- the traceback that Python writes before it ends with exit code 1,
-- what C++ writes before it aborts,
-- a last line that calls itself an error.
+- torchrun's "Root Cause" block, with that rank's exception if it appears in or above the block
+- a Python traceback before exit code 1
+- the C++ runtime's message before an abort
+- a last line that is labeled as an error
 
-Nothing is guessed. A traceback that was followed by other work, or that of a thread, is no reason for an end.
+It does not guess. A traceback from a thread, or one followed by other work, is not treated as the reason.
 """
 
 from __future__ import annotations
@@ -20,33 +19,33 @@ from procguard.system.signals import signal_name
 
 LENGTH_MAX = 150
 LINES_AFTER_MAX = 10
-"""So many may follow an exception: the rest of its message, and what is said during the teardown."""
+"""The number of lines that may follow an exception: the rest of its message, and teardown output."""
 
 _TRACEBACK = "Traceback (most recent call last):"
 _NOT_THE_END = ("Exception in thread ", "Exception ignored in", "--- Logging error ---")
-"""Before the traceback of one that ends no process."""
+"""Lines that introduce a traceback that does not terminate the process."""
 _EXCEPTION = re.compile(r"(?:\w+\.)*(\w+(?:: .*)?)")
 _ERROR = re.compile(r"(?:\S+: )?(?:fatal )?\w*error: .+|\S*python[\d.]*: .+", re.IGNORECASE)
 _TERMINATE = "terminate called after throwing an instance of "
 _WHAT = "what():"
 _WATCHDOG = "watchdog thread terminated with exception: "
-"""NCCL's; the reason comes after it."""
+"""The prefix of the reason in an NCCL watchdog error."""
 _PLACE = re.compile(r" in: \S+:\d+,")
-"""Where in torch's sources NCCL failed."""
+"""The PyTorch source location in an NCCL error."""
 _ESCAPE = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]")
 
 _ROOT_CAUSE = "Root Cause (first observed failure):"
 _FIELD = re.compile(r"  (\w+) *: (.*)")
 _EXIT_CODE = re.compile(r"-?\d+")
 _ATTEMPT_FAILED = "] failed (exitcode: "
-"""In a line of torchrun's log, at the end of each attempt."""
+"""torchrun logs this at the end of each failed attempt."""
 
 
 def termination_message(stderr: bytes) -> str:
-    """The reason, as plain text without control characters; empty where none is known.
+    """Return the exit reason as text without control characters, or an empty string if unknown.
 
     Args:
-        stderr: its end, such as the last 64 KiB.
+        stderr: The end of the process's stderr, such as the last 64 KiB.
     """
     lines = [_ESCAPE.sub("", line).rstrip() for line in stderr.decode(errors="replace").split("\n")]
     while lines and not lines[-1]:
@@ -64,7 +63,7 @@ def _shortened(reason: str) -> str:
 
 
 def _of_python(lines: Sequence[str]) -> str:
-    """The first line of the exception that ended the process."""
+    """Return the first line of the exception that terminated the process."""
     for start in reversed([number for number, line in enumerate(lines) if line == _TRACEBACK]):
         if start and lines[start - 1].startswith(_NOT_THE_END):
             continue
@@ -76,7 +75,7 @@ def _of_python(lines: Sequence[str]) -> str:
 
 
 def _of_cpp(lines: Sequence[str]) -> str:
-    """``what()`` of the exception that nobody caught."""
+    """Return ``what()`` of an uncaught C++ exception."""
     for line, after in zip(lines[-2::-1], lines[:0:-1], strict=True):
         if line.startswith(_TERMINATE):
             return after.strip().removeprefix(_WHAT).rpartition(_WATCHDOG)[2]
@@ -84,7 +83,7 @@ def _of_cpp(lines: Sequence[str]) -> str:
 
 
 def _of_torchrun(lines: Sequence[str]) -> str:
-    """Which rank failed first, and how."""
+    """Describe which rank failed first, and how."""
     if _ROOT_CAUSE not in lines:
         return ""
     start = len(lines) - 1 - lines[::-1].index(_ROOT_CAUSE)
@@ -101,7 +100,7 @@ def _of_torchrun(lines: Sequence[str]) -> str:
 
 
 def _of_record(block: Sequence[str]) -> str:
-    """The exception in the block itself, of a function under torch's ``@record``."""
+    """Return the exception that PyTorch's ``@record`` decorator put in the "Root Cause" block."""
     for number, line in enumerate(block):
         if line.endswith(f" : {_TRACEBACK}"):
             return _of_python([_TRACEBACK, *(line[2:] for line in block[number + 1 :] if line[:2] == "  ")])
@@ -109,7 +108,7 @@ def _of_record(block: Sequence[str]) -> str:
 
 
 def _of_rank(lines: Sequence[str], rank: str) -> str:
-    """The exception that the rank wrote in the last attempt: marked as its own, or the only one there."""
+    """Return the rank's exception from the last attempt, if it has the rank's prefix or is the only one."""
     ends = [-1, *(number for number, line in enumerate(lines) if _ATTEMPT_FAILED in line)]
     attempt = lines[ends[-2] + 1 : ends[-1]] if len(ends) > 1 else []
     mark = f"[rank{rank}]: "

@@ -1,7 +1,6 @@
-"""One worker on the event loop: performs what its ``Lifecycle`` decides, and tells it what happened.
+"""Runs one worker on the event loop: feeds events to its ``Lifecycle`` and performs the effects.
 
-Only the status may be read from other threads: it is one value, replaced as a whole before anybody hears of
-what has changed.
+Other threads may read only ``status``. It is replaced atomically before subscribers learn of a change.
 """
 
 from __future__ import annotations
@@ -49,24 +48,23 @@ from procguard.system.signals import signal_number
 _log = logging.getLogger(__name__)
 
 ORPHAN_SEARCH_INTERVAL_S = 0.05
-"""Between two searches, as long as some of the orphans found live."""
+"""The minimum interval between searches while known orphans are still running."""
 TRACKER_GRACE_S = 3.0
 """How long a resource tracker outlives SIGKILL of the other orphans. Less than ``lifecycle.KILL_WAIT_S``."""
 TAIL_BYTES = 64 << 10
-"""Of stderr, where the termination message is looked for."""
+"""How much of the end of stderr is searched for the termination message."""
 NOWHERE = Path(os.devnull)
 _ENDING = {"stop_signal", "stop_timeout", "depends_on", "pid_file", "log_file", "log_rotation"}
-"""Settings that are needed to stop a worker, and to be done with it."""
+"""The settings needed to stop a worker and clean up after it."""
 NO_PID = -1
-"""In place of the main process's pid where nobody knows it: no process has it, and no session."""
+"""A placeholder for an unknown main PID. It matches no process or session."""
 
 Clock = Callable[[], float]
 
 
 @dataclass(frozen=True, slots=True)
 class Output:
-    """Where a worker writes, if not into the files that its settings name: files, which are appended to, or
-    descriptors of ours."""
+    """Overrides a worker's configured log files with paths to append to, or with open descriptors."""
 
     stdout: Path | int
     stderr: Path | int
@@ -78,8 +76,7 @@ class Output:
 
 @dataclass
 class WorkerContext:
-    """What all workers of a manager share. ``end_orphans(worker, kill)`` has them looked for and ended,
-    soon."""
+    """State shared by a ``ProcessManager``'s workers. ``end_orphans(worker, kill)`` schedules a sweep."""
 
     loop: EventLoop
     book: RecordBook
@@ -95,19 +92,19 @@ class WorkerContext:
 
 
 class Worker:
-    """``config`` may be replaced; it counts from the next start on."""
+    """One local worker and its processes. Use ``configure`` to change its settings."""
 
     def __init__(self, config: WorkerConfig, context: WorkerContext) -> None:
         self._context = context
-        self._numbers = count(1)  # 0 is the lifecycle's own
+        self._numbers = count(1)  # the lifecycle uses 0 for delayed starts
         self._futures: dict[int, Future[bool]] = {}
         self._process: MainProcess | None = None
         self.orphan_search: OrphanSearch | None = None
-        """How its processes are found; None when nothing of it can live."""
+        """How to find the worker's processes. None if it cannot have any."""
         self._token = ""
         self._started_at: float | None = None
         self._started_with = ""
-        """The hash of the settings with which its process was started."""
+        """The hash of the settings that the current process was started with."""
         self._starts = 0
         self.environment: Mapping[str, str] = {}
         self.output: Output | None = None
@@ -120,15 +117,15 @@ class Worker:
         self._search_is_due = False
         self._pid_file: PidFile | None = None
         self.stopped_with_all = False
-        """It ran when all were stopped: it is among the healthy ones to be restarted."""
+        """Whether ``stop_all_workers`` stopped it, so that ``restart_healthy_workers`` includes it."""
         self.lifecycle = Lifecycle(config.stop_timeout)
         self.configure(config)
 
     def configure(self, config: WorkerConfig) -> None:
-        """Signal and timeout count at once, the rest from the next start on. Raises ``UsageError``."""
+        """Apply the stop settings now and the others at the next start. Raises ``UsageError``."""
         self.stop_signal = signal_number(config.stop_signal, f"{config.worker_id}: stop_signal")
         self.config = config
-        # Without the defaults, so that a key which a later version knows changes nobody who does not use it.
+        # Exclude defaults, so that a key added in a later version does not mark existing workers outdated.
         self._config_hash = config_hash(config.model_dump(exclude_defaults=True))
         # Records from before ``env_file`` existed hash every key, including the defaults.
         self._legacy_hash = config_hash(config.model_dump(exclude=None if config.env_file else {"env_file"}))
@@ -159,18 +156,18 @@ class Worker:
         environment: Mapping[str, str],
         output: Output | None = None,
     ) -> None:
-        """The future is done when the worker runs, or is going to."""
+        """Request a start. ``future`` completes when the worker is running or scheduled, or cannot start."""
         self._check_main_process()
         self.environment, self.output = environment, output
         self._step(lifecycle.StartRequested(self._command(future), delay_s))
 
     def stop(self, future: Future[bool], stop: Stop, *, force: bool) -> None:
-        """The future is done when nothing of the worker lives, or when it cannot be killed."""
+        """Request a stop. ``future`` completes when all processes have exited or one is unkillable."""
         self._check_main_process()
         self._step(lifecycle.StopRequested(self._command(future), stop, force))
 
     def send_signal(self, number: int) -> bool:
-        """To the main process; False when there is none."""
+        """Signal the main process. Return False if there is none."""
         if self._process is None or self.lifecycle.stage not in (
             Stage.RUNNING,
             Stage.STOPPING,
@@ -182,13 +179,14 @@ class Worker:
 
     @property
     def key(self) -> str:
-        """What the tokens of its starts begin with."""
+        """The prefix of all of this worker's tokens."""
         return self._context.book.key_of(self.config.worker_id)
 
     def adopt(self, record: Record | None, carriers: list[tuple[str, ProcessId]]) -> bool:
-        """Take over what an earlier guard started: ``carriers`` are its living processes, oldest first.
+        """Adopt the worker from a previous guard, and return whether its main process is running.
 
-        A start of which the main process is gone has ended unseen; its orphans are ended.
+        ``carriers`` are the live processes with this worker's token, oldest first. If the main process is
+        gone, an exit with unknown status is published and its orphans are killed.
         """
         if self.lifecycle.stage is not Stage.IDLE or (record is None and not carriers):
             return False
@@ -208,7 +206,7 @@ class Worker:
         return True
 
     def release(self) -> None:
-        """Stop watching what runs, without ending it; pending commands get the result False."""
+        """Stop watching the processes and leave them running. Pending commands complete with False."""
         for future in self._futures.values():
             future.set_result(False)
         self._futures.clear()
@@ -225,11 +223,11 @@ class Worker:
 
     @property
     def main_pid(self) -> int | None:
-        """The main process's, be it alive or not reaped yet."""
+        """The PID of the main process, until it is reaped."""
         return self._process.pid if self._process else None
 
     def end_orphans(self, found: Iterable[ProcessId], *, kill: bool) -> None:
-        """Watch these living processes, and signal them."""
+        """Watch the orphans in ``found``, and send them SIGKILL or the stop signal."""
         self._killing = kill
         for orphan in found:
             if orphan not in self._orphans:
@@ -263,10 +261,11 @@ class Worker:
     def _orphan_ended(self, orphan: ProcessId) -> None:
         pidfd = self._orphans.pop(orphan)
         self._context.loop.remove_reader(pidfd)
-        with contextlib.suppress(ChildProcessError):  # another's process
+        with contextlib.suppress(ChildProcessError):  # not a child of this process
             pidfd_wait(pidfd, os.WEXITED | os.WNOHANG)
         os.close(pidfd)
-        # Its children may be ours now. Of very many, one look at all of them for each would not end.
+        # Its children may now be orphans too. Batch the searches, because one per exit would be too slow with
+        # very many orphans.
         if not self._orphans:
             self._context.end_orphans(self, self._killing)
         elif not self._search_is_due:
@@ -299,7 +298,7 @@ class Worker:
                 self._group_signaled = self._process.signal_wrapped(self.stop_signal)
             if not self._group_signaled:
                 self._process.signal(self.stop_signal)
-            self._process.signal(signals.SIGCONT)  # one that is stopped hears nothing
+            self._process.signal(signals.SIGCONT)  # a suspended process cannot handle the signal
         elif isinstance(effect, lifecycle.KillProcessGroup):
             if self._process is not None:
                 self._process.kill_group()
@@ -320,7 +319,7 @@ class Worker:
         if isinstance(effect, lifecycle.PublishExit):
             self._context.publish(WorkerEnded(self._name, effect.exit, now))
         elif isinstance(effect, lifecycle.PublishStarted):
-            if self._process is not None:  # it may have ended while there was no guard
+            if self._process is not None:  # it may have exited while no guard was running
                 self._context.publish(
                     WorkerStarted(self._name, self._process.pid, now, self._process.is_adopted)
                 )
@@ -351,7 +350,7 @@ class Worker:
         except UsageError as error:
             self._step(lifecycle.SpawnFailed(str(error)))
             return
-        except Exception as error:  # noqa: BLE001 - a bug of ours: told, and whoever asked hears of it
+        except Exception as error:  # noqa: BLE001 - log the bug and fail the start
             _log.exception("Internal error while starting %s; please report this bug", self._name)
             self._step(lifecycle.SpawnFailed(f"{self._name}: {error!r}"))
             return
@@ -359,7 +358,7 @@ class Worker:
         self._watch(process, record)
 
     def _spawn_recorded(self) -> tuple[MainProcess, Record]:
-        """Start the process, with a record of it before and after. Raises ``UsageError``."""
+        """Start the process, writing its record before and after. Raises ``UsageError``."""
         config, book = self.config, self._context.book
         pid_file = self._named_pid_file()
         with contextlib.ExitStack() as opened, contextlib.ExitStack() as undo:
@@ -396,7 +395,7 @@ class Worker:
         return process, record
 
     def _watch(self, process: MainProcess, record: Record | None) -> None:
-        """The process runs: watch it, and say so."""
+        """Start monitoring a running process, and report it to the lifecycle."""
         self._process, self._orphan_count, self.stopped_with_all = process, 0, False
         self._started_with = record.config_hash if record else self._config_hash
         self._context.loop.add_reader(process.pidfd, self._main_process_exited)
@@ -410,7 +409,7 @@ class Worker:
         self._step(lifecycle.Spawned())
 
     def _check_main_process(self) -> None:
-        """What has happened goes before what is asked: a crash that nobody has seen yet stays a crash."""
+        """Handle an unnoticed exit before a new command, so that a crash is not classified as a stop."""
         if self._process and self.lifecycle.stage is Stage.RUNNING and self._process.has_ended():
             self._main_process_exited()
 
@@ -420,10 +419,10 @@ class Worker:
         self._context.loop.remove_reader(process.pidfd)
         try:
             status = process.status()
-        except OSError:  # out of descriptors, perhaps: the death is certain all the same
+        except OSError:  # for example, out of descriptors; the exit is still certain
             status = None
         oom = status is not None and status & 0x7F == signals.SIGKILL and self._context.oom.has_risen()
-        # What stands in the file of an adopted one may be an earlier process's.
+        # An adopted worker's log may end with output from an earlier process.
         message = ""
         if may_have_message(status) and not process.is_adopted:
             stderr = self._context.log_files.tail(self.error_file, TAIL_BYTES, wait=False)
@@ -453,8 +452,7 @@ class Worker:
     def _find_main_process(
         self, record: Record | None, carriers: list[tuple[str, ProcessId]]
     ) -> MainProcess | None:
-        """The recorded one, or the oldest of a start that has none recorded, if it is the leader of its
-        session."""
+        """Return the recorded process, or else the oldest of an unrecorded start if it leads a session."""
         if record is not None and record.pid is not None:
             if process := MainProcess.adopted(record.pid, record.start_ticks or 0):
                 return process
@@ -479,7 +477,7 @@ class Worker:
 
     @contextlib.contextmanager
     def _opened_log_files(self) -> Iterator[list[int]]:
-        """The descriptors for stdout and stderr."""
+        """Yield the descriptors for stdout and stderr, and close them afterward."""
         rotation, log_files = self.config.log_rotation, self._context.log_files
         wanted = (self.output.stdout, self.output.stderr) if self.output else (self.log_file, self.error_file)
         opened: list[int] = []
@@ -518,7 +516,7 @@ class Worker:
         for path in (self.log_file, self.error_file):
             self._context.log_files.end_run(path)
 
-    # --- for others ---
+    # --- status ---
 
     @property
     def _name(self) -> str:

@@ -1,7 +1,7 @@
-"""The HTTP API and the page: what people, scripts and launchers on other machines reach of a guard.
+"""The HTTP API and dashboard, for operators, scripts, and remote launchers.
 
-``server`` runs it in a thread of its own; open it first. ``routes/`` says what each URL does, ``app`` puts
-them together, ``access/`` decides who gets in. ``page/`` is what a browser loads.
+Start with ``server``, which runs them on a background thread. ``routes/`` implements the endpoints, ``app``
+assembles them, and ``access/`` authenticates requests. ``page/`` holds the dashboard's files.
 """
 
 from __future__ import annotations

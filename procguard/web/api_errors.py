@@ -1,4 +1,4 @@
-"""What is answered when a request cannot be done: a status and ``{"error": {"what", "why", "remedy"}}``."""
+"""API error responses: an HTTP status and ``{"error": {"what", "why", "remedy"}}``."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ class Fault(BaseModel):
 
 
 class ErrorBody(BaseModel):
-    """The JSON of every answer with a status of 400 or more."""
+    """The body of every response with a status of 400 or higher."""
 
     error: Fault
 
 
 class ApiError(Exception):
-    """A request that ends with this answer."""
+    """An exception that becomes an error response."""
 
     def __init__(
         self, status: int, what: str, why: str = "", remedy: str = "", headers: dict[str, str] | None = None
@@ -38,7 +38,7 @@ class ApiError(Exception):
         self.headers = headers or {}
 
     def body(self) -> bytes:
-        """JSON text, with a line's end for those who use ``curl``."""
+        """Return the JSON body, with a trailing newline for ``curl``."""
         return ErrorBody(error=self.fault).model_dump_json().encode() + b"\n"
 
 
@@ -49,12 +49,14 @@ _STATUSES: tuple[tuple[type[Exception], int, str], ...] = (
     (LighthouseError, 502, "the lighthouse request failed"),
     (GuardError, 503, "the guard is unavailable"),
 )
-"""The first row that fits counts."""
+"""The first matching row wins."""
 
 
 def as_api_error(error: Exception, status: int | None = None) -> ApiError:
-    """The answer to one of ProcGuard's errors, whose text says what is wrong and, after the last ``;``, what
-    to do; ``status`` is one that says more than the usual one."""
+    """Convert an exception to a response. The text after its last semicolon becomes the remedy.
+
+    ``status`` overrides the default status for the exception's type.
+    """
     why = ""
     if status is None:
         status, why = next(
@@ -65,7 +67,7 @@ def as_api_error(error: Exception, status: int | None = None) -> ApiError:
 
 
 def validation_error(errors: Sequence[Any]) -> ApiError:
-    """A body or a parameter that is not as the API's description says; ``errors`` are pydantic's."""
+    """Return the response for pydantic's validation ``errors`` in a body or parameter."""
     if errors[0]["type"] == "json_invalid":
         place, why = errors[0]["loc"][-1], errors[0].get("ctx", {}).get("error", "")
         return no_json(f"{why}, character {place}")
@@ -75,5 +77,5 @@ def validation_error(errors: Sequence[Any]) -> ApiError:
 
 
 def no_json(why: str) -> ApiError:
-    """A body that cannot be read."""
+    """Return the response for a body that is not valid JSON."""
     return ApiError(422, "the body is not valid JSON", why, "see /docs for the request schema")

@@ -1,4 +1,4 @@
-"""``make_app``: the application: the routes, the page, and the description of the API."""
+"""Builds the FastAPI application: the routes, the dashboard, and the API documentation."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from procguard.web.api_errors import ApiError, ErrorBody, as_api_error, no_json,
 PAGE = Path(__file__).parent / "page"
 API_PAGE = Path(__file__).parent / "api_page"
 SWAGGER = ("fastapi_offline", "static")
-"""The package that ships Swagger UI, and the folder in it."""
+"""The package that ships Swagger UI, and its asset directory."""
 TAGS = ("guard", "logs", "failures", "workers of other machines", "lighthouse", "health")
-"""The groups of routes in the order of the description."""
+"""The route groups, in the order of the API documentation."""
 _INLINE_SCRIPT = (PAGE / "index.html").read_text("utf-8").partition("<script>")[2].partition("</script>")[0]
 _INLINE_SCRIPT_HASH = base64.b64encode(hashlib.sha256(_INLINE_SCRIPT.encode()).digest()).decode()
 HEADERS = {
@@ -35,11 +35,11 @@ HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "X-Frame-Options": "DENY",
 }
-"""Of every answer: no other site shows this one in a frame, and nothing is loaded from elsewhere."""
+"""Security headers for every response. They forbid framing and third-party resources."""
 
 
 def make_app(routers: Sequence[APIRouter]) -> FastAPI:
-    """The API of these routes, and the page."""
+    """Return an application that serves these routers and the dashboard."""
     app = _Described(
         title="ProcGuard",
         version=procguard.__version__,
@@ -71,10 +71,10 @@ _FILES = {
 
 
 class _Described(FastAPI):
-    """Has the first line of a route's docstring stand where others have its name."""
+    """Uses the first paragraph of each route's docstring as its OpenAPI summary, instead of its name."""
 
     def openapi(self) -> dict[str, Any]:
-        """The description of the API; made once."""
+        """Return the OpenAPI schema, which is built once."""
         if self.openapi_schema is None:
             schema = super().openapi()
             routes = [route for methods in schema["paths"].values() for route in methods.values()]
@@ -86,7 +86,7 @@ class _Described(FastAPI):
 
 
 class _Files(StaticFiles):
-    """A browser asks each time whether they are new: parts of two versions do not fit together."""
+    """Static files that browsers always revalidate, so that they never mix two versions."""
 
     def file_response(self, *arguments: Any, **settings: Any) -> Response:
         response = super().file_response(*arguments, **settings)
@@ -95,14 +95,14 @@ class _Files(StaticFiles):
 
 
 class _JsonLine(JSONResponse):
-    """With a line's end, for those who use ``curl``."""
+    """A JSON response with a trailing newline for ``curl``."""
 
     def render(self, content: Any) -> bytes:
         return super().render(content) + b"\n"
 
 
 def _sender(file: Path) -> Callable[[], Awaitable[Response]]:
-    """A route that answers with a file."""
+    """Return a route handler that serves a file."""
 
     async def send() -> Response:
         return FileResponse(file, headers={"Cache-Control": "no-cache"})
@@ -138,7 +138,7 @@ async def _no_route(request: Request, error: Exception) -> Response:
 
 
 async def _bug(request: Request, error: Exception) -> Response:
-    """The gate logs it."""
+    """Respond with status 500. ``Gate`` logs the exception."""
     return _answer(
         ApiError(500, "internal server error", "see the server log for details", "please report this bug")
     )

@@ -1,7 +1,7 @@
-"""``EventStream``: server-sent events for any number of readers, from one look at the guard.
+"""Sends server-sent events to many clients from a single poll of the guard.
 
-It looks only while somebody reads. A reader that does not take what it is sent is dropped, and finds by the
-id of its last event where to go on.
+Polling runs only while a client is connected. A client that falls behind is disconnected, and can resume from
+its last event ID.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from procguard.web.snapshots import STATUS_AGE_S_MAX, Snapshots, changes
 
 LOOK_INTERVAL_S = 0.1
 SILENCE_S_MAX = 15.0
-"""After so long a comment is sent, so that proxies keep the connection and a dead one shows."""
+"""After this idle time, a comment is sent to keep proxies connected and to detect dead clients."""
 CHUNKS_COUNT_MAX = 100
-"""Waiting for one reader."""
+"""The queue limit per client."""
 READERS_COUNT_MAX = 200
 
 
@@ -39,7 +39,7 @@ class _Reader:
         self.chunks: asyncio.Queue[bytes | None] = asyncio.Queue(CHUNKS_COUNT_MAX + 1)
 
     def put(self, chunk: bytes) -> None:
-        """For it to read; None is the end of one that reads too slowly."""
+        """Queue a chunk. If the queue is full, queue None instead, which disconnects the client."""
         if self.chunks.qsize() < CHUNKS_COUNT_MAX:
             self.chunks.put_nowait(chunk)
         elif not self.chunks.full():
@@ -47,10 +47,10 @@ class _Reader:
 
 
 class EventStream:
-    """Used on the server's event loop only.
+    """The guard's event stream. Use it only on the server's event loop.
 
     Args:
-        started: a number that is another one for each start of the guard.
+        started: A number that is unique to this start of the guard.
     """
 
     def __init__(self, guard: GuardApi, snapshots: Snapshots, pools: Pools, started: int) -> None:
@@ -68,11 +68,11 @@ class EventStream:
 
     @property
     def is_full(self) -> bool:
-        """No further reader is taken."""
+        """Whether the client limit is reached."""
         return len(self._readers) >= READERS_COUNT_MAX
 
     async def read(self, last_id: str, count: int, status: bool) -> AsyncIterator[bytes]:
-        """The events after ``last_id``, or else the last ``count``, and then all that come."""
+        """Yield the events after ``last_id``, or else the last ``count``, followed by new events."""
         reader = _Reader(self._seq_of(last_id), count, status)
         self._readers.add(reader)
         self._look_now.set()
@@ -102,7 +102,7 @@ class EventStream:
             self._task.cancel()
 
     def _seq_of(self, last_id: str) -> int | None:
-        """None: it has read nothing yet. An event of an earlier guard: all that there are."""
+        """Return the sequence number to resume after: None without a valid ID, or 0 for an earlier guard."""
         started, _, seq = last_id.partition("-")
         if not (started.isdecimal() and seq.isdecimal()):
             return None
@@ -111,7 +111,7 @@ class EventStream:
     async def _run(self) -> None:
         try:
             while self._readers:
-                with suppress(ProcGuardError):  # the guard is about to end
+                with suppress(ProcGuardError):  # the guard is shutting down
                     await self._look()
                 with suppress(asyncio.TimeoutError):
                     await asyncio.wait_for(self._look_now.wait(), LOOK_INTERVAL_S)
@@ -165,6 +165,6 @@ class EventStream:
 
 
 def _chunk(kind: str, data: bytes, event_id: str = "") -> bytes:
-    """``data`` is JSON on one line."""
+    """Encode a server-sent event. ``data`` must be JSON on one line."""
     head = f"id: {event_id}\n" if event_id else ""
     return f"{head}event: {kind}\ndata: ".encode() + data + b"\n\n"

@@ -1,4 +1,4 @@
-"""Checks what a request names before the guard is asked."""
+"""Validates the worker IDs in a request before it reaches the guard."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from procguard.web.api_errors import ApiError
 
 
 def check_workers(guard: GuardApi, worker_ids: Sequence[str]) -> None:
-    """Raise the ``ApiError`` for a worker that is not there, with the nearest names."""
+    """Raise a 404 ``ApiError`` that suggests similar names if a worker does not exist."""
     there = guard.worker_ids()
     known = set(there)
     if unknown := [worker_id for worker_id in worker_ids if worker_id not in known]:

@@ -1,4 +1,4 @@
-"""``guard_server``: the web server as a guard's configuration file describes it."""
+"""Builds the web server from a guard's configuration."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ from procguard.web.server import WebServer
 def guard_server(
     config: GuardConfig, guard: GuardApi, remote: RemoteApi, folder: Path, has_started: Callable[[], bool]
 ) -> WebServer:
-    """To be started.
+    """Return a server that has not been started yet.
 
     Args:
-        folder: where the guard keeps what it must remember.
-        has_started: whether it has taken over its workers.
+        folder: The guard's state directory.
+        has_started: Returns whether the guard has taken control of its workers.
 
     Raises:
-        ConfigError: the key for the lighthouse cannot be read.
+        ConfigError: The lighthouse key cannot be read.
     """
     lighthouse = lighthouse_of(config)
     logs_to_console = config.logging.file is None or own_descriptor(config.logging.file) in (1, 2)
@@ -41,7 +41,7 @@ def guard_server(
 
 
 def lighthouse_of(config: GuardConfig) -> Target | None:
-    """The one that is named first: by ``web``, by ``communication``, by the variable."""
+    """Return the lighthouse from ``web``, else ``communication``, else ``PROCGUARD_LIGHTHOUSE``."""
     adapter = config.communication.adapter_config
     keys = (adapter.model_extra or {}).get("keys")
     if config.web.lighthouse is not None:

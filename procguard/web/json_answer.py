@@ -1,4 +1,4 @@
-"""``json_answer``: what pydantic can write as JSON, written once and not looked at again."""
+"""Serializes responses directly with pydantic, bypassing FastAPI's response validation."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ _ANY: TypeAdapter[Any] = TypeAdapter(Any)
 
 
 def as_json(value: Any) -> bytes:
-    """Compact JSON of records, enums, tuples and plain values."""
+    """Serialize records, enums, tuples, and plain values as compact JSON."""
     return _ANY.dump_json(value, warnings=False)
 
 
 def json_answer(value: Any) -> Response:
-    """An answer with this value, and a line's end for those who use ``curl``."""
+    """Return a JSON response, with a trailing newline for ``curl``."""
     return Response(as_json(value) + b"\n", media_type="application/json")

@@ -1,7 +1,7 @@
-"""``python -m procguard.web.lighthouse_page OPTIONS``: the page of a lighthouse, started by it.
+"""``python -m procguard.web.lighthouse_page OPTIONS``: the dashboard process that a lighthouse starts.
 
-``OPTIONS`` is JSON, an agreement of ``lighthouse.page_process`` with this module. It ends by SIGTERM, and at
-once when the lighthouse has ended, also while it still starts: the next lighthouse wants the port.
+``OPTIONS`` is JSON from ``lighthouse.page_process``. The process exits on SIGTERM, and as soon as the
+lighthouse exits, even during startup, because the next lighthouse needs the port.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from procguard.system.kernel_calls import pidfd_open
 
 
 def main(text: str) -> int:
-    """Serve until the lighthouse ends."""
+    """Serve the dashboard until the lighthouse exits."""
     options = json.loads(text)
     try:
         lighthouse = pidfd_open(options["parent"])
     except ProcessLookupError:
         return 0
-    if os.getppid() != options["parent"]:  # it has ended already, and the number is another's
+    if os.getppid() != options["parent"]:  # it already exited, and its PID was reused
         return 0
     signal.signal(signal.SIGTERM, lambda number, frame: os._exit(0))
     threading.Thread(target=_end_with, args=(lighthouse,), daemon=True).start()
@@ -37,7 +37,7 @@ def _end_with(process: int) -> None:
 
 
 def _serve(options: dict[str, Any]) -> int:
-    """Without end. What is imported here takes a while."""
+    """Serve indefinitely. The imports are slow, so they run after the lighthouse is being watched."""
     import socket
     from pathlib import Path
 

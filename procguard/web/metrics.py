@@ -1,4 +1,4 @@
-"""What Prometheus scrapes: names and units as its conventions want them. Pure."""
+"""Converts snapshots to Prometheus metrics, following its naming and unit conventions."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from procguard.wire.snapshot_messages import HealthState, JobView, MemberState, 
 
 
 def exposition(guard: GuardSnapshot | None, lighthouse: Snapshot | None, *, has_lighthouse: bool) -> bytes:
-    """Prometheus' text format.
+    """Return the metrics in the Prometheus text format.
 
     Args:
-        guard: None where this server stands before a lighthouse alone.
-        lighthouse: None where none answers.
-        has_lighthouse: one is named.
+        guard: None if the server has only a lighthouse.
+        lighthouse: None if no lighthouse responded.
+        has_lighthouse: Whether a lighthouse is configured.
     """
     registry = CollectorRegistry()
     registry.register(_Metrics([*_guard_metrics(guard), *_lighthouse_metrics(lighthouse, has_lighthouse)]))

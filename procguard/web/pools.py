@@ -1,7 +1,7 @@
-"""``Pools``: threads for calls that may take their time, so that the event loop never does.
+"""Thread pools for blocking calls, which keep the event loop responsive.
 
-Three, for one kind may wait for another: a command for a worker that takes ten minutes to end must not keep
-people from looking, nor must a disk that hangs.
+Reads, file operations, and commands have separate pools, so that neither a worker that takes ten minutes to
+stop nor a hung disk blocks status requests.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ READS_COUNT = 4
 FILES_COUNT = 8
 COMMANDS_COUNT = 32
 WAITING_COUNT_MAX = 1_000
-"""Of each kind."""
+"""The limit on running and queued calls per pool."""
 
 
 class _Pool:
@@ -42,7 +42,7 @@ class _Pool:
 
 
 class Pools:
-    """To be used on the server's event loop."""
+    """The server's thread pools. Use them only from its event loop."""
 
     def __init__(self) -> None:
         self._reads = _Pool("reads", READS_COUNT)
@@ -50,18 +50,18 @@ class Pools:
         self._commands = _Pool("commands", COMMANDS_COUNT)
 
     async def read(self, call: Callable[[], T]) -> T:
-        """Ask what is known already."""
+        """Run a quick call on in-memory state."""
         return await self._reads.run(call)
 
     async def use_files(self, call: Callable[[], T]) -> T:
-        """Read or write files."""
+        """Run a call that performs I/O."""
         return await self._files.run(call)
 
     async def command(self, call: Callable[[], T]) -> T:
-        """Have something done."""
+        """Run a command, which may take a long time."""
         return await self._commands.run(call)
 
     def close(self) -> None:
-        """What runs comes to its end; what waits is dropped."""
+        """Cancel queued calls, and let running calls finish."""
         for pool in (self._reads, self._files, self._commands):
             pool.close()

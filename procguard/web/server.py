@@ -1,4 +1,4 @@
-"""``WebServer``: serves HTTP in a thread of its own, so that no visitor holds up whoever started it."""
+"""Serves HTTP on a background thread, so that clients cannot block the guard."""
 
 from __future__ import annotations
 
@@ -45,16 +45,16 @@ BACKLOG = 512
 
 
 class WebServer:
-    """The server of a guard, or of a lighthouse alone.
+    """The web server of a guard or a standalone lighthouse.
 
     Args:
-        config: where it listens, and who may ask.
-        guard: what it shows and commands; None: nothing but a lighthouse.
-        remote: for launchers; None: none can register.
-        lighthouse: the one to show; None: none is named.
-        folder: for the token that is made where none is set.
-        has_started: whether the guard is ready; asked often, from the server's thread.
-        listener: one that listens already.
+        config: The address and access settings.
+        guard: The guard to show and control, or None for a standalone lighthouse.
+        remote: The API for launchers. If None, they cannot register.
+        lighthouse: The lighthouse to show, if any.
+        folder: Where to save a generated token.
+        has_started: Returns whether the guard is ready. Called frequently from the server's thread.
+        listener: A socket that is already listening, to use instead of binding one.
         logs_to_console: False if the log goes to a file. A generated token is then also printed to stderr.
     """
 
@@ -84,7 +84,7 @@ class WebServer:
             snapshots = Recent(lambda: self._pools.read(guard.status), STATUS_AGE_S_MAX)
             stream = EventStream(guard, snapshots, self._pools, int(time.time() * 1000))
             logs = LogRoutes(guard, self._pools)
-            if remote is not None:  # its paths are the narrower ones, and the first that fits counts
+            if remote is not None:  # added first, because its paths are more specific
                 self._launchers = LauncherRoutes(remote, snapshots, self._pools)
                 self._closers.append(self._launchers.close)
                 routers.append(self._launchers.router())
@@ -103,10 +103,10 @@ class WebServer:
         self.token = ""
 
     def start(self) -> None:
-        """Listen, serve from now on, and log how to get there.
+        """Start serving, and log the URL.
 
         Raises:
-            ConfigError: it cannot listen there, or the token or a file for TLS cannot be used.
+            ConfigError: The address cannot be bound, or the token or a TLS file is invalid.
         """
         config = self._config
         context = tls_context(config.certfile, config.keyfile) if config.certfile else None
@@ -124,9 +124,9 @@ class WebServer:
             lifespan="off",
             loop="asyncio",
             log_config=None,
-            log_level="critical",  # any stranger could fill the log; our own bugs are logged by the gate
+            log_level="critical",  # any client could flood the log, and Gate logs internal errors
             access_log=False,  # a URL may hold a token
-            proxy_headers=False,  # whom a proxy names is not who has connected
+            proxy_headers=False,  # use the real peer address, not a forwarded one
             server_header=False,
             headers=list(HEADERS.items()),
             backlog=BACKLOG,
@@ -142,12 +142,12 @@ class WebServer:
         self._announce(is_made=not token.is_chosen)
 
     def close(self) -> None:
-        """Serve nobody any more. Idempotent."""
+        """Stop serving. Idempotent."""
         server, self._server = self._server, None
         if server is None or self._thread is None:
             return
         if self._loop is not None:
-            with suppress(RuntimeError):  # it has ended already
+            with suppress(RuntimeError):  # the loop has already closed
                 self._loop.call_soon_threadsafe(self._end_waiting)
         server.should_exit = True
         self._thread.join(CLOSE_S + 3)
@@ -160,7 +160,7 @@ class WebServer:
     def _run(self, listener: socket.socket) -> None:
         try:
             asyncio.run(self._serve(listener))
-        except Exception:  # noqa: BLE001 - a bug: the guard goes on without its page, and the log says so
+        except Exception:  # noqa: BLE001 - the guard keeps running without the web server
             _log.exception("The web server crashed, but the guard is still running; please report this bug")
 
     async def _serve(self, listener: socket.socket) -> None:
@@ -182,7 +182,7 @@ class WebServer:
         return listener
 
     def _announce(self, *, is_made: bool) -> None:
-        """Say where it is, and with which words a launcher finds it."""
+        """Log the dashboard URL and the command that connects a launcher."""
         config = self._config
         scheme = "https" if config.certfile else "http"
         is_local = config.host in ("127.0.0.1", "::1", "localhost")

@@ -1,4 +1,4 @@
-"""``Recent``: an answer that is asked for once, for all who want it; and the changes of a guard."""
+"""A short-lived cache that concurrent requests share, and diffs between guard snapshots."""
 
 from __future__ import annotations
 
@@ -13,15 +13,15 @@ from procguard.web.json_answer import as_json
 T = TypeVar("T")
 
 STATUS_AGE_S_MAX = 0.25
-"""So often are workers measured, however many look."""
+"""The minimum time between worker status samples, regardless of the number of clients."""
 
 
 class Recent(Generic[T]):
-    """Used on the server's event loop only.
+    """Caches the result of an async call. Use it only on the server's event loop.
 
     Args:
-        ask: gets a new answer.
-        age_s_max: how long it counts.
+        ask: Fetches a new value.
+        age_s_max: How long a value stays valid, in seconds.
     """
 
     def __init__(self, ask: Callable[[], Awaitable[T]], age_s_max: float) -> None:
@@ -31,7 +31,7 @@ class Recent(Generic[T]):
         self._asked_at = 0.0
 
     async def get(self) -> T:
-        """The present answer, or the one that is awaited already."""
+        """Return the cached value, or join or start a fetch."""
         answer, now = self._answer, time.monotonic()
         if answer is None or (answer.done() and now - self._asked_at > self._age_s_max):
             answer = self._answer = asyncio.ensure_future(self._ask())
@@ -44,7 +44,7 @@ class Recent(Generic[T]):
             raise
 
     def forget(self) -> None:
-        """The next one is asked for anew: something has been changed."""
+        """Invalidate the cache after a change."""
         self._answer = None
 
 
@@ -52,7 +52,7 @@ Snapshots = Recent[GuardSnapshot]
 
 
 def changes(before: GuardSnapshot, after: GuardSnapshot) -> bytes:
-    """JSON of what is another now: ``{"guard", "recovery", "workers": [changed], "removed": [ids]}``."""
+    """Return the differences as JSON: ``{"guard", "recovery", "workers": [changed], "removed": [ids]}``."""
     old = {worker.worker_id: worker for worker in before.workers}
     there = {worker.worker_id for worker in after.workers}
     changed: dict[str, Any] = {

@@ -24,7 +24,7 @@ _DETACHED_SUFFIX = r"([.-][\d-]+)?( \(deleted\))?"
 
 
 class OpenLog:
-    """Not thread-safe.
+    """A descriptor for the file that a worker writes to. Not thread-safe.
 
     Args:
         path: The configured location of the log.

@@ -1,7 +1,7 @@
-"""Who gets in, and how much of this machine a visitor may take.
+"""Authentication and resource limits for HTTP clients.
 
-``gate`` stands before all routes; open it first. ``admission`` decides, and is pure. ``connections`` bounds
-what comes before the first request.
+Start with ``gate``, the middleware in front of all routes. ``admission`` makes access decisions without I/O,
+and ``connections`` limits connections before a request is complete.
 """
 
 from __future__ import annotations

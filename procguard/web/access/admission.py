@@ -1,14 +1,14 @@
-"""``Admission`` decides who may ask. Pure: it gets what counts of a request, and the time.
+"""Decides whether a request is authorized, given its relevant fields and the time. Performs no I/O.
 
-- A token in a header passes from anywhere.
-- A browser keeps the token in a cookie, which other sites' pages make it send too; and a process of this
-  machine needs none. Both count only for requests that come from our own page, or from no page at all: the
-  ``Origin`` must be the ``Host``. Where another site has its own name point at this machine (DNS rebinding),
-  that name stands in ``Host``.
-- What a proxy on this machine passes on comes from elsewhere.
+- A bearer token in a header is accepted from any address.
+- Browsers send the token in a cookie, and local processes need none. Another site's page could abuse either,
+  so both require a same-origin or non-browser request: ``Origin`` must match ``Host``. A local request with
+  an unrecognized ``Host`` needs the token, which prevents DNS rebinding.
+- A request forwarded by a local proxy counts as remote.
 
-Who guesses tokens is told to wait; who repeats one wrong token does not guess. The right one passes at any
-time: a launcher may share its address with somebody who guesses. It is its length that keeps guessers out.
+Wrong tokens are rate limited, and repeating one counts as a single guess. The correct token is always
+accepted, because a launcher may share an address with an attacker. The real protection against guessing is
+the token's length.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ from procguard.web.api_errors import ApiError
 
 VARIABLE = "PROCGUARD_TOKEN"
 OPEN_PATH = "/healthz"
-"""It says nothing but that the server is there."""
+"""Needs no token, because it reveals only that the server is running."""
 PAGES = ("/", "/docs")
-"""Where a token in the URL is taken, to be kept in a cookie."""
+"""The paths that accept a token in the URL and move it into a cookie."""
 GUESSES_COUNT_MAX = 10
 GUESSES_WINDOW_S = 60.0
 ADDRESSES_COUNT_MAX = 10_000
@@ -40,15 +40,15 @@ FORWARDED = {
 
 
 class Visit(NamedTuple):
-    """What counts of a request."""
+    """The fields of a request that determine access."""
 
     peer: str
-    """The address that it comes from."""
+    """The client's IP address."""
     method: str
     path: str
     scheme: str
     headers: Mapping[str, str]
-    """By name in lower case."""
+    """Keyed by lowercase name."""
     url_token: str = ""
     cookie_token: str = ""
 
@@ -59,12 +59,12 @@ class _Guesses(NamedTuple):
 
 
 class Admission:
-    """Who may ask this server.
+    """The access policy of one server.
 
     Args:
-        token: the one that opens.
-        own_names: names of this machine, beside ``localhost`` and its addresses.
-        trusts_machine: processes of this machine need no token.
+        token: The API token.
+        own_names: This machine's host names, in addition to ``localhost`` and IP addresses.
+        trusts_machine: Whether local processes may omit the token.
     """
 
     def __init__(self, token: str, own_names: Collection[str] = (), *, trusts_machine: bool = True) -> None:
@@ -74,10 +74,10 @@ class Admission:
         self._guesses: OrderedDict[str, _Guesses] = OrderedDict()
 
     def check(self, visit: Visit, now: float) -> bool:
-        """Return whether the URL holds the token, which then belongs into a cookie.
+        """Authorize a request, and return whether its URL has the token, which then moves to a cookie.
 
         Raises:
-            ApiError: the visitor may not ask this.
+            ApiError: The request is not allowed.
         """
         if visit.path == OPEN_PATH:
             return False
@@ -97,11 +97,11 @@ class Admission:
         return False
 
     def _matches(self, token: str) -> bool:
-        """Compares in constant time."""
+        """Compare a token in constant time."""
         return hmac.compare_digest(_digest_of(token), self._digest)
 
     def _is_right(self, token: str, peer: str, now: float) -> bool:
-        """Counts wrong tokens. Raises ``ApiError``: this is one too many."""
+        """Check a token and count wrong guesses. Raises ``ApiError`` after too many."""
         if not token:
             return False
         if self._matches(token):
@@ -128,7 +128,7 @@ class Admission:
         return False
 
     def _is_own(self, host: str) -> bool:
-        """No name that another site could have point here."""
+        """Whether ``host`` is safe from DNS rebinding by another site."""
         if not host or host == "localhost" or host.endswith(".localhost") or host in self._own_names:
             return True
         try:
@@ -139,7 +139,7 @@ class Admission:
 
 
 def _check_origin(visit: Visit) -> None:
-    """Refuse what another site's page has made the browser send."""
+    """Reject cross-origin browser requests, except for following a link."""
     origin = visit.headers.get("origin")
     if origin is None:
         site = visit.headers.get("sec-fetch-site", "none")
@@ -190,7 +190,7 @@ def _digest_of(token: str) -> bytes:
 
 
 def _host_of(netloc: str) -> str:
-    """Without the port and an IPv6 address's brackets."""
+    """Return the host without the port or IPv6 brackets."""
     if netloc.startswith("["):
         return netloc[1:].partition("]")[0].lower()
     return netloc.partition(":")[0].lower()
@@ -213,5 +213,5 @@ def _is_loopback(peer: str) -> bool:
 
 
 def _network_of(peer: str) -> str:
-    """All that one visitor may hold of IPv6 counts as one address."""
+    """Return the rate limit key. IPv6 addresses are grouped by prefix, because one client has many."""
     return ":".join(peer.split(":")[:4]) if ":" in peer and "." not in peer else peer

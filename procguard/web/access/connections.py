@@ -1,7 +1,7 @@
-"""Connections with bounds: how many there are, and how long each may take to say and to hear something.
+"""Limits the number of HTTP connections, and the time each may take to send and receive.
 
-A guard's descriptors are needed for its workers. So whoever comes when there are enough connections is sent
-away at once, be it in the middle of a TLS handshake.
+The guard needs its file descriptors for workers, so connections over the limit are closed immediately, even
+before the TLS handshake.
 """
 
 from __future__ import annotations
@@ -15,24 +15,24 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 from procguard.system.open_files import raise_limit
 
 CONNECTIONS_COUNT_MAX = 4096
-"""Three for each of a thousand launchers, and the people."""
+"""Enough for three connections from each of a thousand launchers, plus operators."""
 RESERVED_COUNT = 64
-"""Further ones for this machine, so that an operator gets through."""
+"""Extra connections reserved for loopback, so that a local operator can still connect."""
 OPEN_FILES_WANTED = 4 * CONNECTIONS_COUNT_MAX
 RECEIVE_S = 30.0
-"""From a request's first byte to its last, and from the connection to the first request's."""
+"""The time allowed for a request's first byte after connecting, and from its first byte to its last."""
 TAKE_S = 60.0
-"""Until a reader has taken what it was sent."""
+"""The time allowed for a client to read pending output."""
 HEAD_BYTES_MAX = 1 << 16
 
 
 def connections_max() -> int:
-    """As many as leave half of this process's descriptors to others; raises their number where it may."""
+    """Return a connection limit of at most half the descriptor limit, raising the latter if possible."""
     return min(CONNECTIONS_COUNT_MAX, raise_limit(OPEN_FILES_WANTED) // 2)
 
 
 class _Connection(socket.socket):
-    """One that is counted until it is closed."""
+    """A socket that counts toward the limit until it is closed."""
 
     listener: BoundedListener | None = None
 
@@ -44,13 +44,13 @@ class _Connection(socket.socket):
 
 
 class BoundedListener(socket.socket):
-    """A listening socket; asyncio accepts from it."""
+    """A listening socket for asyncio that enforces the connection limit."""
 
     open_count = 0
     count_max = CONNECTIONS_COUNT_MAX
 
     def accept(self) -> tuple[socket.socket, Any]:
-        """The next connection. Raises ``BlockingIOError`` when there is none, or one too many."""
+        """Accept a connection. Raises ``BlockingIOError`` if there is none or the limit is reached."""
         accepted, address = super().accept()
         connection = _Connection(self.family, self.type, self.proto, fileno=accepted.detach())
         is_here = str(address[0]).removeprefix("::ffff:").startswith("127.") or address[0] == "::1"
@@ -63,7 +63,7 @@ class BoundedListener(socket.socket):
 
 
 class BoundedProtocol(HttpToolsProtocol):
-    """HTTP on one connection, which is cut when its peer takes too long to say or to hear something."""
+    """An HTTP protocol that aborts connections that are too slow or send oversized headers."""
 
     _receive_timer: asyncio.TimerHandle | None = None
     _take_timer: asyncio.TimerHandle | None = None
@@ -71,19 +71,19 @@ class BoundedProtocol(HttpToolsProtocol):
     _in_head = True
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Wait for the first request."""
+        """Start the timeout for the first request."""
         super().connection_made(transport)
-        transport.set_write_buffer_limits(high=1, low=0)  # so that whatever is not taken counts
+        transport.set_write_buffer_limits(high=1, low=0)  # any unsent output starts the write timeout
         self._expect_request()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """It is over."""
+        """Cancel the timeouts."""
         self._stop_receive_timer()
         self._stop_take_timer()
         super().connection_lost(exc)
 
     def data_received(self, data: bytes) -> None:
-        """Take some bytes of a request."""
+        """Parse the data, and abort if incomplete headers exceed the limit."""
         if self._in_head:
             self._head_bytes += len(data)
         super().data_received(data)
@@ -91,34 +91,34 @@ class BoundedProtocol(HttpToolsProtocol):
             self.transport.abort()
 
     def on_message_begin(self) -> None:
-        """A request's first byte has come."""
+        """Restart the receive timeout at a request's first byte."""
         super().on_message_begin()
         self._expect_request()
 
     def on_headers_complete(self) -> None:
-        """The body may follow."""
+        """Enforce the size limit on complete headers."""
         self._in_head = False
-        # All of it may have come at once, and so have passed the look at one without end.
+        # Headers that arrive in one piece bypass the check in data_received.
         if len(self.url) + sum(len(name) + len(value) + 4 for name, value in self.headers) > HEAD_BYTES_MAX:
             raise ValueError(
                 "the request headers are too large"
-            )  # uvicorn answers with status 400, and hangs up
+            )  # uvicorn responds with status 400 and closes the connection
         super().on_headers_complete()
 
     def on_message_complete(self) -> None:
-        """All of the request is here."""
+        """Cancel the receive timeout."""
         self._stop_receive_timer()
         self._in_head, self._head_bytes = True, 0
         super().on_message_complete()
 
     def pause_writing(self) -> None:
-        """The peer has not taken everything yet."""
+        """Start the write timeout, because the client has stopped reading."""
         super().pause_writing()
         self._stop_take_timer()
         self._take_timer = self.loop.call_later(TAKE_S, self.transport.abort)
 
     def resume_writing(self) -> None:
-        """It has."""
+        """Cancel the write timeout."""
         self._stop_take_timer()
         super().resume_writing()
 

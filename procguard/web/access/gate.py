@@ -1,4 +1,4 @@
-"""``Gate`` lets in whom ``Admission`` lets in, with a body that is not too long."""
+"""ASGI middleware that enforces ``Admission`` and limits the size of request bodies."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ App = Callable[[MutableMapping[str, Any], Receive, Send], Awaitable[None]]
 
 BODY_BYTES_MAX = 1 << 18
 REPORT_BODY_BYTES_MAX = 1 << 23
-"""Of a heartbeat, which may carry several failure reports."""
+"""The limit for a heartbeat, which may carry several failure reports."""
 COOKIE_AGE_S = 30 * 24 * 3600
 READY_PATH = "/readyz"
-"""Schedulers probe it, and have no token. Without one it says yes or no, and no reason."""
+"""Schedulers probe this without a token, and then get only the status code."""
 
 
 class Gate:
-    """An ASGI application before another one.
+    """Authorizes requests before passing them to ``app``.
 
     Args:
-        cookie: the name of the cookie with the token; cookies do not know ports, so it names the port.
+        cookie: The name of the token cookie. It includes the port, because cookies are not scoped by port.
     """
 
     def __init__(self, app: App, admission: Admission, cookie: str) -> None:
@@ -40,7 +40,7 @@ class Gate:
         self._cookie = cookie
 
     async def __call__(self, scope: MutableMapping[str, Any], receive: Receive, send: Send) -> None:
-        """Pass a request on, or answer why not."""
+        """Forward the request, or respond with an error."""
         if scope["type"] != "http":
             return
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
@@ -52,7 +52,7 @@ class Gate:
             if "\0" in scope["path"]:
                 raise ApiError(404, "path not found", "the path contains a NUL character", "see /docs")
             if scope["method"] == "HEAD":
-                scope = {**scope, "method": "GET"}  # uvicorn keeps the body back
+                scope = {**scope, "method": "GET"}  # uvicorn omits the body
             elif scope["method"] != "GET":
                 receive = await _body(scope, headers, receive)
         except ApiError as error:
@@ -63,7 +63,7 @@ class Gate:
             send = _status_only(send)
         try:
             await self._app(scope, receive, send)
-        except Exception:  # noqa: BLE001 - a bug of ours: the visitor has had a 500, the log hears the rest
+        except Exception:  # noqa: BLE001 - the client already got a 500, so just log it
             _log.exception("Internal error in %s %s; please report this bug", scope["method"], scope["path"])
 
     def _visit(self, scope: MutableMapping[str, Any], headers: dict[str, str]) -> Visit:
@@ -79,9 +79,9 @@ class Gate:
         )
 
     async def _keep_token(self, scope: MutableMapping[str, Any], token: str, send: Send) -> None:
-        """Have the browser keep the token where no script, log or neighbour sees it.
+        """Move the token from the URL to an HttpOnly cookie, out of sight of scripts, logs, and onlookers.
 
-        Lax: of what other sites do, it goes along with a click on a link, which only reads.
+        With SameSite=Lax, other sites can send the cookie only by linking here, which is read-only.
         """
         rest = urlencode([(name, value) for name, value in _query(scope) if name != "token"])
         location = scope["path"] + (f"?{rest}" if rest else "")
@@ -96,7 +96,7 @@ def _query(scope: MutableMapping[str, Any]) -> list[tuple[str, str]]:
 
 
 def _cookie_in(header: str, name: str) -> str:
-    """Not by ``SimpleCookie``: one that it cannot read, of another program on this host, hides ours."""
+    """Return a cookie's value. ``SimpleCookie`` would lose it after another program's malformed cookie."""
     for part in header.split(";"):
         key, _, value = part.partition("=")
         if key.strip() == name:
@@ -105,13 +105,13 @@ def _cookie_in(header: str, name: str) -> str:
 
 
 async def _body(scope: MutableMapping[str, Any], headers: dict[str, str], receive: Receive) -> Receive:
-    """The whole body, to be received again."""
+    """Read the whole body within the route's size limit, and return a ``receive`` that replays it."""
     path = scope["path"]
     if "/logs/" in path:
         bytes_max = LOG_PART_BYTES_MAX
     else:
         bytes_max = REPORT_BODY_BYTES_MAX if path.endswith("/heartbeat") else BODY_BYTES_MAX
-        # It is JSON, also where `curl -d` calls it a form: the Origin says who asks, not this.
+        # Always parse JSON, even if `curl -d` labels it a form. The Origin check is what prevents CSRF.
         scope["headers"] = [pair for pair in scope["headers"] if pair[0] != b"content-type"]
         scope["headers"].append((b"content-type", b"application/json"))
     length = headers.get("content-length", "")

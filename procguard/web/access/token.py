@@ -1,6 +1,6 @@
-"""The token that visitors from elsewhere need: from the settings, from a variable, or made once and kept.
+"""Resolves the API token: from the settings, from ``PROCGUARD_TOKEN``, or generated.
 
-It is kept in a file that only the guard's user reads, so that launchers and browsers know the next guard too.
+A generated token is saved in an owner-only file, so that launchers and browsers keep working after a restart.
 """
 
 from __future__ import annotations
@@ -27,18 +27,18 @@ FILE_BYTES_MAX = 1 << 12
 
 
 class Token(NamedTuple):
-    """The token, and whether somebody has chosen it: then they know it, and it is not printed."""
+    """The API token, and whether the user chose it. A chosen token is never printed."""
 
     text: str
     is_chosen: bool
 
 
 def find_token(setting: str | None, environ: Mapping[str, str], folder: Path | None) -> Token:
-    """The token that counts. Raises ``ConfigError``: the variable holds none.
+    """Return the effective token. Raises ``ConfigError`` if ``PROCGUARD_TOKEN`` is invalid.
 
     Args:
-        setting: from the configuration file.
-        folder: for the token that is made; None: it is forgotten at the end.
+        setting: The token from the configuration file, if any.
+        folder: Where to save a generated token. If None, it is not saved.
     """
     if setting:
         return Token(setting, True)
@@ -58,7 +58,7 @@ def _parse(text: str) -> str:
 
 
 def _kept(path: Path) -> str:
-    with suppress(OSError, ValueError):  # none yet, or no token: then a new one
+    with suppress(OSError, ValueError):  # missing or invalid, so generate a new one
         if not path.stat().st_mode & 0o077:
             with path.open(encoding="ascii") as file:
                 return token_text(file.read(FILE_BYTES_MAX).strip())

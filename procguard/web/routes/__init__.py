@@ -1,4 +1,3 @@
-"""What each URL does, as groups of routes: over a guard, its logs, its launchers, a lighthouse; and for
-programs that watch this one."""
+"""The HTTP routes, grouped by topic: guard, logs, failures, launchers, lighthouse, and health."""
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The routes for the failures that a guard remembers."""
+"""Routes for a guard's failure reports."""
 
 from __future__ import annotations
 
@@ -29,14 +29,14 @@ class Failure(BaseModel):
 
 
 class FailureRoutes:
-    """Reads on threads: reports are files."""
+    """Reads reports on a thread pool, because they are files."""
 
     def __init__(self, guard: GuardApi, pools: Pools) -> None:
         self._guard = guard
         self._pools = pools
 
     def router(self) -> APIRouter:
-        """All routes."""
+        """Return a router with these routes."""
         router = APIRouter(prefix="/api/failures", tags=["failures"])
         router.get("", response_model=list[Failure])(self.failures)
         router.get("/{failure_id}", response_model=dict[str, object])(self.failure)

@@ -1,4 +1,4 @@
-"""The routes over a guard: its workers, their tasks and failures, and what happens."""
+"""Routes for a guard's workers, commands, tasks, and events."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class CommandOutcome(BaseModel):
 
 
 class GuardRoutes:
-    """Used on the server's event loop only."""
+    """The guard's routes. Use them only on the server's event loop."""
 
     def __init__(self, guard: GuardApi, snapshots: Snapshots, stream: EventStream, pools: Pools) -> None:
         self._guard = guard
@@ -74,7 +74,7 @@ class GuardRoutes:
         self._pools = pools
 
     def router(self) -> APIRouter:
-        """All routes."""
+        """Return a router with these routes."""
         router = APIRouter(prefix="/api", tags=["guard"])
         router.get("/workers", response_model=GuardSnapshot)(self.workers)
         router.get("/workers/{worker_id}", response_model=WorkerSnapshot)(self.worker)
@@ -134,7 +134,7 @@ class GuardRoutes:
         return outcome
 
     def _perform(self, ids: Sequence[str], command: Command) -> dict[str, CommandOutcome]:
-        """On a thread: it may take as long as a worker takes to end."""
+        """Run a command. This is called on a pool thread, because it may wait for a worker to stop."""
         verb = command.command
         arguments: dict[str, Any] = {"ids": list(ids)}
         if not command.restart and verb is not Verb.STOP:

@@ -1,4 +1,4 @@
-"""The routes for machines that watch this one: ``/healthz``, ``/readyz`` and ``/metrics``."""
+"""Routes for monitoring systems: ``/healthz``, ``/readyz`` and ``/metrics``."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ class Healthy(BaseModel):
 
 
 class HealthRoutes:
-    """Over a guard, or over a lighthouse alone.
+    """The health routes of a guard or a standalone lighthouse.
 
     Args:
-        snapshots: of the guard; None: there is none.
-        has_started: whether the guard has taken over its workers.
+        snapshots: The guard's snapshots, or None without a guard.
+        has_started: Returns whether the guard has taken control of its workers.
     """
 
     def __init__(
@@ -38,7 +38,7 @@ class HealthRoutes:
         self._has_started = has_started
 
     def router(self) -> APIRouter:
-        """All routes."""
+        """Return a router with these routes."""
         router = APIRouter(tags=["health"])
         router.get("/healthz")(self.healthz)
         router.get("/readyz")(self.readyz)

@@ -1,6 +1,6 @@
-"""The routes for launchers of workers on other machines, and for people who look at those.
+"""Routes for remote launchers, and for listing and removing their workers.
 
-A heartbeat that waits for a command costs a future and no thread.
+A heartbeat that waits for a command uses a future, not a thread.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class RemoteWorkerList(BaseModel):
 
 
 class LauncherRoutes:
-    """Used on the server's event loop only, but for ``command_is_there``."""
+    """The launcher routes. Except for ``_command_is_there``, use them only on the server's event loop."""
 
     def __init__(self, remote: RemoteApi, snapshots: Snapshots, pools: Pools) -> None:
         self._remote = remote
@@ -60,21 +60,21 @@ class LauncherRoutes:
         self._pools = pools
         self._loop: asyncio.AbstractEventLoop | None = None
         self._waiting: dict[str, asyncio.Future[None]] = {}
-        """One a worker: a launcher that asks again has given up the request before."""
+        """One long poll per worker. A launcher that polls again has abandoned its previous request."""
 
     def open(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Begin: the server's event loop runs."""
+        """Subscribe to new commands. Call this once the server's event loop is running."""
         self._loop = loop
         self._remote.on_command(self._command_is_there)
 
     def close(self) -> None:
-        """Answer all who wait."""
+        """Complete all pending long polls."""
         self._loop = None
         for worker_id in list(self._waiting):
             self._wake(worker_id)
 
     def router(self) -> APIRouter:
-        """All routes."""
+        """Return a router with these routes."""
         router = APIRouter(prefix="/api", tags=["workers of other machines"])
         router.post("/workers/register")(self.register)
         router.post("/workers/{worker_id}/heartbeat", response_model=HeartbeatAnswer)(self.heartbeat)
@@ -94,7 +94,7 @@ class LauncherRoutes:
         answer = self._remote.heartbeat(worker_id, heartbeat)
         if heartbeat.wait_s and not answer.commands and self._loop is not None:
             command = self._command_for(worker_id, self._loop)
-            answer = self._remote.answer(worker_id, heartbeat.received)  # one may have come in between
+            answer = self._remote.answer(worker_id, heartbeat.received)  # a command may have just arrived
             if not answer.commands:
                 with suppress(asyncio.TimeoutError):
                     await asyncio.wait_for(command, heartbeat.wait_s)
@@ -111,7 +111,7 @@ class LauncherRoutes:
     ) -> LogEnd:
         """Append raw worker output that starts at byte `offset`."""
         content = await request.body()
-        assert len(content) <= LOG_PART_BYTES_MAX  # the gate has seen to it
+        assert len(content) <= LOG_PART_BYTES_MAX  # enforced by Gate
         call = partial(self._remote.append_log, worker_id, launcher_id, stream, offset, content)
         return LogEnd(end=await self._pools.use_files(call))
 
@@ -130,7 +130,7 @@ class LauncherRoutes:
         self._snapshots.forget()
 
     def _command_for(self, worker_id: str, loop: asyncio.AbstractEventLoop) -> asyncio.Future[None]:
-        """Is done when a command is there, or when the launcher asks anew."""
+        """Return a future that completes when a command arrives or the launcher polls again."""
         self._wake(worker_id)
         future = self._waiting[worker_id] = loop.create_future()
 
@@ -142,9 +142,9 @@ class LauncherRoutes:
         return future
 
     def _command_is_there(self, worker_id: str) -> None:
-        """From any thread."""
+        """Wake the worker's long poll. Thread-safe."""
         if self._loop is not None:
-            with suppress(RuntimeError):  # the loop has ended meanwhile
+            with suppress(RuntimeError):  # the loop has closed
                 self._loop.call_soon_threadsafe(self._wake, worker_id)
 
     def _wake(self, worker_id: str) -> None:

@@ -1,4 +1,4 @@
-"""The routes over a lighthouse, which is asked as ``procguard status`` asks it, once for all who look."""
+"""Lighthouse routes. All clients share one cached query, the same one that ``procguard status`` makes."""
 
 from __future__ import annotations
 
@@ -51,14 +51,14 @@ class ReplicaKilled(BaseModel):
 
 
 class Look(NamedTuple):
-    """What a lighthouse has said, or why it has not."""
+    """A lighthouse snapshot, or the reason that there is none."""
 
     snapshot: Snapshot | None
     error: str
 
 
 def no_events() -> APIRouter:
-    """For a lighthouse alone: the events of workers end before they begin, and no reader asks again."""
+    """Return an ``/api/events`` stub for a standalone lighthouse. Its 204 stops clients from retrying."""
     router = APIRouter(prefix="/api", tags=["lighthouse"])
 
     @router.get("/events", status_code=204)
@@ -69,7 +69,7 @@ def no_events() -> APIRouter:
 
 
 class LighthouseRoutes:
-    """Used on the server's event loop only."""
+    """The lighthouse routes. Use them only on the server's event loop."""
 
     def __init__(self, target: Target | None, pools: Pools) -> None:
         self._target = target
@@ -77,7 +77,7 @@ class LighthouseRoutes:
         self._recent = Recent(self._look, AGE_S_MAX)
 
     def router(self) -> APIRouter:
-        """All routes."""
+        """Return a router with these routes."""
         router = APIRouter(prefix="/api", tags=["lighthouse"])
         router.get("/lighthouse", response_model=LighthouseAnswer)(self.lighthouse)
         router.post("/lighthouse/kill")(self.kill)
@@ -85,11 +85,11 @@ class LighthouseRoutes:
 
     @property
     def is_named(self) -> bool:
-        """There is a lighthouse to ask."""
+        """Whether a lighthouse is configured."""
         return self._target is not None
 
     async def look(self) -> Look:
-        """What it knows now, or half a second ago."""
+        """Return the lighthouse's snapshot, cached for up to ``AGE_S_MAX``."""
         return await self._recent.get()
 
     async def lighthouse(self) -> Response:

@@ -1,4 +1,4 @@
-"""The routes for what a worker has written, found by byte offsets; of local and remote workers alike."""
+"""Routes that read the output of local and remote workers by byte offset."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class LogText(BaseModel):
 
 
 class LogRoutes:
-    """Reads on threads, for a disk may be slow."""
+    """Reads logs on a thread pool, because the disk may be slow."""
 
     def __init__(self, guard: GuardApi, pools: Pools) -> None:
         self._guard = guard
@@ -46,11 +46,11 @@ class LogRoutes:
         self._closing = asyncio.Event()
 
     def close(self) -> None:
-        """Answer all who follow."""
+        """Complete all requests that are waiting for output."""
         self._closing.set()
 
     def router(self) -> APIRouter:
-        """All routes."""
+        """Return a router with these routes."""
         router = APIRouter(prefix="/api", tags=["logs"])
         answers: dict[int | str, dict[str, Any]] = {200: {"content": {_TEXT: {"schema": {"type": "string"}}}}}
         for path in ("/workers/{worker_id}/logs", "/remote-workers/{worker_id}/logs"):
@@ -86,7 +86,7 @@ class LogRoutes:
         return Response(part.content, media_type=_TEXT, headers=headers)
 
     async def _followed(self, read: partial[LogPart], part: LogPart, follow_s: float) -> LogPart:
-        """The first part that holds something, or the last look at it."""
+        """Poll until there is output or ``follow_s`` has passed, and return the last result."""
         if self._followers >= FOLLOWERS_COUNT_MAX:
             raise ApiError(
                 503, "too many clients are following logs", remedy="omit `follow`, or try again later"
@@ -106,7 +106,10 @@ class LogRoutes:
 
 
 def as_text(worker_id: str, stream: str, part: LogPart) -> LogText:
-    """Without half a character at either end, unless there is nothing else; what is no UTF-8 is shown so."""
+    """Decode a log part, replacing invalid UTF-8.
+
+    A partial character at either end is trimmed, unless the part contains nothing else.
+    """
     content, offset = part.content, part.offset
     if offset:
         whole = content.lstrip(bytes(range(0x80, 0xC0)))
