@@ -1,10 +1,10 @@
-"""The messages between ProcGuard's processes, each one msgpack array ``[version, kind, ...]``.
+"""The messages between ProcGuard's processes. Each is one msgpack array ``[version, kind, ...]``.
 
-``messages`` declares what members and the lighthouse say to each other, with the bounds of each field; open
-it first. ``rendezvous_messages`` (elastic agents) and ``snapshot_messages`` (what a dashboard sees) belong to
-the same protocol, which ``protocol`` lists. ``guard_messages`` (guard and workers), ``group_messages`` (the
-ranks of a replica group) and ``listener_messages`` (trainer and listener) are three smaller ones. ``codec``
-encodes and decodes all four, and raises only ``ProtocolError`` for what a peer has sent.
+Start with ``messages``, which declares the messages between members and the lighthouse, with the bounds of
+each field. ``rendezvous_messages`` (elastic agents) and ``snapshot_messages`` (dashboards) belong to the same
+protocol, which ``protocol`` lists. ``guard_messages`` (guard and workers), ``group_messages`` (the ranks of a
+replica group) and ``listener_messages`` (trainer and listener) are three smaller protocols. ``codec`` encodes
+and decodes all four, and raises only ``ProtocolError`` for invalid input from a peer.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Encodes messages as msgpack frames, and decodes and checks them. Decoding raises only ``ProtocolError``.
+"""Encodes messages as msgpack frames, and decodes and validates them. Decoding raises only ``ProtocolError``.
 
-A frame is one msgpack array ``[version, kind, field, field, ...]``. msgspec checks each field while it
-decodes the frame, against the annotations of the ``NamedTuple`` classes in ``messages`` and its neighbours
-(docs/decisions/protocol.md).
+A frame is one msgpack array ``[version, kind, field, field, ...]``. While decoding, msgspec validates each
+field against the annotations of the ``NamedTuple`` classes in the message modules (see
+docs/decisions/protocol.md).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class _Head(Struct, array_like=True):
 
 
 def _as_built_in(value: Any) -> Any:
-    """The same value without its subclass, such as a ``numpy.float64`` that a user gave as a timeout."""
+    """Convert a subclass instance, such as a ``numpy.float64`` timeout from a user, to its built-in type."""
     built_in: tuple[type[Any], ...] = (int, float, str, bytes)
     for kind in built_in:
         if isinstance(value, kind):
@@ -51,22 +51,22 @@ def _without_surrogates(value: Any) -> Any:
 
 
 _VERSION_AND_KIND = slice(1, 3)
-"""Of a frame with fewer than 16 items, whose length is the first byte."""
+"""Valid for frames with fewer than 16 items, whose array header is one byte."""
 
 _ANOTHER_LENGTH = "Expected `array` of length"
-"""msgspec's words for a record with too few fields, or too many."""
+"""msgspec's error text for a record with too few or too many fields."""
 
 _pack = Encoder(enc_hook=_as_built_in).encode
 _head_of = Decoder(_Head).decode
 
 
 class Codec(Generic[M]):
-    """Encodes and decodes the messages of one table of kinds.
+    """Encodes and decodes the messages of one protocol.
 
     Args:
-        version: first item of every frame; a frame of another version is refused.
-        kinds: number on the wire to ``NamedTuple`` class.
-        peer_level: capability level to assume for a peer that has not announced one.
+        version: the first item of every frame. Frames with another version are rejected.
+        kinds: maps each kind number on the wire to its ``NamedTuple`` class.
+        peer_level: the capability level to assume for a peer that has not announced one.
     """
 
     def __init__(
@@ -78,13 +78,16 @@ class Codec(Generic[M]):
         self.kinds = dict(kinds)
         self._numbers = {message: number for number, message in kinds.items()}
         self._decoders: dict[bytes, tuple[type[M], Callable[[bytes], tuple[Any, ...]]]] = {}
-        """By the two bytes of version and kind, which nearly every frame has. Made when the first message of
-        a kind comes, since most programs see few kinds; ``prepare`` makes them sooner."""
+        """Decoders by a frame's version and kind bytes.
+
+        They are built on first use, because most programs see few kinds. ``prepare`` builds them in advance.
+        """
 
     def prepare(self, *kinds: type[M]) -> None:
-        """Make the decoders of these kinds, or of all, now.
+        """Build the decoders for these kinds in advance, or for all kinds if none are given.
 
-        Each takes a millisecond where the code has not run before, and a death is told over three processes.
+        Each takes about a millisecond on first use, and a failure notification passes through three
+        processes.
         """
         for kind in kinds or self._numbers:
             self._add_decoder(self._numbers[kind], kind)
@@ -107,10 +110,10 @@ class Codec(Generic[M]):
             return _pack(_without_surrogates(frame))
 
     def decode(self, frame: bytes) -> M:
-        """The message in a frame; without what a later version has added to it.
+        """Decode a frame, ignoring fields that a later version has added.
 
         Raises:
-            ProtocolError: whatever is wrong with it; the text names the field.
+            ProtocolError: the frame is invalid. The message names the field.
         """
         kind, fields_of = self._decoders.get(frame[_VERSION_AND_KIND]) or self._decoder_of(frame)
         try:
@@ -121,7 +124,7 @@ class Codec(Generic[M]):
                     raise
                 fields = fields_of(without_later_fields(frame, kind))
             return tuple.__new__(kind, fields[2:])
-        except Exception as error:  # noqa: BLE001  garbage must not stop a lighthouse, whatever msgspec raises
+        except Exception as error:  # noqa: BLE001  no invalid input may stop the lighthouse
             raise ProtocolError(_with_field(str(error), kind)) from None
 
     def try_decode(self, frame: bytes) -> M | None:
@@ -138,7 +141,7 @@ class Codec(Generic[M]):
     def _decoder_of(self, frame: bytes) -> tuple[type[M], Callable[[bytes], tuple[Any, ...]]]:
         try:
             head = _head_of(frame)
-        except Exception as error:  # noqa: BLE001  as above; older versions raise UnicodeDecodeError too
+        except Exception as error:  # noqa: BLE001  as in decode; older msgspec can raise UnicodeDecodeError
             raise ProtocolError(f"not a message [version, kind, ...]: {error}") from None
         if head.version != self.version:
             raise ProtocolError(
@@ -183,16 +186,19 @@ def _last_field(kind: Any) -> str | None:
 
 
 def _frame_type(kind: Any, **instead: Any) -> Any:
-    """The type of a whole frame: version and kind, then the fields of the message, some of another type."""
+    """Return the type of a whole frame: version, kind and the message's fields.
+
+    ``instead`` overrides field types.
+    """
     hints = get_type_hints(kind, include_extras=True) | instead
     fields = [("frame_version", int), ("frame_kind", int), *((name, hints[name]) for name in kind._fields)]
-    frame: Any = NamedTuple("frame", fields)  # type: ignore[misc]  # fields that mypy cannot know
+    frame: Any = NamedTuple("frame", fields)  # type: ignore[misc]  # the fields are dynamic
     frame._field_defaults.update(kind._field_defaults)
     return frame
 
 
 def _with_field(problem: str, kind: Any) -> str:
-    """msgspec's text, with the field's name in front: ``Hello.process[2]`` for ``$[5][2]``."""
+    """Prefix msgspec's error with the field name, such as ``Hello.process[2]`` for ``$[5][2]``."""
     what, _, path = problem.partition(" - at `$[")
     index, _, inside = path.rstrip("`").partition("]")
     names = {str(at): name for at, name in enumerate(kind._fields, 2)}

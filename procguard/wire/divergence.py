@@ -1,11 +1,12 @@
-"""Whether replicas that should be alike are: each says a sum of its state, and whoever hears all compares.
+"""Detects diverged replicas by comparing the state checksums in their quorum requests.
 
-The sum travels at the end of a participant's ``data``, in the quorum request that is sent anyway. A member
-that says none is not compared, and one that does not know of sums sees a line more in what it does not read.
+The checksum is appended to a participant's ``data``, so it needs no extra message. A member that sends none
+is not compared, and a release without checksum support sees only an extra line in data that it ignores.
 
-Compared are those that are as far as the furthest: the others heal in any case. The lighthouse and every
-replica of a quorum come to the same conclusion, for they see the same participants, so nobody has to be told
-who heals from whom. Right is what more than half of those compared have. With two replicas nobody is.
+Only the most advanced replicas are compared, because the others heal anyway. The lighthouse and all replicas
+of a quorum see the same participants and reach the same result, so no healing instructions are needed. The
+reference is the state of a strict majority of the compared replicas. Two differing replicas have no majority.
+
 A comparison that verifies a heal always has a reference: the replicas that have gone longest without healing.
 """
 
@@ -23,18 +24,18 @@ _SAID = re.compile(rb"(heal|tell)((?: [0-9a-f]{16})+)(?: after ([0-9]{1,19}))?")
 
 
 class StateSum(NamedTuple):
-    """What one replica says of its state."""
+    """The state checksum that one replica reports."""
 
     heals: bool
-    """Should it be the odd one, it takes over another's state."""
+    """Whether it loads a peer's state if its own differs from the majority's."""
     sums: tuple[int, ...]
-    """64 bits for each rank of the group."""
+    """One 64-bit checksum per rank of the group."""
     healed_at: int | None = None
     """Set if the comparison verifies a heal: the step at which this replica healed or resumed, or 0."""
 
 
 def with_sum(text: bytes, said: StateSum | None) -> bytes:
-    """The ``data`` of a participant."""
+    """Build a participant's ``data`` from its text and checksum."""
     if said is None:
         return text
     sums = " ".join([f"{each:016x}" for each in said.sums])
@@ -43,7 +44,7 @@ def with_sum(text: bytes, said: StateSum | None) -> bytes:
 
 
 def parted(data: bytes) -> tuple[bytes, StateSum | None]:
-    """What ``with_sum`` has put together. Anything that it has not made is text."""
+    """Split ``data`` into the arguments of ``with_sum``. Data in any other format is returned as text."""
     text, mark, last = data.rpartition(MARK)
     match = _SAID.fullmatch(last) if mark else None
     if match is None:
@@ -53,7 +54,7 @@ def parted(data: bytes) -> tuple[bytes, StateSum | None]:
 
 
 def of_group(ranks: Iterable[Participant]) -> StateSum | None:
-    """Of a group's ranks, in order; None unless all have said one."""
+    """Combine the checksums of a group's ranks, in order. Return None if any rank has none."""
     said = [parted(rank.data)[1] for rank in ranks]
     known = [each for each in said if each is not None]
     if len(known) < len(said):
@@ -64,9 +65,9 @@ def of_group(ranks: Iterable[Participant]) -> StateSum | None:
 
 
 def divergence_among(participants: Sequence[Participant]) -> Divergence | None:
-    """Who of a quorum differs from whom; None where all are alike, or too few say."""
+    """Return how a quorum's replicas differ, or None if they agree or too few report a checksum."""
     said = [(p, state) for p in participants if MARK in p.data and (state := parted(p.data)[1])]
-    if len(said) < 2:  # nearly always, so nothing is made for it
+    if len(said) < 2:  # the common case, so return early
         return None
     furthest = max((p.step, p.committed_in) for p in participants)
     compared = {p.replica_id: state for p, state in said if (p.step, p.committed_in) == furthest}

@@ -1,8 +1,8 @@
-"""Messages between the ranks of a replica group and the server of the group.
+"""Messages between the ranks of a replica group and its group server.
 
-A round is the quorum and the vote of one step. All ranks of a group go through the same rounds: in each,
-every rank asks once and votes once. So a server that has just taken over needs no history: the incarnation
-and the number of the round say enough.
+A round consists of the quorum and the commit vote of one step. All ranks go through the same rounds, and each
+sends one request and one vote per round. A replacement server therefore needs no history, only the
+incarnation and the round number.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ GROUP_VERSION = 1
 
 
 class Verdict(NamedTuple):
-    """Server: whether the step of this round counts, for every rank alike."""
+    """From the server: the commit decision of this round, which is the same for every rank."""
 
     incarnation: Incarnation
     round: UInt63
@@ -34,28 +34,28 @@ class Verdict(NamedTuple):
 
 
 class Stands(NamedTuple):
-    """A standing quorum, as one of its formations."""
+    """Identifies one formation of a standing quorum."""
 
     quorum_id: QuorumId
     formation: UInt63
 
 
 class RankAsks(NamedTuple):
-    """Rank: I take part in the quorum of ``participant.round``; its ``ranks`` holds this one alone."""
+    """From a rank: its quorum request for ``participant.round``. ``ranks`` contains only this rank."""
 
     group_rank: UInt63
     ttl_s: Seconds
     epoch: UInt63
-    """The highest epoch of a lighthouse that this rank has seen."""
+    """The highest lighthouse epoch that this rank has seen."""
     participant: Participant
     last: Verdict | None
-    """The last one heard, for a server that was not there when it was given."""
+    """The last commit decision that it received, for a server that has started since."""
     goes_on: Stands | None
-    """Its last quorum, if nothing keeps this rank from another step in it."""
+    """Its last quorum, if this rank can reuse it for another step."""
 
 
 class Vote(NamedTuple):
-    """Rank: the step of this round is complete here, or is not."""
+    """From a rank: whether it has completed the step of this round."""
 
     group_rank: UInt63
     incarnation: Incarnation
@@ -64,7 +64,7 @@ class Vote(NamedTuple):
 
 
 class GroupFormed(NamedTuple):
-    """Server: the quorum of this round, as the lighthouse of this epoch gave it."""
+    """From the server: this round's quorum, and the epoch of the lighthouse that formed it."""
 
     epoch: UInt63
     round: UInt63
@@ -72,13 +72,13 @@ class GroupFormed(NamedTuple):
 
 
 class GroupGoesOn(NamedTuple):
-    """Server: all ranks go on in their last quorum in this round."""
+    """From the server: all ranks reuse their last quorum in this round."""
 
     round: UInt63
 
 
 class GroupForgoes(NamedTuple):
-    """Server: the group has withdrawn its request in order to stop, so this round is its last."""
+    """From the server: the group has withdrawn its request in order to stop, so this round is its last."""
 
     round: UInt63
     stops: StopScope
@@ -86,7 +86,10 @@ class GroupForgoes(NamedTuple):
 
 
 class GroupWaiting(NamedTuple):
-    """Server: no quorum yet. ``ranks`` have not asked; once all have, ``waiting`` is what it waits for."""
+    """From the server: there is no quorum yet.
+
+    ``ranks`` have not sent a request. Once all have, ``waiting`` is the lighthouse's reason.
+    """
 
     round: UInt63
     ranks: tuple[UInt63, ...]

@@ -1,8 +1,8 @@
-"""Messages between a guard and its workers: those for heartbeats are the lighthouse's, two are their own.
+"""Messages between a guard and its workers.
 
-A worker sends ``Hello`` and heartbeats as a trainer does to a lighthouse, with the same messages and
-numbers, and the guard answers as a lighthouse does. ``Command`` and ``Answer`` exist only here. No other
-protocol of ours uses their numbers, so a frame that goes to the wrong port is refused and never misread.
+The guard reuses the lighthouse's ``Hello`` and heartbeat exchange, with the same kind numbers. ``Command``
+and ``Answer`` exist only here. No other ProcGuard protocol uses their numbers, so a frame sent to the wrong
+port is rejected instead of misread.
 """
 
 from __future__ import annotations
@@ -25,27 +25,31 @@ from procguard.wire.messages import (
 from procguard.wire.protocol import KIND_OF, PROTOCOL_VERSION
 
 JOB = "guard"
-"""The job_id in a worker's Hello; ``replica_id`` there is the worker_id."""
+"""The ``job_id`` in a worker's Hello. Its ``replica_id`` is the worker ID."""
 START_VARIABLE = "PROCGUARD_START"
-"""Every worker carries it, and so does whatever descends from it: the tokens of the guards above it, each
-of one start, with ``:`` between."""
+"""The environment variable that tags every worker and its descendants.
+
+It holds one token per guard above the process, separated by ``:``. Each token identifies one start.
+"""
 LISTENER = "listener"
-"""Stands last, in place of a token, in a listener process's. It outlives its trainer on purpose: it has to
-tell the lighthouse of the death, and then ends by itself."""
+"""Takes the place of the last token in a listener's environment.
+
+A listener deliberately outlives its trainer to report the exit to the lighthouse, and then exits.
+"""
 
 
 class Command(NamedTuple):
-    """Guard to worker: do this, and say what came of it."""
+    """Guard to worker: run a command and report the result."""
 
     number: UInt63
-    """Of this command, among all that this guard gives."""
+    """Unique among this guard's commands."""
     name: Name
     arguments: Opaque
     """A JSON object."""
 
 
 class Answer(NamedTuple):
-    """Worker to guard: what came of a command."""
+    """Worker to guard: the result of a command."""
 
     token: Token
     number: UInt63

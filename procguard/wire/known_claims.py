@@ -1,7 +1,7 @@
-"""Decodes a ``Hello`` without its quorum, where that was decoded before.
+"""Caches the decoded quorum claim in a ``Hello``.
 
-When a lighthouse has restarted, each of its members says who was in their last quorum, and all say the same.
-Of 5,000 members that is 110 KB, and to decode it each time took half a minute: they say it again long before.
+After a lighthouse restart, every member sends the same list of its last quorum's members. With 5,000 members
+that list is 110 KB. Decoding every copy would take half a minute, and members repeat their Hello much sooner.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _CLAIM = _HEAD + Hello._fields.index("claim")
 
 
 class UnreadClaim(NamedTuple):
-    """A ``Claim`` whose quorum is left as it came."""
+    """A ``Claim`` whose quorum is not decoded yet."""
 
     incarnation: Incarnation
     quorum: Raw
@@ -31,11 +31,11 @@ class UnreadClaim(NamedTuple):
 def with_known_claims(
     unread: Callable[[bytes], tuple[Any, ...]], in_full: Callable[[bytes], tuple[Any, ...]]
 ) -> Callable[[bytes], tuple[Any, ...]]:
-    """Decodes the fields of a ``Hello``.
+    """Return a decoder for the fields of a ``Hello`` that uses the cache.
 
     Args:
-        unread: the same with an ``UnreadClaim``.
-        in_full: the same at once. Takes what is wrong in any way, and says what that is.
+        unread: decodes the fields with an ``UnreadClaim``.
+        in_full: decodes everything. It is the fallback after any error, and raises a descriptive one.
     """
 
     def fields_of(frame: bytes) -> tuple[Any, ...]:
@@ -46,7 +46,7 @@ def with_known_claims(
                 return fields
             known = Claim(claim.incarnation, _quorum_of(bytes(claim.quorum)))
             return (*fields[:_CLAIM], known, *fields[_CLAIM + 1 :])
-        except Exception:  # noqa: BLE001  whatever msgspec raises; who sent it is told by the other way
+        except Exception:  # noqa: BLE001  the full decoder reports whatever msgspec raised
             return in_full(frame)
 
     return fields_of

@@ -1,7 +1,7 @@
-"""Reads what a later version sends: its records may have more fields at the end than we know.
+"""Decodes frames from later versions, whose records may have additional trailing fields.
 
-So one side can be upgraded while the other runs. A field's place never changes, so the first ones are ours.
-It takes several times as long as to decode a frame of our own version, and only these frames take it.
+This allows upgrading one side while the other keeps running. Field positions never change, so the known
+fields come first. This path is several times slower than normal decoding, and is used only for such frames.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _HEAD = 2
 
 
 def without_later_fields(frame: bytes, kind: type[tuple[Any, ...]]) -> bytes:
-    """The frame with the fields alone that we know of. Raises what msgspec does for what is no msgpack."""
+    """Return the frame without its unknown fields. Invalid msgpack raises msgspec's error."""
     values = _unpack(frame)
     return _pack([*values[:_HEAD], *_known(values[_HEAD:], kind)])
 
@@ -29,7 +29,7 @@ def _known(value: Any, hint: Any) -> Any:
     origin, arguments = get_origin(hint), get_args(hint)
     if origin is Annotated:
         return _known(value, arguments[0])
-    if origin in (Union, UnionType):  # with None; messages know no other
+    if origin in (Union, UnionType):  # the only unions in messages are with None
         (inner,) = [each for each in arguments if each is not type(None)]
         return _known(value, inner)
     if origin is tuple:

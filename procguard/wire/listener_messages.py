@@ -1,7 +1,7 @@
 """Messages between a trainer and its listener process.
 
-Both run on one machine and in one version. Their messages are checked all the same: a trainer may die while
-it writes one.
+Both run on the same machine and the same version. Messages are still validated, because a trainer may crash
+while writing one.
 """
 
 from __future__ import annotations
@@ -28,31 +28,31 @@ LINK_VERSION = 1
 
 
 class Joining(NamedTuple):
-    """Trainer: I am about to join as this. Should I die before I can say more, report that."""
+    """From the trainer: it is about to join with this Hello, so a crash from now on must be reported."""
 
     hello: Hello
 
 
 class Joined(NamedTuple):
-    """Trainer: beat for this incarnation (``hello.claim``), and pass on the notices after ``seq``."""
+    """From the trainer: send heartbeats for ``hello.claim``, and forward the notifications after ``seq``."""
 
     hello: Hello
     notice_port: UInt63
     seq: UInt63
     settings: Settings
     serve_at: Text
-    """The address at which to serve the ranks of our replica group; empty: there is nothing to serve."""
+    """The address for the replica group's server, or empty if this listener runs none."""
 
 
 class InQuorum(NamedTuple):
-    """Trainer: this is the last quorum I was in, should a restarted lighthouse ask."""
+    """From the trainer: its last quorum, which the listener claims after a lighthouse restart."""
 
     epoch: UInt63
     quorum: QuorumClaim
 
 
 class UncaughtError(NamedTuple):
-    """Trainer: an uncaught exception is about to end me."""
+    """From the trainer: it is about to exit with an uncaught exception."""
 
     text: Text
     exit_code: UInt63 | None = None
@@ -60,22 +60,22 @@ class UncaughtError(NamedTuple):
 
 
 class Stop(NamedTuple):
-    """Trainer: I have left, or another watches me now; go."""
+    """From the trainer: exit, because the trainer has left or has another listener."""
 
 
 class Ready(NamedTuple):
-    """Listener: subscribed, beating, and nothing is missed from here on."""
+    """From the listener: it is subscribed and sends heartbeats, and misses no further notifications."""
 
 
 class PeerNotices(NamedTuple):
-    """Listener: these members are over, says the lighthouse of this epoch."""
+    """From the listener: the lighthouse of this epoch reports that these members have failed or left."""
 
     epoch: UInt63
     notices: tuple[Notice, ...]
 
 
 class IncarnationOver(NamedTuple):
-    """Listener: your own incarnation is over, says the lighthouse of this epoch."""
+    """From the listener: the lighthouse of this epoch has ended the trainer's own incarnation."""
 
     epoch: UInt63
     incarnation: Incarnation
@@ -83,32 +83,32 @@ class IncarnationOver(NamedTuple):
 
 
 class ExcludedFromQuorum(NamedTuple):
-    """Listener: the others do not wait for you any longer; this is the quorum that they go on to."""
+    """From the listener: the other replicas continue in this quorum without the trainer."""
 
     quorum_id: QuorumId
 
 
 class RegroupPublished(NamedTuple):
-    """Listener: a standing quorum is over, or will be."""
+    """From the listener: a standing quorum has ended or is scheduled to end."""
 
     regroup: Regroup
 
 
 class LighthouseHeard(NamedTuple):
-    """Listener: all that the lighthouse had published at that time has been passed on."""
+    """From the listener: it has forwarded everything that the lighthouse had published by ``at``."""
 
     at: Seconds
-    """Of the monotonic clock, which all processes of a machine share."""
+    """Monotonic time, which all processes on a machine share."""
 
 
 class LighthouseAway(NamedTuple):
-    """Listener: the lighthouse is silent, or is back."""
+    """From the listener: the lighthouse has become unreachable or reachable again."""
 
     is_away: bool
 
 
 class LogLine(NamedTuple):
-    """Listener: a line for the trainer's log; it has no output of its own."""
+    """From the listener: a line for the trainer's log, since the listener has no output of its own."""
 
     level: UInt63
     text: Text

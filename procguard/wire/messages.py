@@ -1,13 +1,11 @@
-"""The messages between members and the lighthouse, and the records that all messages are made of.
+"""The messages between members and the lighthouse, and the records that all messages share.
 
-Those of elastic agents and those for dashboards have modules of their own; ``protocol`` lists them all.
+Messages for elastic agents and dashboards are in separate modules, and ``protocol`` lists them all. Every
+message is a ``NamedTuple``: immutable, without a ``__dict__``, and already an array of fields for msgpack.
+Messages of different kinds can compare equal as tuples, so dispatch on the type.
 
-All of them are ``NamedTuple``: frozen, without a ``__dict__``, and already in the shape that msgpack packs,
-an array of fields. Two messages of different kinds can be equal as tuples, so dispatch is by type.
-
-The annotation of a field holds its bounds, and ``codec`` refuses a frame with a field outside them. So no
-field is a plain ``int``, ``float``, ``str`` or ``bytes``. No message carries a time of day, because clocks of
-two hosts are never compared.
+Each field's annotation holds its bounds, which ``codec`` enforces, so no field is a plain ``int``, ``float``,
+``str`` or ``bytes``. No message carries wall-clock time, because the clocks of two hosts are never compared.
 """
 
 from __future__ import annotations
@@ -26,14 +24,17 @@ CAPABILITY_LEVEL = 0
 """The highest level in ``capabilities.ADDED_VALUES``, which this release announces to its peers."""
 DEFAULT_PORT = 29510
 FRAME_BYTES_MAX = 1 << 20
-"""What a member may send. The lighthouse's own answers may be larger (a quorum of thousands)."""
+"""The limit for a member's frames. The lighthouse's answers, such as a large quorum, may exceed it."""
 ANSWER_BYTES_MAX = 1 << 26
 DATA_BYTES_MAX = 1 << 16
 NAMED_MAX = 6
-"""Replicas that one sentence names."""
+"""The maximum number of replicas that one message names."""
 BROKEN_QUORUM = (1 << 32) + 1
-"""What ``commit_failures`` grows by for a quorum that was over before its step had begun. As after a step
-that did not commit, another quorum id and another source to heal from are wanted; but no step was lost."""
+"""Added to ``commit_failures`` when a quorum was invalidated before its step began.
+
+Like a failed commit, this forces a new quorum ID and another heal source, but it does not count as a lost
+step.
+"""
 STOP_DEADLINE_S = 5.0
 """How long a stopping replica waits for its peers in total. Schedulers often allow it only 30 seconds."""
 QUORUM_NUMBER_BITS = 21
@@ -42,7 +43,7 @@ EPOCH_MAX = (1 << (63 - QUORUM_NUMBER_BITS)) - 1
 
 UInt63 = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Seconds = Annotated[float, Meta(ge=0, le=sys.float_info.max)]
-"""Finite: the upper bound refuses infinity, the lower one NaN."""
+"""Always finite: the upper bound rejects infinity, and the lower bound rejects NaN."""
 Share = Annotated[float, Meta(ge=0, le=1)]
 Token = Annotated[bytes, Meta(min_length=16, max_length=16)]
 Name = Annotated[str, Meta(min_length=1, max_length=255)]
@@ -56,10 +57,10 @@ R = TypeVar("R", bound=tuple[Any, ...])
 
 
 def optional_fields(*names: str) -> Callable[[type[R]], type[R]]:
-    """Declares which fields at the end of a record may be missing in a frame. Their defaults then apply.
+    """Declare which trailing fields of a record may be missing from a frame, and then take their defaults.
 
-    These are the fields that were added later: peers of an older version do not send them. The defaults of
-    all other fields are for callers in Python only.
+    These are fields that older peers do not send. The defaults of all other fields apply only to Python
+    callers.
     """
 
     def declare(record: type[R]) -> type[R]:
@@ -79,7 +80,7 @@ def clipped(text: str, length_max: int = TEXT_MAX) -> str:
 
 
 class Incarnation(NamedTuple):
-    """The number a member gets at each (re)join; a greater one is a later life."""
+    """Identifies one membership of a replica. Every rejoin gets a greater one."""
 
     epoch: UInt63
     number: UInt63
@@ -89,19 +90,19 @@ class Incarnation(NamedTuple):
 
 
 class QuorumId(NamedTuple):
-    """Names one membership for ever: no lighthouse, restarted or not, gives it twice."""
+    """Identifies one set of members. It is never reused, even across lighthouse restarts."""
 
     epoch: UInt63
     number: UInt63
 
     @property
     def packed(self) -> int:
-        """Both halves in one int64, where a library wants one int; keeps the order."""
+        """Both fields packed into one order-preserving int64, for libraries that need a single integer."""
         return self.epoch << QUORUM_NUMBER_BITS | self.number
 
     @classmethod
     def of_packed(cls, packed: int) -> QuorumId:
-        """The id that ``packed`` is of, to be shown to people the way the lighthouse shows it."""
+        """Unpack an ID, so that it can be displayed the way the lighthouse displays it."""
         return cls(packed >> QUORUM_NUMBER_BITS, packed & ((1 << QUORUM_NUMBER_BITS) - 1))
 
     def __str__(self) -> str:
@@ -110,7 +111,7 @@ class QuorumId(NamedTuple):
 
 @optional_fields("pid_namespace")
 class Process(NamedTuple):
-    """Which process, on which boot of which machine: a pid alone is reused."""
+    """Identifies a process by machine, boot and start time, because PIDs are reused."""
 
     host: Text
     boot_id: Text
@@ -118,11 +119,11 @@ class Process(NamedTuple):
     start_time: UInt63
     """Clock ticks after boot (/proc/PID/stat, field 22); 0 where unknown."""
     pid_namespace: UInt63 = 0
-    """Its inode; 0 where unknown. Two containers of one host count their pids each for itself."""
+    """The namespace's inode, or 0 if unknown. Containers on one host can have the same PIDs."""
 
 
 class CauseKind(IntEnum):
-    """Why a member is no longer one."""
+    """Why a membership ended."""
 
     LEFT = 0
     PROCESS_EXIT = 1
@@ -152,7 +153,7 @@ _IN_WORDS = {
 
 @optional_fields()
 class Cause(NamedTuple):
-    """A cause with what is known of it; ``text`` is the trainer's last word, such as its exception."""
+    """Why a membership ended, with details. ``text`` is, for example, the trainer's exception."""
 
     kind: CauseKind
     exit_code: UInt63 | None = None
@@ -162,7 +163,7 @@ class Cause(NamedTuple):
 
     @property
     def is_suspicion(self) -> bool:
-        """Whether the member's processes may all be alive, so that it can rejoin in place."""
+        """Whether the member's processes may all be alive, so that it can rejoin without a restart."""
         return self.kind not in (CauseKind.LEFT, CauseKind.PROCESS_EXIT, CauseKind.PROCESS_REPLACED)
 
     def __str__(self) -> str:
@@ -198,18 +199,18 @@ PHASE_SIGNALS = dict.fromkeys(Phase, Signal.PAUSE) | {
 
 @optional_fields("formation", "lease_s")
 class QuorumClaim(NamedTuple):
-    """The last quorum a member was in, told to a lighthouse that may have forgotten it."""
+    """A member's last quorum, reported to a lighthouse that may have restarted."""
 
     quorum_id: QuorumId
     members: tuple[tuple[Name, Incarnation], ...]
     formation: UInt63 = 0
     """As in ``Quorum``."""
     lease_s: Seconds = 0.0
-    """Likewise."""
+    """As in ``Quorum``."""
 
 
 class Claim(NamedTuple):
-    """ "I am this incarnation already": asks to go on, never to be reborn."""
+    """Asserts an existing incarnation. It is a request to resume, and never yields a new incarnation."""
 
     incarnation: Incarnation
     quorum: QuorumClaim | None
@@ -217,7 +218,7 @@ class Claim(NamedTuple):
 
 @optional_fields()
 class Provenance(NamedTuple):
-    """What a trainer's launcher has told it about its start. Empty fields are unknown."""
+    """The launch details that a trainer gets from its launcher. Empty fields are unknown."""
 
     launch_id: Text = ""
     group: Text = ""
@@ -226,15 +227,15 @@ class Provenance(NamedTuple):
     """Equal on all ranks of one start of the group, and different after a restart."""
     is_restart: bool = False
     exited_attempt: Text = ""
-    """The last attempt whose script exited by its own choice, rather than by a signal or an exception."""
+    """The last attempt whose script exited deliberately, rather than by a signal or an exception."""
 
 
 @optional_fields("capability_level", "provenance", "rounds", "has_auto_timeout")
 class Hello(NamedTuple):
-    """A process presents itself. Without a claim it joins; with one it goes on where it was.
+    """Registers a process. Without a claim it joins, and with a claim it resumes.
 
-    Sent by the trainer's own connection (``topic`` empty) and by its listener, whose ``topic`` is the
-    one that only it subscribes: its loss is the loss of the listener's connection.
+    The trainer sends it with an empty ``topic``. Its listener sends it with a topic that no other process
+    subscribes to, so losing that subscription means that the listener has disconnected.
     """
 
     job_id: Name
@@ -247,26 +248,26 @@ class Hello(NamedTuple):
     claim: Claim | None = None
     topic: Topic = b""
     group_address: Text = ""
-    """Where this process serves its replica group (rank 0's session); empty where it does not."""
+    """The address of the group server that this process runs (rank 0's session), or empty."""
     epoch: UInt63 = 0
-    """The highest epoch seen so far; a lighthouse below it raises its own."""
+    """The highest epoch seen so far. A lighthouse with a lower epoch raises its own."""
     min_replicas: UInt63 = 0
     progress_timeout_s: Seconds = 0.0
-    """0: off."""
+    """0 disables the timeout."""
     capability_level: UInt63 = CAPABILITY_LEVEL
     provenance: Provenance | None = None
     rounds: UInt63 = 0
-    """The quorum requests that this rank of a group has begun. If not 0, it rejoins in place."""
+    """The number of quorum requests that this rank has begun. If not 0, it rejoins without a restart."""
     has_auto_timeout: bool = False
     """``progress_timeout`` is "auto". Only an earlier lighthouse then enforces ``progress_timeout_s``."""
 
 
 class StopScope(IntEnum):
-    """What is to end in good order, after a step."""
+    """What stops gracefully after a step."""
 
     NONE = 0
     GROUP = 1
-    """Its own replica: all ranks of it."""
+    """All ranks of this replica."""
     JOB = 2
     """All replicas of the job."""
 
@@ -276,18 +277,18 @@ class Heartbeat(NamedTuple):
     token: Token
     incarnation: Incarnation
     threaded: bool
-    """True when a thread of the trainer beats, which the GIL can hold up: the longer lease applies."""
+    """Whether a trainer thread sends the heartbeats. The GIL can delay it, so the longer lease applies."""
     stopped: bool
-    """The kernel says the trainer is in state T (SIGSTOP); a debugger's ``t`` does not count."""
+    """Whether the trainer is in process state T (SIGSTOP). A debugger's ``t`` does not count."""
     phase: Phase
     progress: UInt63
     step: UInt63
     stops: StopScope = StopScope.NONE
-    """What the trainer wants to end, since it has got a signal, say."""
+    """The stop that the trainer requests, for example after a signal."""
 
 
 class Rank(NamedTuple):
-    """What a quorum tells of one rank of a replica group."""
+    """The connection details of one rank of a replica group, as listed in a quorum."""
 
     handle: Text
     checkpoint_metadata: Text
@@ -309,7 +310,7 @@ class Failure(IntEnum):
 
 @optional_fields("serves_observers", "observes", "waited_s")
 class StepReport(NamedTuple):
-    """A replica's account of its last step, sent with its next quorum request."""
+    """A replica's report about its last step, sent with its next quorum request."""
 
     accepts_probes: bool = False
     """Its process group's handle is a TCP address that tolerates probes."""
@@ -331,19 +332,19 @@ class StepReport(NamedTuple):
     serves_observers: bool = False
     """It can take part in a transfer quorum."""
     observes: bool = False
-    """It requests only the job's state, and no place in a quorum."""
+    """It requests only the job's state, not membership in a quorum."""
     waited_s: Seconds = 0.0
     """How long the step waited in collectives, if it failed."""
 
 
 @optional_fields("can_stand", "stops", "stop_reason", "report")
 class Participant(NamedTuple):
-    """A member as it asks for a quorum, and as the quorum shows it to the others."""
+    """A member's quorum request, and its entry in the resulting quorum."""
 
     replica_id: Name
     incarnation: Incarnation
     round: UInt63
-    """Counts one member's quorum requests; the same round asked again gets the same answer."""
+    """Counts the member's quorum requests. Repeating a round returns the same answer."""
     step: UInt63
     committed_in: UInt63
     """Packed id of the quorum in which ``step`` was committed; 0 before the first commit."""
@@ -354,16 +355,16 @@ class Participant(NamedTuple):
     data: Opaque
     ranks: tuple[Rank, ...]
     can_stand: bool = False
-    """It can go on in the quorum without asking for each step, and hears when that is over."""
+    """Whether it supports standing quorums, which are reused without a request per step."""
     stops: StopScope = StopScope.NONE
     stop_reason: Text = ""
-    """Why, for people; empty where nobody has said."""
+    """A human-readable reason for the stop, or empty."""
     report: StepReport | None = None
     """Only in a request. None from an earlier release."""
 
     @property
     def gave_up_step(self) -> bool:
-        """Its last quorum's step was begun and did not commit."""
+        """Whether it began a step in its last quorum and did not commit it."""
         return 0 < self.commit_failures < BROKEN_QUORUM
 
     def stop_deadline(self, now: float) -> float:
@@ -374,7 +375,7 @@ class Participant(NamedTuple):
 class QuorumRequest(NamedTuple):
     token: Token
     ttl_s: Seconds
-    """0: the request for this round is taken back."""
+    """How long the request stays valid. 0 withdraws the request for this round."""
     participant: Participant
 
 
@@ -407,7 +408,7 @@ class Blocked(NamedTuple):
 
 @optional_fields("step")
 class Obituary(NamedTuple):
-    """A statement, from the kernel, that a process has ended. Names it by token or by process."""
+    """An exit report: the kernel confirms that a process has exited. It is identified by token or process."""
 
     job_id: Name
     token: Annotated[bytes, Meta(max_length=16)]
@@ -419,23 +420,23 @@ class Obituary(NamedTuple):
 
 @optional_fields("asked_at")
 class Resync(NamedTuple):
-    """A listener missed notices, or wants to know that it has not: give all after this one."""
+    """A listener's request for all notifications after ``seq``, to catch up or to confirm that it has."""
 
     token: Token
     epoch: UInt63
     seq: UInt63
     asked_at: Seconds = 0.0
-    """By the listener's clock, for ``NoticeBatch``; 0: it does not matter."""
+    """The listener's clock, echoed in ``NoticeBatch``. 0 if it is not needed."""
 
 
 class Lookup(NamedTuple):
-    """A rank of a replica group asks where its rank 0 serves."""
+    """A rank's request for the address of its group's server on rank 0."""
 
     token: Token
 
 
 class AnswerWanted(NamedTuple):
-    """A group's server that has just taken over asks whether this round was answered to the one before."""
+    """A replacement group server's request for the answer that its predecessor got for this round, if any."""
 
     token: Token
     incarnation: Incarnation
@@ -443,7 +444,7 @@ class AnswerWanted(NamedTuple):
 
 
 class Kill(NamedTuple):
-    """An operator ends an incarnation, and no later one if it is said again. From others it is refused."""
+    """Evicts one incarnation, so a repeat cannot affect a later one. Only operators may send it."""
 
     job_id: Name
     replica_id: Name
@@ -451,8 +452,11 @@ class Kill(NamedTuple):
 
 
 class Drain(NamedTuple):
-    """An operator asks a replica, or all of its job, to end in good order, after a step. The lighthouse tells
-    one that waits for the quorum which is to say so: that may not come."""
+    """An operator's request that a replica or its whole job stop gracefully after a step.
+
+    The next quorum normally carries the stop. The lighthouse also sends this message to a replica that is
+    waiting for that quorum, because it may never form.
+    """
 
     job_id: Name
     replica_id: Name
@@ -463,7 +467,7 @@ class Drain(NamedTuple):
 
 @optional_fields("standing_lease_s", "observer_wait_s")
 class Settings(NamedTuple):
-    """Cluster-wide, given by the lighthouse, so that it and its members cannot disagree. Seconds."""
+    """Cluster-wide settings in seconds. The lighthouse distributes them, so that members cannot disagree."""
 
     heartbeat_interval_s: Seconds
     heartbeat_timeout_s: Seconds
@@ -471,7 +475,7 @@ class Settings(NamedTuple):
     disconnect_grace_s: Seconds
     join_timeout_s: Seconds
     standing_lease_s: Seconds = 0.0
-    """How long a member goes on in its quorum without a word of the lighthouse; 0: it asks for each step."""
+    """How long a member reuses its quorum without hearing from the lighthouse. 0 disables reuse."""
     observer_wait_s: Seconds = 0.0
     """How long an observer waits for peers that take no step; 0: observers are not supported."""
 
@@ -493,11 +497,11 @@ class Rejection(IntEnum):
     UNSUPPORTED = 3
     FULL = 4
     RUN_CONFLICT = 5
-    """Another node of the run says otherwise, or has the node rank."""
+    """The node's settings conflict with those of another node in the run, or its node rank is taken."""
 
 
 class Rejected(NamedTuple):
-    """Hello refused. ``host`` and ``pid`` are of the process that holds the id."""
+    """Rejects a Hello. ``host`` and ``pid`` identify the process that holds the replica ID."""
 
     reason: Rejection
     text: Text
@@ -506,7 +510,7 @@ class Rejected(NamedTuple):
 
 
 class Rejoin(NamedTuple):
-    """Your incarnation is over: abort, fall silent, say Hello at the next start_quorum."""
+    """The incarnation has ended. The member aborts, stops heartbeats, and rejoins at ``start_quorum``."""
 
     token: Token
     incarnation: Incarnation
@@ -514,7 +518,7 @@ class Rejoin(NamedTuple):
 
 
 class HelloWanted(NamedTuple):
-    """I do not know this token (a lighthouse restarted): say Hello with your claim."""
+    """Requests a Hello with a claim, because the token is unknown, as after a lighthouse restart."""
 
     epoch: UInt63
 
@@ -545,7 +549,7 @@ class Directive(NamedTuple):
     is_late: bool = False
     """The job ended at ``lost_step`` without these members, so they must not train."""
     loss: Text = ""
-    """Explains either of the two."""
+    """Explains ``lost_step`` or ``is_late``."""
     observers: tuple[Name, ...] = ()
     """If not empty, this is a transfer quorum: these replicas fetch the others' state, and no step runs."""
 
@@ -557,11 +561,16 @@ class Quorum(NamedTuple):
     participants: tuple[Participant, ...]
     """Sorted by replica_id; the index is the replica rank."""
     formation: UInt63 = 0
-    """Not 0: the quorum stands. Its members take step after step in it without asking, until it is called
-    off. The same members keep their quorum id when they ask again, and this number grows."""
+    """Nonzero for a standing quorum, which its members reuse until it is invalidated.
+
+    If the same members request a quorum again, they keep its ID and this number increases.
+    """
     lease_s: Seconds = 0.0
-    """If it stands: a member that has not heard the lighthouse for so long asks, whatever the lighthouse has
-    been told to give since."""
+    """In a standing quorum, a member requests a new quorum after this long without hearing from the
+    lighthouse.
+
+    This value applies even if the lighthouse's setting has changed since.
+    """
     directive: Directive | None = None
 
     @property
@@ -571,22 +580,24 @@ class Quorum(NamedTuple):
 
     @property
     def claim(self) -> QuorumClaim:
-        """What its members tell a lighthouse that may have forgotten it."""
+        """The claim that its members send to a restarted lighthouse."""
         members = tuple([(p.replica_id, p.incarnation) for p in self.participants])
         return QuorumClaim(self.quorum_id, members, self.formation, self.lease_s)
 
 
 class Regroup(NamedTuple):
-    """The end of a standing quorum in one formation: whoever has committed so many steps asks for a quorum.
+    """Ends one formation of a standing quorum: members request a new quorum after ``at_step`` commits.
 
-    Every earlier formation is over, too, whatever its step.
+    All earlier formations end too, regardless of their step.
     """
 
     quorum_id: QuorumId
     formation: UInt63
     at_step: UInt63
     is_over: bool
-    """A member has asked there: nobody can complete that step, so whoever has begun it need not go on."""
+    """Whether a member has already sent its request, so that the step cannot complete and can be
+    abandoned.
+    """
 
     @property
     def order(self) -> tuple[int, int]:
@@ -609,7 +620,7 @@ class Reason(IntEnum):
     MEMBERS_MISSING = 4
     SETTLING = 5
     QUORUM_STANDS = 6
-    """The members of the last quorum train on in it, and do not ask yet."""
+    """The members of the last quorum are still training in it and have not requested a new one."""
 
 
 _WAITS_FOR = {
@@ -624,7 +635,7 @@ _WAITS_FOR = {
 
 
 class QuorumWaiting(NamedTuple):
-    """Not yet: ``have`` of ``need`` are there; ``missing`` names some of those waited for."""
+    """No quorum yet: ``have`` of ``need`` members are ready, and ``missing`` names some of the others."""
 
     reason: Reason
     have: UInt63
@@ -638,7 +649,7 @@ class QuorumWaiting(NamedTuple):
 
 
 class Excluded(NamedTuple):
-    """Your quorum is over, though you live: a later one forms, or has formed, and you are not asking."""
+    """Tells a live member without a pending request that a later quorum forms, or has formed, without it."""
 
     token: Token
     quorum_id: QuorumId
@@ -646,7 +657,7 @@ class Excluded(NamedTuple):
 
 @optional_fields("peer_step")
 class LookedUp(NamedTuple):
-    """Where rank 0 of that incarnation serves its group; an empty address: it has not said so yet."""
+    """The address of this incarnation's group server. It is empty until rank 0 has reported it."""
 
     incarnation: Incarnation
     group_address: Text
@@ -655,7 +666,7 @@ class LookedUp(NamedTuple):
 
 
 class Ack(NamedTuple):
-    """Got it: the ``kind`` number of a Leave or an Obituary, or of a QuorumRequest that was taken back."""
+    """Acknowledges a Leave, an Obituary or a withdrawn QuorumRequest, identified by its ``kind`` number."""
 
     kind: UInt63
     token: Annotated[bytes, Meta(max_length=16)]
@@ -663,13 +674,13 @@ class Ack(NamedTuple):
 
 class OperatorResult(IntEnum):
     DONE = 0
-    """Or over already, by whatever cause."""
+    """Also returned if the incarnation had already ended, for any reason."""
     NOT_ALLOWED = 1
     UNKNOWN = 2
 
 
 class OperatorAnswer(NamedTuple):
-    """What came of a Kill or a Drain. To a Kill it is told once all listeners have been."""
+    """The result of a Kill or a Drain. For a Kill, it is sent after the failure notification."""
 
     replica_id: Name
     incarnation: Incarnation
@@ -677,13 +688,13 @@ class OperatorAnswer(NamedTuple):
 
 
 class Notice(NamedTuple):
-    """One incarnation of a member is over."""
+    """A notification that one incarnation of a member has failed or left."""
 
     replica_id: Name
     incarnation: Incarnation
     cause: Cause
     step: UInt63
-    """The last step known of it; of one that left, the step it had reached."""
+    """Its last known step. If it left, this is the step that it had reached."""
 
     @property
     def left(self) -> bool:
@@ -691,7 +702,7 @@ class Notice(NamedTuple):
 
     @property
     def left_in_good_order(self) -> bool:
-        """By its own decision, between two steps. A signal ends a process in the middle of a collective."""
+        """Whether it left voluntarily between two steps. A signal can end a process during a collective."""
         return self.left and self.cause.signal is None
 
     def __str__(self) -> str:
@@ -700,35 +711,38 @@ class Notice(NamedTuple):
 
 @optional_fields("regroup", "asked_at")
 class NoticeBatch(NamedTuple):
-    """All notices of one lighthouse step; ``seq`` counts a job's batches within the epoch."""
+    """The notifications of one lighthouse step. ``seq`` numbers a job's batches within the epoch."""
 
     epoch: UInt63
     seq: UInt63
     notices: tuple[Notice, ...]
     regroup: Regroup | None = None
-    """The last one that the job had so far, if it is new to the listener."""
+    """The job's latest ``Regroup``, if it is new to the listener."""
     asked_at: Seconds = 0.0
-    """As in the ``Resync`` that this answers: all that was published until then is in it. So a standing lease
-    counts from there, however long the answer took."""
+    """Echoed from the ``Resync`` that this answers.
+
+    The batch has everything published until then, so the lease of a standing quorum counts from that time,
+    however long the answer took.
+    """
 
 
 class Beacon(NamedTuple):
-    """Twice a second to each job: a listener whose ``seq`` differs has missed something."""
+    """Published to each job twice per second. A listener with a different ``seq`` has missed a batch."""
 
     epoch: UInt63
     seq: UInt63
 
 
 class Divergence(NamedTuple):
-    """Replicas that should hold the same state after this step, and do not."""
+    """Replicas whose states should be identical after this step, but differ."""
 
     step: UInt63
     odd: tuple[Name, ...]
-    """Who differs from the majority; all that were compared where there is none."""
+    """The replicas that differ from the majority, or all compared replicas if there is no majority."""
     majority: tuple[Name, ...]
-    """More than half of those compared, alike to the last bit."""
+    """The compared replicas that have the bitwise identical reference state."""
     healing: tuple[Name, ...]
-    """Of the odd ones, those that take over the majority's state."""
+    """The replicas in ``odd`` that load the majority's state."""
 
     def __str__(self) -> str:
         odd, when = _enumerated(self.odd), f"after step {self.step}"
@@ -739,17 +753,17 @@ class Divergence(NamedTuple):
 
 
 def _enumerated(names: tuple[str, ...]) -> str:
-    """``a, b and c``; of many, some."""
+    """Format names as ``a, b and c``, truncating long lists."""
     if len(names) > NAMED_MAX:
         names = (*names[: NAMED_MAX - 1], f"{len(names) - NAMED_MAX + 1} more")
     return " and ".join(filter(None, [", ".join(names[:-1]), names[-1]]))
 
 
 def notice_topic(job_id: str) -> bytes:
-    """What a job's notices begin with: a subscriber to ``train`` must not hear ``train2``."""
+    """Return a job's topic. The terminator keeps subscribers of ``train`` from matching ``train2``."""
     return job_id.encode() + b"\0"
 
 
 def listener_topic(nonce: bytes) -> bytes:
-    """The topic that only one listener subscribes. No job id is empty, so it meets no notice."""
+    """Return a listener's private topic. It cannot match a job's topic, because job IDs are never empty."""
     return b"\0" + nonce

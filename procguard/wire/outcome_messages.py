@@ -30,7 +30,7 @@ class Departure(NamedTuple):
     attempt: Text = ""
     """See ``Provenance``."""
     exit_code: UInt63 | None = None
-    """Of the group's processes, once that is known."""
+    """The exit code of the group's processes, once it is known."""
     has_returned: bool = False
     """The group has joined again since, with new processes."""
 
@@ -47,9 +47,9 @@ class OutcomeView(NamedTuple):
     lost_steps: UInt63 = 0
     """Committed steps that the job had to repeat. Never decreases while the lighthouse runs."""
     last_loss: Text = ""
-    """Describes the last time that the job went back."""
+    """Describes the job's last rollback."""
     departures: tuple[Departure, ...] = ()
-    """The first few that determine the outcome."""
+    """The first few departures that determine the outcome."""
 
 
 @optional_fields()
@@ -80,7 +80,7 @@ class LaunchReport(NamedTuple):
     """The ID is this node's own, so the node may belong to a launch that has already finished."""
     groups: tuple[GroupReport, ...]
     epoch: UInt63 = 0
-    """Of the lighthouse that sent ``known``."""
+    """The epoch of the lighthouse that sent ``known``."""
     known: OutcomeView | None = None
     """The last record that this launcher received. It restores the record in a restarted lighthouse."""
 

@@ -12,14 +12,14 @@ from procguard.wire.messages import Incarnation, Name, Opaque, Seconds, Text, To
 
 
 class RunLimits(NamedTuple):
-    """What the nodes of a run agree on: their number, and how they come together."""
+    """The size and restart settings on which all nodes of a run must agree."""
 
     min_nodes: UInt63
     max_nodes: UInt63
     last_call_s: Seconds
-    """Once there are ``min_nodes``, more of them have so long to join."""
+    """How long to wait for more nodes once ``min_nodes`` have arrived."""
     max_restarts: UInt63 | None
-    """So often the workers may fail, on whichever node; None: nobody counts."""
+    """The number of worker failures allowed across all nodes, or None for no limit."""
 
 
 @optional_fields()
@@ -33,14 +33,14 @@ class HostedReplica(NamedTuple):
 
 @optional_fields("keep_alive_s", "replica")
 class NodeOffer(NamedTuple):
-    """A node as it asks for a place in the next round."""
+    """A node's request to join the next round."""
 
     address: Text
     port: UInt63
-    """Free there, for the workers to meet at should this node be the first."""
+    """A free port, which becomes the workers' ``MASTER_PORT`` if this node gets group rank 0."""
     local_world_size: UInt63
     node_rank: UInt63 | None
-    """The group rank that it wants; None: any."""
+    """The requested group rank, or None for any."""
     limits: RunLimits
     keep_alive_s: Seconds = 0.0
     """How long a node of this run may be silent before it is evicted; 0: the lighthouse's own timeouts."""
@@ -48,20 +48,20 @@ class NodeOffer(NamedTuple):
 
 
 class RoundNode(NamedTuple):
-    """A node as the round shows it to the others."""
+    """A node's entry in a round."""
 
     name: Name
     incarnation: Incarnation
     serial: UInt63
-    """Of the report by which it asked for this place."""
+    """The serial of the report in which it requested to join."""
     offer: NodeOffer
 
 
 class RoundId(NamedTuple):
-    """Names one round of a run; greater for a later one.
+    """Identifies a round of a run. Later rounds have greater IDs.
 
-    The number alone does not: a lighthouse that has restarted, and heard of no earlier round in time, counts
-    anew.
+    The number alone is not unique, because a restarted lighthouse counts from the start unless it learns of
+    an earlier round in time.
     """
 
     epoch: UInt63
@@ -69,17 +69,17 @@ class RoundId(NamedTuple):
 
 
 class Round(NamedTuple):
-    """One formation of a run's nodes."""
+    """One assignment of group ranks to a run's nodes."""
 
     id: RoundId
     restart_count: UInt63
-    """How often workers have failed in this run, on whichever node."""
+    """The number of worker failures in this run, across all nodes."""
     nodes: tuple[RoundNode, ...]
     """The index is the group rank."""
 
 
 class RunEnd(IntEnum):
-    """Whether a run is over for all its nodes."""
+    """Whether and how a run has ended for all its nodes."""
 
     OPEN = 0
     SUCCEEDED = 1
@@ -87,34 +87,34 @@ class RunEnd(IntEnum):
 
 
 class Finish(IntEnum):
-    """Whether the workers of a node have ended well."""
+    """Whether a node's workers have succeeded."""
 
     NOT_YET = 0
     FOR_NOW = 1
-    """They have; should the round be called off, they run again with the others."""
+    """They have succeeded, but restart with the other nodes if the round is canceled."""
     FOR_GOOD = 2
 
 
 class NodeReport(NamedTuple):
-    """All that the lighthouse has to know of an agent's node, said again until it is answered."""
+    """The full state of an agent's node. It is repeated until the lighthouse answers."""
 
     token: Token
     incarnation: Incarnation
     serial: UInt63
-    """Grows with each change of what follows."""
+    """Increases whenever one of the following fields changes."""
     round: UInt63
-    """The last one that this node was in; 0 before the first."""
+    """The last round that this node was in, or 0 before the first."""
     offer: NodeOffer | None
-    """It asks for a place in the next round; None: it does not."""
+    """Its request to join the next round, if any."""
     finish: Finish
-    """Of its workers in that round."""
+    """Whether its workers have succeeded in that round."""
     failure: Text
-    """How its workers have failed in that round; empty: they have not."""
+    """The failure of its workers in that round, or empty."""
     end: RunEnd
-    """It ends the run for everybody."""
+    """If not ``OPEN``, ends the run for all nodes."""
     end_reason: Text
     claim: Round | None
-    """That round in full, for a lighthouse that may have forgotten it."""
+    """That round in full, for a lighthouse that may have restarted."""
 
 
 NOTES_PREFIX = "procguard/notes/"
@@ -131,16 +131,16 @@ class StoreOperation(IntEnum):
 
 
 class StoreRequest(NamedTuple):
-    """Something to do in the key-value store of a round; said again until it is answered."""
+    """An operation on a round's key-value store. It is repeated until the lighthouse answers."""
 
     token: Token
     round: UInt63
     serial: UInt63
-    """Grows with each request of this node. The one before is given up."""
+    """Increases with each request of this node. A new request cancels the previous one."""
     operation: StoreOperation
     keys: tuple[Name, ...]
     values: tuple[Opaque, ...]
-    """As many as there are keys, for SET."""
+    """For SET, one value per key."""
     amount: UInt63
 
 
@@ -148,7 +148,7 @@ class RoundReason(IntEnum):
     """Why the next round has not formed yet."""
 
     GOES_ON = 0
-    """The present one is full, or about to end: whoever waits is a spare."""
+    """The current round is full or about to finish, so waiting nodes are spares."""
     TOO_FEW_NODES = 1
     NODES_MISSING = 2
     """Nodes of the last round have yet to stop their workers, or have lost their connection."""
@@ -165,15 +165,15 @@ class RoundWaiting(NamedTuple):
 
 
 class RunStatus(NamedTuple):
-    """How a run stands; to all its nodes when that changes, and to one that has reported."""
+    """A run's status. It is broadcast when it changes, and sent in answer to a report."""
 
     epoch: UInt63
     answers: UInt63
-    """The serial of the report that this answers; 0: of none."""
+    """The serial of the report that this answers, or 0."""
     round: RoundId
-    """The last one; (0, 0): there was none, or the lighthouse has forgotten it."""
+    """The last round, or (0, 0) if the lighthouse knows of none."""
     called_off: Text
-    """Why that round is over; empty: it goes on."""
+    """Why that round was canceled, or empty while it is running."""
     restart_count: UInt63
     end: RunEnd
     end_reason: Text
@@ -181,20 +181,20 @@ class RunStatus(NamedTuple):
 
 
 class RoundFormed(NamedTuple):
-    """To all nodes of a new round."""
+    """Sent to all nodes of a new round."""
 
     epoch: UInt63
     round: Round
 
 
 class StoreAnswer(NamedTuple):
-    """What came of a StoreRequest."""
+    """The result of a ``StoreRequest``."""
 
     round: UInt63
     serial: UInt63
     values: tuple[Opaque, ...]
     amount: UInt63
     problem: Text
-    """Why there is none; empty: all is well."""
+    """The error message, or empty on success."""
     round_over: bool
-    """The problem is that this round is over."""
+    """Whether the request failed because its round has ended."""

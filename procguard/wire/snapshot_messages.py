@@ -1,6 +1,6 @@
-"""All that a lighthouse shows of itself and its jobs, for dashboards and scripts.
+"""The state of a lighthouse and its jobs, as shown to dashboards and scripts.
 
-As all messages these are ``NamedTuple`` with a bound for each field; see ``messages``.
+Like all messages, these are ``NamedTuple`` classes with bounded fields. See ``messages``.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from procguard.wire.rendezvous_messages import RunStatus
 @optional_fields("capability_level")
 class SnapshotRequest(NamedTuple):
     job_id: Annotated[str, Meta(max_length=255)]
-    """Empty: every job."""
+    """Empty selects all jobs."""
     capability_level: UInt63 = CAPABILITY_LEVEL
 
 
@@ -87,11 +87,11 @@ class MemberView(NamedTuple):
     incarnation: Incarnation
     group_world_size: UInt63
     ranks: tuple[RankView, ...]
-    """By group rank; those that have said Hello."""
+    """The ranks that have sent a Hello, sorted by group rank."""
     waiting: bool
     cause: Cause | None
     stop_reason: Text = ""
-    """It is to end after its next step, and why; empty where nobody wants that."""
+    """Why it is scheduled to stop after its next step, or empty."""
     compute_s: Seconds | None = None
     """Typical time per step that its slowest rank does not spend waiting. None: not reported."""
     straggler: StragglerView | None = None
@@ -104,7 +104,7 @@ class QuorumView(NamedTuple):
     age_s: Seconds
     replica_ids: tuple[Name, ...]
     stands: bool = False
-    """Its members go on in it without asking."""
+    """Whether it is a standing quorum, which its members reuse without requests."""
 
 
 class NoticeView(NamedTuple):
@@ -118,9 +118,9 @@ class DivergenceView(NamedTuple):
 
 
 class IncidentView(NamedTuple):
-    """What the end of one member did to its job. Times count from when the others were told of it.
+    """The effect of one member's failure or departure on its job.
 
-    What has not happened yet, or never did, is None.
+    Times count from the notification of the other members. A field is None until its event has happened.
     """
 
     number: UInt63
@@ -128,32 +128,32 @@ class IncidentView(NamedTuple):
     replica_id: Name
     incarnation: Incarnation
     departure: bool
-    """It left; otherwise it failed."""
+    """True if the member left, and False if it failed."""
     cause: Cause
     step: UInt63
-    """The last step known of it."""
+    """Its last known step."""
     hosts: tuple[Text, ...]
-    """Machines that it ran on, the first few; none: not known."""
+    """The first few hosts that it ran on, or empty if unknown."""
     age_s: Seconds
-    """Since the others were told."""
+    """Time since the notification."""
     silent_s: Seconds
-    """From its last heartbeat until the others were told; a process that ended did so within this time."""
+    """Time from its last heartbeat to the notification. If its process exited, it did so in this interval."""
     told_count: UInt63
-    """Listeners that were told."""
+    """The number of listeners that were notified."""
     next_quorum_s: Seconds | None
-    """Until the others had a quorum without it."""
+    """Time until the other members had a quorum without it."""
     next_step_s: Seconds | None
-    """Until the first step without it was committed."""
+    """Time until the first step without it was committed."""
     next_step: UInt63 | None
     """The number of that step."""
     steps_lost: UInt63
-    """Steps that were given up until then. Incidents that overlap all show the same ones."""
+    """Steps that were discarded until then. Overlapping incidents report the same steps."""
     seconds_lost: Seconds
-    """Time in which nothing was done that was kept; of incidents that overlap, the same time."""
+    """Time without lasting progress. Overlapping incidents report the same time."""
     healed_s: Seconds | None
-    """Until the same replica id was a member again, and up to date."""
+    """Time until the same replica ID had rejoined and was up to date."""
     healed_steps: UInt63 | None
-    """Steps that the job committed from its next quorum until then, this one included."""
+    """Steps that the job committed from its next quorum until then, inclusive."""
 
 
 @optional_fields("seconds_settled")
@@ -165,12 +165,14 @@ class CostView(NamedTuple):
     steps_lost: UInt63
     seconds_lost: Seconds
     observed_s: Seconds
-    """Since the first quorum; without the time in which the job had ended in good order."""
+    """Time since the first quorum, excluding periods in which the job had ended gracefully."""
     training_ratio: Share | None
     """The effective training time ratio, ``1 - seconds_lost / observed_s``; None before the first quorum."""
     seconds_settled: Seconds | None = None
-    """What of ``seconds_lost`` is certain, and so never falls; the rest may turn out to have been no loss.
-    None: the lighthouse is of a version that does not tell."""
+    """The part of ``seconds_lost`` that is final and never decreases.
+
+    The rest may turn out not to be lost. None from an earlier release.
+    """
 
 
 class RunView(NamedTuple):
@@ -178,7 +180,7 @@ class RunView(NamedTuple):
 
     status: RunStatus
     nodes: tuple[Name, ...]
-    """Of the last round, by group rank."""
+    """The nodes of the last round, by group rank."""
 
 
 class HealthState(IntEnum):
@@ -274,19 +276,19 @@ class JobView(NamedTuple):
     waiting: QuorumWaiting | None
     notices: tuple[NoticeView, ...]
     divergence: DivergenceView | None = None
-    """The last one."""
+    """The most recent divergence."""
     incidents: tuple[IncidentView, ...] = ()
-    """The last ones, newest first."""
+    """The most recent incidents, newest first."""
     cost: CostView | None = None
-    """None: the lighthouse is of a version that does not keep it."""
+    """None from a lighthouse of an earlier release."""
     run: RunView | None = None
-    """None: its members are replicas."""
+    """None unless the job is an elastic run."""
     health: HealthView | None = None
     """None for an elastic run, and from a lighthouse of an earlier release."""
     outcome: OutcomeView | None = None
-    """Of the job's latest launch. None in the same cases."""
+    """The outcome of the latest launch. None for an elastic run, and from an earlier release."""
     saved: SavedState | None = None
-    """The newest of all replicas. None unless they use built-in checkpoints."""
+    """The newest saved state across all replicas. None unless they use built-in checkpoints."""
 
 
 class Counter(NamedTuple):
@@ -295,7 +297,7 @@ class Counter(NamedTuple):
 
 
 class Snapshot(NamedTuple):
-    """All a dashboard or a script wants; no token and no checkpoint address is in it."""
+    """The lighthouse's state for dashboards and scripts. It contains no tokens or checkpoint addresses."""
 
     epoch: UInt63
     uptime_s: Seconds

@@ -13,7 +13,7 @@ from procguard.wire.messages import STOP_DEADLINE_S, Excluded, Failure, QuorumId
 
 
 def abort_if_cut(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
-    """Abort a step that is stuck on a cut, if the job can continue without some of its members."""
+    """Abort a step that is stuck on a broken link, if the job can continue without the blamed members."""
     blamed = explain(job, members, {}) if job.health.cut else {}
     cleared = [member for name in blamed for member in cleared_by(job, name)]
     if blamed and can_continue(job, [*[m for m in members if m.replica_id not in blamed], *cleared]):
@@ -21,9 +21,9 @@ def abort_if_cut(job: Job, members: Sequence[Member], outbox: Outbox) -> None:
 
 
 def abort_if_failed(job: Job, members: Sequence[Member], by: float, outbox: Outbox) -> bool:
-    """Abort a step in which a member had reported a local error by that time. Returns whether it did.
+    """Abort a step in which a member reported a local error no later than ``by``. Return whether it did.
 
-    That member has aborted its own process group, but not every backend tells its peers.
+    That member has aborted its own process group, but not every backend notifies its peers.
     """
     quorum = job.health.quorum
     if quorum is None or all(member.request for member in members):
@@ -53,5 +53,5 @@ def _abort(job: Job, members: Sequence[Member], reason: str, outbox: Outbox) -> 
     abort = Abort(job.health.quorum.quorum_id, clipped(reason))
     later = QuorumId(abort.quorum_id.epoch, abort.quorum_id.number + 1)
     for member in members:
-        for slot in () if member.request else member.slots.values():  # earlier releases know no Abort
+        for slot in () if member.request else member.slots.values():  # earlier releases lack Abort
             outbox.send(slot.listener_peer, abort if member.health.report else Excluded(slot.token, later))

@@ -14,7 +14,7 @@ from procguard.wire.outcome_messages import JobOutcome
 from procguard.wire.snapshot_messages import CostView, HealthState, HealthView, MemberState
 
 HEALING_S = 10.0
-"""A transfer counts as making progress for this long after its last sign of it."""
+"""A state transfer counts as active for this long after its last progress."""
 HEALING_MIN_S = 0.3
 """Progress this soon after a quorum formed may belong to a transfer that fails immediately."""
 FAILURES_TO_SHOW = 3

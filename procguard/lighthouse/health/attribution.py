@@ -19,7 +19,7 @@ from procguard.wire.messages import NAMED_MAX, Failure, StepReport
 LATE_SHARE = 0.75
 """A replica is late if it computed longer than a peer that timed out, by this share of the peer's timeout."""
 EXACT_COVER_MAX = 12
-"""With more replicas on failed links, the set is chosen greedily and may not be the smallest."""
+"""Above this number of replicas on failed links, the set is chosen greedily and may not be minimal."""
 
 Link = tuple[str, str]
 """A replica, and a peer that it could not reach."""
@@ -42,9 +42,9 @@ class Blame(NamedTuple):
     peers: tuple[str, ...] = ()
     """The other ends of its failed links."""
     compute_limit_s: float | None = None
-    """The compute time below which it would no longer hold up its peers."""
+    """The compute time below which it would no longer delay its peers."""
     is_confirmed: bool = False
-    """A probe has shown the fault, so it need not be repeated."""
+    """Whether a probe has confirmed the fault, so that one occurrence is enough."""
 
 
 def attribute(
@@ -161,6 +161,6 @@ def _greedy_cover(edges: set[frozenset[str]], names: Sequence[str]) -> tuple[str
 
 
 def named(names: Sequence[str]) -> str:
-    """``replica a`` or ``replicas a, b``; of many, the first few."""
+    """Format names as ``replica a`` or ``replicas a, b``, truncating long lists."""
     more = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
     return f"replica{'s' if len(names) > 1 else ''} {listed(names[:NAMED_MAX])}{more}"

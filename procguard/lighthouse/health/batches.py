@@ -1,7 +1,8 @@
-"""Tells a failure that follows a batch from one that follows a replica.
+"""Determines whether a failure is caused by a batch or by a replica.
 
 After a local error, the next quorum rotates the batches among the replicas. If the batch fails on its new
-replica while the first one now succeeds, the data is at fault. If it succeeds there, the first replica is.
+replica while the first replica now succeeds, the data is at fault. If it succeeds there, the first replica
+is.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from procguard.lighthouse.health.attribution import named
 from procguard.wire.messages import BadBatch, Failure, StepReport, clipped
 
 ATTEMPTS_TO_SUSPECT = 5
-"""Where no replica succeeds, a batch is suspected after failing this often."""
+"""If no replica succeeds, a batch is suspected after failing this many times."""
 
 
 @dataclass
@@ -24,7 +25,7 @@ class _Trial:
 
 @dataclass
 class Findings:
-    """What one attempt has shown."""
+    """The conclusions from one failed attempt."""
 
     bad: list[BadBatch] = field(default_factory=list)
     at_fault: set[str] = field(default_factory=set)
@@ -37,8 +38,8 @@ class Batches:
     """The batches of the current step that have failed.
 
     Attributes:
-        shift: by how many places the next quorum rotates the batches.
-        bad: by batch number.
+        shift: the number of places by which the next quorum rotates the batches.
+        bad: the bad batches by batch number.
     """
 
     def __init__(self) -> None:
@@ -53,7 +54,7 @@ class Batches:
         return {name for trial in trials for name in trial.failed_on}
 
     def review(self, reports: Mapping[str, StepReport], *, can_rotate: bool) -> Findings:
-        """Take in the reports about one failed attempt."""
+        """Evaluate the reports about one failed attempt."""
         findings = Findings()
         succeeded = {name for name, report in reports.items() if report.failure is not Failure.LOCAL}
         for name, report in reports.items():

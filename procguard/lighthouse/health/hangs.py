@@ -1,6 +1,7 @@
-"""``progress_timeout="auto"``: leaves a replica behind when its peers have waited for it for too long.
+"""``progress_timeout="auto"``: evicts a replica when its peers have waited for it for too long.
 
-The replica is only marked as failed, so a wrong guess costs one heal. Its gap is never learned as normal.
+The replica is only marked as failed, so a false positive costs one heal. Its delay is never learned as a
+normal step time.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ FLOOR_S = 15.0
 
 
 def leave_behind(job: Job, members: Sequence[Member], member_list: MemberList, now: float) -> None:
-    """Evict those members of the current quorum that are hung."""
+    """Evict the hung members of the current quorum."""
     progress = job.health.progress
     _time_healing(job, now)
     for member in members:
@@ -48,7 +49,7 @@ def leave_behind(job: Job, members: Sequence[Member], member_list: MemberList, n
         if first.saved and is_awaited and member.watchdog.idle_s(now) >= first.progress_timeout_s:
             waited_s, limit_s = first.progress_timeout_s, 0.0  # no peer has its state, but its snapshot does
         if member.has_auto_timeout and waited_s >= limit_s:
-            member.health.first_steps_s *= 2 if is_starting else 1  # or it might never get past them
+            member.health.first_steps_s *= 2 if is_starting else 1  # or it might never complete them
             text = f"left behind after its peers had waited for {span(waited_s)}"
             cause = Cause(CauseKind.STALLED, text=f"{text}; wrap long operations in pause_progress()")
             if len(busy := busy_ranks(member)) == 1:

@@ -106,7 +106,7 @@ class HealthMonitor:
     # --- forming a quorum
 
     def requested(self, job: Job, member: Member, asks: Participant, now: float) -> Participant:
-        """Record a quorum request. Returns it without its report, which other replicas do not need."""
+        """Record a quorum request, and return it without its report, which other replicas do not need."""
         record, report = member.health, asks.report
         if report is not None:
             asks = Participant(*asks[:-1])
@@ -187,7 +187,7 @@ class HealthMonitor:
                 member.health.first_commit = health.progress.joined_at = health.progress.commits
             if member.health.must_heal or member.health.readmitted_at >= health.formed_at:
                 for slot in member.slots.values():
-                    slot.nonfinite_steps = 0  # those were of the state that it now replaces
+                    slot.nonfinite_steps = 0  # the count applied to the state that it now replaces
         health.quorum, health.formed_at = quorum, now
         health.is_reviewed = health.is_aborted = False
         if has_failed and job in self._probing:
@@ -253,7 +253,7 @@ class HealthMonitor:
             member.health.eviction = blame if is_safe else None
 
     def _examine(self, job: Job, members: Sequence[Member], now: float) -> None:
-        """Probe the data path if the job does not commit, and abort a step that is stuck on a cut."""
+        """Probe the data path if the job does not commit, and abort a step that is stuck on a broken link."""
         health, progress = job.health, job.health.progress
         if len(members) < 2 or health.quorum is None:
             return

@@ -1,8 +1,8 @@
-"""Has ranks probe the data path to their peers, and collects the results.
+"""Asks ranks to probe the data path to their peers, and collects the results.
 
-Rank N of a replica probes rank N of other replicas, because those are the connections that collectives use.
-A round counts only if every rank has answered and every member is still alive. Partial results could make
-the wrong end of a link look responsible.
+Rank N of a replica probes rank N of other replicas, because those are the connections that collectives use. A
+round counts only if every rank has answered and every member is still alive. Partial results could make the
+wrong end of a link look responsible.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ ROUND_TIMEOUT_S = 6.0
 _DISTANCES = (1, -1, 2, -2, 3, -3, 4, -4)
 
 Finished = Callable[[frozenset[Link] | None, float], None]
-"""Takes the failed links, or None if the round was inconclusive, and the time."""
+"""A callback that receives the failed links (None if the round was inconclusive) and the time."""
 
 
 @dataclass
@@ -63,7 +63,7 @@ def reliable(failed: frozenset[Link], failed_before: frozenset[Link]) -> frozens
 
 
 class Probes:
-    """The rounds in progress, of all jobs."""
+    """The running probe rounds of all jobs."""
 
     def __init__(self, outbox: Outbox, numbers: Callable[[], int]) -> None:
         self._outbox = outbox

@@ -50,7 +50,7 @@ class History:
             ]
 
     def interrupt(self) -> None:
-        """Leave out the time until the next sample."""
+        """Exclude the time until the next sample."""
         self._start = None
 
     def view(self, now: float) -> tuple[ThroughputSample, ...]:
@@ -115,7 +115,7 @@ class Progress:
         self._is_disturbed = True
 
     def pause(self, duration_s: float, now: float) -> None:
-        """Leave a declared pause out of the current gap."""
+        """Exclude a declared pause from the current gap."""
         if self._gap_start is not None:
             self._gap_start = min(now, self._gap_start + duration_s)
 

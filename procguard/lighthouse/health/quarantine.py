@@ -33,7 +33,7 @@ from procguard.wire.snapshot_messages import HealthIncidentKind
 
 CLEAN_STEPS_MIN = 2
 FORGET_STRIKES_S = 600.0
-"""A replica that has trained for this long since its readmission starts with no strikes."""
+"""A replica's strikes (quarantines and failed probes) are reset once it has trained for this long."""
 BACKOFF_S_MAX = 600.0
 FORCED_HEAL_INTERVAL_S = 60.0
 
@@ -148,7 +148,7 @@ class Quarantines:
         self._strike(job, member, now)
 
     def _strike(self, job: Job, member: Member, now: float) -> None:
-        """Schedule the next probe, or give up on the member."""
+        """Count a strike and schedule the next probe. After too many, the member must exit."""
         record, quarantine = member.health, member.health.quarantine
         assert quarantine is not None
         record.strikes += 1
@@ -194,7 +194,7 @@ class Quarantines:
                 self.release(job, member, "the job has too few replicas without it", now)
 
     def note_trial(self, member: Member, report: StepReport) -> None:
-        """Take in the report about a trial step."""
+        """Record the report about a trial step."""
         quarantine = member.health.quarantine
         assert quarantine is not None
         limit_s = quarantine.blame.compute_limit_s

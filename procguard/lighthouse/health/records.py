@@ -1,4 +1,4 @@
-"""What the lighthouse remembers about the health of each job and member."""
+"""The lighthouse's health records for each job and member."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ class HealthIncident:
 
 @dataclass(eq=False)
 class Quarantine:
-    """One stay in quarantine."""
+    """One quarantine period."""
 
     blame: Blame
     incident: HealthIncident
@@ -65,7 +65,7 @@ class Quarantine:
     has_passed_trial: bool = False
     """At least one trial step was without a fault."""
     strikes: int = 0
-    """The member's strikes during this stay."""
+    """The member's strikes during this period."""
     trial_failed: bool = False
     """Whether the most recent trial step showed a fault."""
     is_probing: bool = False
@@ -86,11 +86,11 @@ class MemberHealth:
     score: float = 0.0
     """Rises with each failed step that it causes without reporting an error, and falls with each commit."""
     errors: int = 0
-    """Steps in which it has reported an error since it last committed one."""
+    """The number of additional errors that are tolerated, because it has recovered from errors before."""
     extra_errors: int = 0
     """How many more of them are tolerated, because it has recovered from such errors before."""
     is_at_fault: bool = False
-    """Its errors are known not to follow the data."""
+    """Whether its errors are known not to be caused by the data."""
     missed: tuple[int, StepReport] | None = None
     """A quorum whose other members continued without it, and the report of one that had timed out."""
     strikes: int = 0
@@ -105,13 +105,13 @@ class MemberHealth:
     quarantine: Quarantine | None = None
     straggler: StragglerView | None = None
     straggler_since: tuple[float, int] = (0.0, 0)
-    """The time and the job's commit count."""
+    """The time and the job's commit count when it became a straggler."""
     eviction: Blame | None = None
     """Why it is to be quarantined when the next quorum forms."""
     first_commit: float = -inf
     """The job's commit count at its first quorum, unless that was before the lighthouse restarted."""
     first_steps_s: float = FIRST_STEPS_S
-    """How long its peers wait for each of its first steps. It keeps this when it rejoins in place."""
+    """How long its peers wait for each of its first steps. Kept when it rejoins without a restart."""
 
 
 @dataclass(eq=False)
@@ -120,7 +120,7 @@ class Stall:
     observed_s: float
     """``CostView.observed_s`` when it began."""
     seconds_lost: float
-    """``CostView.seconds_lost`` that was certain by then."""
+    """The part of ``CostView.seconds_lost`` that was final by then."""
     stack: str = ""
     stack_of: str = ""
 
@@ -134,7 +134,7 @@ class JobHealth:
     state_since: float | None = None
     checked_at: float | None = None
     quorum: Quorum | None = None
-    """The last one that this lighthouse formed."""
+    """The last quorum that this lighthouse formed."""
     formed_at: float = 0.0
     is_reviewed: bool = True
     """The reports about that quorum's last step have been counted."""

@@ -1,8 +1,9 @@
-"""Reviews the previous quorum when the next one is about to form, and decides whom to leave out.
+"""Reviews the previous quorum just before the next one forms, and decides which replicas to exclude.
 
 At that point every member's request has arrived, with its report about the last step. Each failed step adds
-one point to the replicas that ``attribution`` names, and each commit takes a fraction of a point away.
-Reported errors count separately, and only until the replica commits a step: a loop may skip batches that way.
+one point to the replicas that ``attribution`` blames, and each commit subtracts a fraction of a point.
+Reported errors count separately, and only until the replica commits a step, because a training loop may
+report errors to skip batches.
 """
 
 from __future__ import annotations
@@ -93,7 +94,7 @@ class Review:
             record.is_at_fault = record.errors > 0 and (record.is_at_fault or member.replica_id in at_fault)
 
     def _forgive_errors(self, record: MemberHealth) -> None:
-        """A member took part in a commit. From now on, tolerate twice as many errors as preceded that."""
+        """Reset a member's errors after a commit, and tolerate twice as many from now on."""
         if record.has_error_strikes:
             record.errors += self._limit + record.extra_errors
             record.strikes, record.has_error_strikes = 0, False
@@ -149,7 +150,7 @@ class Review:
     def _review_batches(
         self, job: Job, reports: Mapping[str, StepReport], *, can_rotate: bool, now: float
     ) -> set[str]:
-        """Returns the replicas whose errors are explained by a bad batch."""
+        """Return the replicas whose errors are explained by a bad batch."""
         findings = job.health.batches.review(reports, can_rotate=can_rotate)
         for name in findings.at_fault & job.members.keys():
             job.members[name].health.is_at_fault = True
