@@ -1,7 +1,7 @@
-"""``AllWorkers``: the workers of this machine and of others, to be recovered, commanded and shown alike.
+"""``AllWorkers``: one interface for recovering, controlling and inspecting local and remote workers.
 
-Those of this machine are a ``ProcessManager``'s, watched by a ``ProcessMonitor``; those of others are
-``RemoteWorkers``, whose launchers have both. A name that both have means the one here.
+Local workers belong to a ``ProcessManager`` and a ``ProcessMonitor``. For remote workers, ``RemoteWorkers``
+provides both interfaces. If a name exists in both places, the local worker takes precedence.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from procguard.process.manager import ProcessManager
 
 
 class WatchesWorkers(Protocol):
-    """What is asked of a monitor."""
+    """The monitor methods that ``AllWorkers`` uses."""
 
     def get_status(self, worker_id: str) -> HealthStatus:
-        """How it is."""
+        """Return the worker's health status."""
 
     def get_reasons(self, worker_id: str) -> list[str]:
-        """Why it is not healthy."""
+        """Return the reasons why the worker is not healthy."""
 
     def get_usage(self, worker_id: str) -> WorkerUsage | None:
         """CPU and memory."""
 
 
 class AllWorkers:
-    """Thread-safe.
+    """Routes each call to the local or the remote implementation. Thread-safe.
 
     Args:
         configs: the settings of the workers of this machine.
@@ -53,11 +53,10 @@ class AllWorkers:
         self._remote = remote
 
     def is_here(self, worker_id: str) -> bool:
-        """Whether it is a worker of this machine, or of none."""
+        """Return whether the worker is local. Unknown workers count as local."""
         return worker_id in self._manager or worker_id not in self._remote
 
     def config_of(self, worker_id: str) -> WorkerConfig | None:
-        """Its settings."""
         if self.is_here(worker_id):
             return self._configs.get(worker_id)
         return self._remote.config_of(worker_id)
@@ -65,12 +64,12 @@ class AllWorkers:
     # --- processes
 
     def statuses(self) -> dict[str, WorkerStatus]:
-        """Of all of them, those of this machine first; never waits."""
+        """Return the status of every worker, local workers first. Never blocks."""
         here = self._manager.statuses()
         return here | {w: status for w, status in self._remote.statuses().items() if w not in here}
 
     def get_worker_status(self, worker_id: str) -> WorkerStatus:
-        """Raises ``UsageError`` for one that is not known."""
+        """Return the worker's status. Raises ``UsageError`` for an unknown worker."""
         if self.is_here(worker_id):
             return self._manager.get_worker_status(worker_id)
         return self._remote.statuses()[worker_id]
@@ -78,12 +77,12 @@ class AllWorkers:
     def start_worker(
         self, worker_id: str, *, delay_s: float = 0.0, environment: Mapping[str, str] | None = None
     ) -> bool:
-        """As ``ProcessManager.start_worker``."""
+        """Start a worker, like ``ProcessManager.start_worker``."""
         where = self._manager if self.is_here(worker_id) else self._remote
         return where.start_worker(worker_id, delay_s=delay_s, environment=environment)
 
     def stop_workers(self, stops: Mapping[str, Stop], force: bool = False) -> dict[str, bool]:
-        """As ``ProcessManager.stop_workers``: all at once."""
+        """Stop workers concurrently, like ``ProcessManager.stop_workers``."""
         here = {worker_id: stop for worker_id, stop in stops.items() if self.is_here(worker_id)}
         elsewhere = {worker_id: stop for worker_id, stop in stops.items() if worker_id not in here}
         asked = self._remote.ask_to_stop(elsewhere, force)
@@ -91,36 +90,36 @@ class AllWorkers:
         return stopped | {worker_id: future.result().ok for worker_id, future in asked.items()}
 
     def kill_worker(self, worker_id: str, signal: str | int) -> bool:
-        """As ``ProcessManager.kill_worker``."""
+        """Signal a worker, like ``ProcessManager.kill_worker``."""
         where = self._manager if self.is_here(worker_id) else self._remote
         return where.kill_worker(worker_id, signal)
 
     def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:
-        """Have ``callback`` called with all that happens; it must return quickly."""
+        """Register a callback for all worker events. It must return quickly."""
         self._manager.subscribe(callback)
         self._remote.subscribe(callback)
 
     def read_log(self, worker_id: str, stream: str, offset: int | None, bytes_max: int) -> LogPart:
-        """A part of its output; ``offset`` None: the last bytes. Raises ``UsageError``."""
+        """Return part of a worker's output, or its tail if ``offset`` is None. Raises ``UsageError``."""
         where = self._manager if self.is_here(worker_id) else self._remote.launchers
         return where.read_log(worker_id, stream, offset, bytes_max)
 
     # --- health
 
     def get_status(self, worker_id: str) -> HealthStatus:
-        """How it is."""
+        """Return the worker's health status."""
         return self._watched_by(worker_id).get_status(worker_id)
 
     def get_reasons(self, worker_id: str) -> list[str]:
-        """Why it is not healthy, for people."""
+        """Return human-readable reasons why the worker is not healthy."""
         return self._watched_by(worker_id).get_reasons(worker_id)
 
     def get_usage(self, worker_id: str) -> WorkerUsage | None:
-        """CPU and memory; None where they cannot be seen."""
+        """Return CPU and memory usage, or None if it is unavailable."""
         return self._watched_by(worker_id).get_usage(worker_id)
 
     def environment(self, worker_id: str) -> dict[str, str]:
-        """What a worker needs so that it can report to its monitor; a launcher adds its own."""
+        """Return the environment that a local worker needs to reach its monitor. Launchers add their own."""
         return self._monitor.environment(worker_id) if self.is_here(worker_id) else {}
 
     def _watched_by(self, worker_id: str) -> WatchesWorkers:

@@ -1,6 +1,6 @@
-"""All that is wrong with a guard's file: its settings, and whether what they need of Python can be had.
+"""Validates a guard's configuration file, including the Python modules that its settings require.
 
-At a start, at a reload and for ``procguard check-config`` alike, so that what passes one passes the others.
+Startup, reload and ``procguard check-config`` apply the same checks, so they accept the same files.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ def checked(
     replaces: GuardConfig | None = None,
     warn: Callable[[Problem], object] = lambda warning: None,
 ) -> tuple[GuardConfig | None, list[Problem]]:
-    """The settings, and all that is wrong: the file is good if nothing is.
+    """Return the configuration and its problems. The file is valid if there are no problems.
 
     Args:
-        elsewhere: the file is for another machine, so programs and folders are not looked for.
+        elsewhere: the file is for another machine, so do not check that programs and directories exist.
         replaces: the running configuration, for a reload.
         warn: receives each setting that is valid but probably unintended.
     """

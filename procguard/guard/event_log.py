@@ -1,6 +1,6 @@
 """The event log of this guard: a bounded list of numbered events, newest last.
 
-For people and for ``procguard events``; nothing is decided by it.
+The log is informational, for example for ``procguard events``. No decision depends on it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _LIVING = (
 
 
 class EventLog:
-    """Thread-safe.
+    """A thread-safe log of recent events.
 
     Args:
         wall_clock: Unix seconds.
@@ -42,15 +42,15 @@ class EventLog:
         self._ended: set[str] = set()
         """Workers whose last process has ended."""
         self.ended_at: dict[str, float] = {}
-        """When a worker's last process ended, as far as this guard has seen it; Unix seconds."""
+        """When each worker's last process exited, in Unix seconds, if this guard observed it."""
 
     def add(self, kind: str, text: str, worker_id: str | None = None, at: float | None = None) -> None:
-        """Write down that something happened, by default now."""
+        """Record an event. ``at`` defaults to the current time."""
         with self._lock:
             self._add(kind, text, worker_id, at)
 
     def add_event(self, event: WorkerEvent) -> None:
-        """Write down what has happened to a worker's process."""
+        """Record an event of a worker's process."""
         with self._lock:
             if isinstance(event, WorkerStarted):
                 self._ended.discard(event.worker_id)
@@ -64,14 +64,14 @@ class EventLog:
                 self._add("unkillable", UNKILLABLE_TEXT, event.worker_id, event.at)
 
     def add_health(self, worker_id: str, status: HealthStatus, reasons: Sequence[str]) -> None:
-        """Write down how a worker is; not that it lives, once its end stands here."""
+        """Record a health change. A status that implies a live process is ignored after the exit."""
         why = f": {'; '.join(reasons)}" if reasons else ""
         with self._lock:
             if worker_id not in self._ended or status not in _LIVING:
                 self._add("health", f"{status.value}{why}", worker_id)
 
     def add_recovery(self, outcome: RecoveryOutcome) -> None:
-        """Write down how a recovery ended."""
+        """Record the outcome of a recovery."""
         if outcome.kind is OutcomeKind.GAVE_UP:
             self.add("gave_up", outcome.reason)
         elif outcome.failed:
@@ -86,7 +86,7 @@ class EventLog:
         self._events.append(event)
 
     def since(self, after_seq: int | None, count_max: int) -> list[dict[str, Any]]:
-        """The first events after ``after_seq``, or, where that is None, the last there are; oldest first."""
+        """Return the events after ``after_seq``, or the latest events if it is None, oldest first."""
         with self._lock:
             if after_seq is None:
                 return list(self._events)[-count_max:] if count_max else []

@@ -1,7 +1,6 @@
-"""Passes events on between processes, monitor, adapter, recovery and event log.
+"""Routes events between the process manager, monitor, adapter, recovery and event log.
 
-Failures that the monitor sees and those that the adapter is told of begin a recovery. All of this runs on
-threads that must not wait.
+Failures from the monitor or the adapter start a recovery. All callbacks run on threads that must not block.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ _log = logging.getLogger(__name__)
 
 
 class EventRouter:
-    """``connect`` subscribes to all of them; ``open_adapter`` follows when the living workers are adopted."""
+    """Call ``connect`` to subscribe to all components, and ``open_adapter`` after adopting workers."""
 
     def __init__(
         self,
@@ -56,14 +55,14 @@ class EventRouter:
         self._adapter.set_failure_callback(self.adapter_failures)
 
     def open_adapter(self, adapter_type: str, worker_ids: Iterable[str]) -> None:
-        """Raises ``UsageError`` if it cannot be initialized."""
+        """Initialize the adapter and register the workers. Raises ``UsageError`` on failure."""
         try:
             self._adapter.initialize()
             for worker_id in worker_ids:
                 self._adapter.register_worker(worker_id)
         except ProcGuardError:
             raise
-        except Exception as error:  # it may be anybody's: the user is told whose
+        except Exception as error:  # the adapter may be third-party code, so name it in the error
             raise UsageError(
                 f"communication.adapter_type = {adapter_type!r} could not be initialized: "
                 f"{type(error).__name__}: {error}; correct communication.adapter_config, or the class"
@@ -71,7 +70,7 @@ class EventRouter:
         self._adapter_is_open = True
 
     def worker_event(self, event: WorkerEvent) -> None:
-        """A worker's process has started or ended. On the process loop, or the launchers' thread."""
+        """Handle a process start or exit. Runs on the process loop or the launchers' thread."""
         worker_id = event.worker_id
         self._event_log.add_event(event)
         if isinstance(event, WorkerStarted):
@@ -87,22 +86,25 @@ class EventRouter:
             _log.error("%s (pid %s) %s", worker_id, event.pid, UNKILLABLE_TEXT)
 
     def monitor_failures(self, failures: Sequence[FailureDetails]) -> None:
-        """The monitor has seen workers fail. What fails during the recovery joins it."""
+        """Start a recovery for failures from the monitor, or add them to the running recovery."""
         failures = [failure for failure in failures if not self._ended_for_restart(failure)]
         if failures:
             hung = {failure.worker_id: failure.text for failure in failures if failure.reason.hung}
             self._recover({failure.worker_id: failure.pid for failure in failures}, hung)
 
     def remote_failure(self, failure: HasFailed) -> None:
-        """A launcher has seen its worker fail, or is silent itself: then the worker may well run on, and is
-        left alone unless others have to start anew with it."""
+        """Handle a failure that a launcher reported, or a launcher's heartbeat timeout.
+
+        After a timeout, the worker may still be running, so it is left alone unless all workers restart
+        together.
+        """
         if failure.silent and not self._recovery.settings.stop_all_on_failure:
             return
         hung = {failure.worker_id: failure.text} if failure.hung else {}
         self._recover({failure.worker_id: failure.pid}, hung)
 
     def _ended_for_restart(self, failure: FailureDetails) -> bool:
-        """It ended while no guard ran: the guard before this one had stopped it to start it again."""
+        """Return whether the previous guard stopped the worker to restart it, and missed its exit."""
         unseen = failure.pid is None and failure.exit is not None and failure.exit.kind is ExitKind.UNKNOWN
         return unseen and self._recovery.is_start_due(failure.worker_id)
 
@@ -110,14 +112,14 @@ class EventRouter:
         self._monitor.heartbeat(worker_id)
 
     def adapter_failures(self, failures: Sequence[WorkerFailure]) -> None:
-        """The adapter was told that workers have failed. On its thread."""
+        """Handle failures that the adapter reported. Runs on the adapter's thread."""
         now_pids = {worker_id: status.pid for worker_id, status in self._workers.statuses().items()}
         hung = {}
         for failure in failures:
             self._event_log.add(
                 "told", f"failure reported by the adapter: {failure.reason}", failure.worker_id
             )
-            # Not of a process that has been replaced since. A pid of 0 says nothing.
+            # Ignore reports about a process that has been replaced. A PID of 0 means unknown.
             if failure.worker_id in now_pids and failure.pid in (0, now_pids[failure.worker_id]):
                 hung[failure.worker_id] = failure.reason
         if hung:

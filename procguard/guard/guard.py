@@ -1,14 +1,16 @@
-"""``ProcGuard``: the guard, put together from its configuration file.
+"""``ProcGuard``: builds and runs a guard from its configuration file.
+
+::
 
     guard = ProcGuard("configs/procguard_config.yaml")
     raise SystemExit(guard.run())
 
-It makes the components, starts them, waits for the end and closes them; ``EventRouter`` connects them. What
-takes long runs on a thread that nobody waits for: a recovery on its own, a start on that of a ``JobThread``.
+This class creates, starts and closes the components, and ``EventRouter`` connects them. Slow work runs in the
+background: each recovery on its own thread, and startup on a ``JobThread``.
 
-``run`` ends when it is told to (SIGTERM, SIGINT, the end of its terminal, ``stop``), when the recovery gives
-up, or when every worker has come to its end and none will start again. A guard without workers runs until it
-is told to stop. SIGHUP has it read its file again, as ``reload`` does.
+``run`` returns on a stop request (SIGTERM, SIGINT, a terminal hangup, or ``stop``), when recovery fails
+permanently, or when all workers have exited and none will restart. A guard without workers runs until it is
+stopped. SIGHUP reloads the configuration file, like ``reload``.
 """
 
 from __future__ import annotations
@@ -62,7 +64,7 @@ NAMES_TOLD_MAX = 5
 LOOK_INTERVAL_S = 5.0
 REMOTE_FOLDER = "remote"
 JOBS_CLOSE_S = 10.0
-"""Longer than an adapter's timeout by default."""
+"""Longer than an adapter's default timeout."""
 OPEN_FILES_WANTED = 1 << 16
 """Each worker takes four, so the usual limit of 1,024 would allow only 250 workers."""
 
@@ -104,7 +106,7 @@ class ProcGuard:
         self._terminal = Terminal()
         self._outlives_terminal = False
         self._reloading = threading.Lock()
-        """Held while the workers are brought to what the file says: at the start, and at each reload."""
+        """Held while the configuration is applied to the workers, at startup and on each reload."""
         self._exit_code = 0
         self._reason = ""
         self._started_at = time.time()
@@ -258,7 +260,7 @@ class ProcGuard:
                 raise ConfigError(one_line_each(problems))
             result = self._reload.apply(self._loaded(), after)
             self.config = self._loaded().model_copy(update={"workers": after.workers})
-            if not self._stop_asked.is_set():  # else the next guard does what this one did not come to
+            if not self._stop_asked.is_set():  # otherwise, the next guard finishes the reload
                 self._reload.finish()
         self.event_log.add("reload", f"configuration reloaded: {result}")
         result.log()
@@ -275,7 +277,7 @@ class ProcGuard:
         with contextlib.ExitStack() as at_exit:
             at_exit.enter_context(
                 stop_signals(self._signalled, although_ignored=(signal.SIGHUP,))
-            )  # also while it closes: said again, it forces
+            )  # also active during close, where a second signal forces the stop
             at_exit.callback(self.close)
             self._loaded()
             self.setup_logging()
@@ -310,7 +312,7 @@ class ProcGuard:
         return tuple(warnings)
 
     def _log_stop(self) -> None:
-        """Say why the guard stops, and which workers it may have to wait for."""
+        """Log why the guard is stopping, and which workers it may have to wait for."""
         living = [w for w, status in self.process_manager.statuses().items() if status.pid is not None]
         configs = dict(self._worker_configs)
         timeouts = {
@@ -332,9 +334,7 @@ class ProcGuard:
     def close(self) -> None:
         """Stop all workers and release all resources. Idempotent."""
         self._stop_asked.set()
-        with (
-            contextlib.ExitStack() as parts
-        ):  # each is closed whatever another one raises; the last one first
+        with contextlib.ExitStack() as parts:  # callbacks run in reverse order, even if one raises
             parts.callback(self._stack.close)
             if self._initialized:
                 self._initialized = False
@@ -351,10 +351,10 @@ class ProcGuard:
     def _close_adapter(self) -> None:
         try:
             self.communication_adapter.close()
-        except Exception:  # noqa: BLE001 - it may be anybody's: the log hears of it, and the guard ends
+        except Exception:  # noqa: BLE001 - a third-party adapter must not block shutdown
             _log.exception("The adapter %s could not be closed", self._loaded().communication.adapter_type)
 
-    # --- the start
+    # --- startup
 
     def _loaded(self) -> GuardConfig:
         return self.config or self.load_config()
@@ -377,10 +377,13 @@ class ProcGuard:
         self._stack.callback(control.close)
 
     def _serve_web(self) -> None:
-        """Raises ``ConfigError`` for want of a module, and ``GuardError`` for what may pass, as a port in use
-        does: then a service manager tries again."""
+        """Start the web server.
+
+        Raises ``ConfigError`` for a missing module. Possibly transient errors, such as a port in use, raise
+        ``GuardError`` so that a service manager retries.
+        """
         try:
-            from procguard.web.guard_server import guard_server  # half a second, for those who ask for it
+            from procguard.web.guard_server import guard_server  # the import takes half a second
         except ImportError as error:
             raise ConfigError(
                 f"the web server (web.enabled, --web) requires {error.name}; run pip install "
@@ -389,7 +392,7 @@ class ProcGuard:
         config, launchers = self._loaded(), self.remote_workers.launchers
         folder, has_started = self.process_manager.state_dir, self._has_taken_over.is_set
         self.web_server = guard_server(config, self._commands, launchers, folder, has_started)
-        launchers.start()  # not sooner: from now on each is missed that is silent
+        launchers.start()  # as late as possible, because heartbeat timeouts start now
         try:
             self.web_server.start()
         except ConfigError as error:
@@ -397,7 +400,7 @@ class ProcGuard:
         self._stack.callback(self.web_server.close)
 
     def _take_over(self, desired: DesiredState) -> None:
-        """Adopt the living workers, before anything may take its time: who lives must be known."""
+        """Adopt running workers before any slow step, so that the guard knows which are alive."""
         adopted = self.process_manager.adopt()
         for worker_id in adopted:
             if self.process_manager.get_worker_status(worker_id).outdated:
@@ -408,9 +411,9 @@ class ProcGuard:
                 )
         if adopted:
             _log.info("Adopted from an earlier guard: %s", ", ".join(adopted))
-        desired.finish_end()  # not after the adapter, which may wait for a lighthouse while they end
+        desired.finish_end()  # before opening the adapter, which may block on a lighthouse
         self._events.open_adapter(self._loaded().communication.adapter_type, self._worker_configs)
-        # Now, and not when all have started: a recovery may take its time.
+        # Report readiness before all workers have started, because a recovery may take a long time.
         self._has_taken_over.set()
         self._service.ready(f"guarding {len(self._worker_configs)} workers")
         self._reload.resume(desired)
@@ -427,7 +430,7 @@ class ProcGuard:
             raise
         self._stop_if_complete()
 
-    # --- the end
+    # --- shutdown
 
     def _worker_event(self, event: WorkerEvent) -> None:
         if isinstance(event, WorkerEnded):
@@ -435,7 +438,7 @@ class ProcGuard:
 
     def _recovery_ended(self, outcome: RecoveryOutcome) -> None:
         if outcome.kind is OutcomeKind.GAVE_UP:
-            if self.remote_workers.statuses():  # whose page and commands are needed now more than ever
+            if self.remote_workers.statuses():  # they still need the dashboard and the commands
                 _log.error(
                     "The guard keeps running for its remote workers; run `procguard start --all` to "
                     "restart them"
@@ -445,7 +448,7 @@ class ProcGuard:
         self._jobs.call(self._stop_if_complete)
 
     def _stop_if_complete(self) -> None:
-        """End when no worker runs, or will. While launchers report here, this guard is there for them."""
+        """Shut down once no worker is running or will run, unless remote workers are registered."""
         if self.remote_workers.statuses():
             return
         if (completion := self.failure_handler.completion()) is not None:
@@ -457,7 +460,7 @@ class ProcGuard:
             self.stop()
 
     def _reload_by_signal(self) -> None:
-        """For SIGHUP, to which nobody waits for an answer."""
+        """Reload after SIGHUP. Errors are logged because there is no caller to receive them."""
         try:
             self.reload()
         except ProcGuardError as error:
@@ -466,11 +469,11 @@ class ProcGuard:
 
     def _signalled(self, number: int) -> None:
         if number == signal.SIGHUP and not self._terminal.hung_up:
-            if self._initialized:  # else it is about to be read
+            if self._initialized:  # otherwise, the file is about to be read anyway
                 self._jobs.call(self._reload_by_signal)
             return
         if number == signal.SIGHUP and (self._outlives_terminal or self._stop_asked.is_set()):
-            return  # a shell that ends says it, and the kernel after it: nobody has asked for force
+            return  # both the exiting shell and the kernel send SIGHUP, so a repeat does not force
         if not self._stop_asked.is_set():
             self._reason = f"received {signal.Signals(number).name}"
         self.stop()

@@ -1,7 +1,7 @@
-"""What the guard tells the service manager that started it, if one did: ``man 3 sd_notify``.
+"""Sends the guard's status to its service manager, if any. See ``man 3 sd_notify``.
 
-The socket and the watchdog are the guard's own: they are taken out of the environment, because each worker
-gets a socket of the guard's, and a worker that spoke to systemd's would be refused or, worse, believed.
+The notification and watchdog variables are removed from the environment. Workers get their own socket from
+the guard, and systemd would reject a worker's messages or, worse, attribute them to the guard.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ _VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")
 
 
 class ServiceManager:
-    """Takes its variables out of ``environ``. Where there are none, nothing is told.
+    """Removes the systemd variables from ``environ``. Sends nothing if they are absent.
 
     Attributes:
         watchdog_interval_s: how often ``alive`` is to be called; None: not at all.

@@ -1,8 +1,8 @@
-"""The launcher: supervises one worker on this machine for a guard on another one.
+"""The launcher (``procguard-worker``): supervises one local worker for a guard on another machine.
 
-``launcher`` runs it: a process manager and a monitor as the guard has them, with one worker. ``core``
-decides, without I/O, what a report, a command or a silence of the guard means; open it first. ``guard_link``
-is the way to the guard, ``log_sender`` ships the worker's output there. ``cli`` is the command.
+Start with ``core``, which decides without I/O how to react to worker events, commands and guard timeouts.
+``launcher`` runs it with the same process manager and monitor that the guard uses. ``guard_link`` is the HTTP
+connection to the guard, ``log_sender`` uploads the worker's output, and ``cli`` is the command.
 """
 
 from __future__ import annotations

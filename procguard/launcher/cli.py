@@ -1,7 +1,6 @@
-"""The command ``procguard-worker``: reads the settings and runs the launcher.
+"""The ``procguard-worker`` command: reads the settings and runs the launcher.
 
-Every setting can be an option or a variable; the option wins. What the user has to change is one message on
-stderr and exit code 2.
+Options override environment variables. A usage error prints one message to stderr and exits with code 2.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ from procguard.system.logs import log_file, written_log
 
 LOGS = "logs"
 FOLDER_SUFFIX = ".d"
-"""Of the launcher's own folder, beside the worker's log."""
+"""Suffix of the launcher's state directory, which is next to the worker's log."""
 DEFAULT_URL = "http://127.0.0.1:5000"
-"""Not ``localhost``: that may be ``::1`` first, where a guard does not listen, and anybody else may."""
+"""Avoids ``localhost``, which may resolve to ``::1``, where another program could be listening."""
 
 
 class _Refusal(click.ClickException):
@@ -96,7 +95,7 @@ def main(**options: Any) -> None:
     Worker output goes to logs/WORKER_ID.log and logs/WORKER_ID.err. The launcher logs to
     logs/WORKER_ID.launcher.log.
     """
-    os.environ.pop(TOKEN_VARIABLE, None)  # not for the worker
+    os.environ.pop(TOKEN_VARIABLE, None)  # keep the API token from the worker
     try:
         with ctrl_c.Working():
             config = worker_config(options)
@@ -119,7 +118,7 @@ def main(**options: Any) -> None:
 
 
 def worker_config(options: dict[str, Any]) -> WorkerConfig:
-    """The worker's settings; raises ``UsageError`` for what cannot be, in the words of the options."""
+    """Build the worker's settings from the options. Raises ``UsageError`` for an invalid value."""
     settings: dict[str, Any] = {
         "command": options["command"],
         "env": dict(_variable(text) for text in options["env"]),

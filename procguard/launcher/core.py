@@ -1,14 +1,12 @@
-"""Decides what a launcher does: which commands, events and answers are open, and who restarts the worker.
+"""The launcher's state machine: tracks commands, events and results, and decides on local restarts.
 
-As long as the guard is in touch and recovers workers, it alone decides on a failure: it may have to stop
-others first, or to move tasks. When it has been silent for its heartbeat timeout, or does not recover, the
-launcher restarts the worker by the same rules. So a guard that dies between a failure and its command leaves
-no worker dead, and there are never two who decide.
+While the guard is reachable and has recovery enabled, it alone handles failures, because it may have to stop
+other workers or move tasks first. After the heartbeat timeout, or if the guard has recovery disabled, the
+launcher restarts the worker by the same rules. The worker therefore restarts even if the guard dies between a
+failure and its command, and only one side decides at a time.
 
-Nothing is lost and nothing is done twice: a command is remembered before it counts as received, and its
-answer until the guard has confirmed it. ``Save`` comes before what must not happen without it.
-
-Pure: events and the time come in, effects go out.
+To avoid losing or repeating commands, each is saved before it is acknowledged, and its result is kept until
+the guard confirms it. ``Save`` precedes the effects that depend on it. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -37,40 +35,40 @@ from procguard.process.remote_messages import (
 from procguard.process.restart_policy import RestartHistory, RestartPolicy, decide_restart
 
 EVENTS_WAITING_MAX = 1_000
-"""While the guard is away; beyond that the oldest are dropped."""
+"""Events buffered while the guard is unreachable. Beyond this, the oldest are dropped."""
 GUARD_DECIDES_S = 300.0
-"""A guard in touch that has left a failed worker alone for so long means it."""
+"""If a reachable guard leaves a failed worker down for this long, that is taken as its decision."""
 INTERRUPTED = "the launcher was restarted; the signal may not have been sent"
 _FINAL = (StopReason.OPERATOR, StopReason.GAVE_UP, StopReason.SHUTDOWN)
-"""Who stops a worker for these reasons wants it to stay down."""
+"""A worker that is stopped for these reasons stays down."""
 
-# --- what can happen ---
+# --- events ---
 
 
 @dataclass(frozen=True, slots=True)
 class Begun:
-    """The launcher has started; ``lives``: the worker's process was there, and was adopted."""
+    """The launcher has started. ``lives`` means that it adopted a running worker."""
 
     lives: bool
 
 
 @dataclass(frozen=True, slots=True)
 class Happened:
-    """Something has happened to the worker; the event's number is given here."""
+    """A worker event. The core assigns its sequence number."""
 
     event: RemoteEvent
 
 
 @dataclass(frozen=True, slots=True)
 class GuardRegistered:
-    """The guard knows us."""
+    """The guard accepted the registration."""
 
     answer: Registered
 
 
 @dataclass(frozen=True, slots=True)
 class GuardAnswered:
-    """It has answered this heartbeat."""
+    """The guard responded to this heartbeat."""
 
     heartbeat: Heartbeat
     answer: HeartbeatAnswer
@@ -78,14 +76,14 @@ class GuardAnswered:
 
 @dataclass(frozen=True, slots=True)
 class GuardForgot:
-    """It has answered a heartbeat of this epoch with: register first."""
+    """The guard rejected a heartbeat of this epoch because the launcher must register again."""
 
     epoch: int
 
 
 @dataclass(frozen=True, slots=True)
 class CommandDone:
-    """What came of a command."""
+    """The result of a command."""
 
     epoch: int
     number: int
@@ -95,7 +93,7 @@ class CommandDone:
 
 @dataclass(frozen=True, slots=True)
 class Ending:
-    """The launcher is about to end, with its worker."""
+    """The launcher is shutting down and will stop its worker."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,19 +105,19 @@ Event: TypeAlias = (
     Begun | Happened | GuardRegistered | GuardAnswered | GuardForgot | CommandDone | Ending | Tick
 )
 
-# --- what should be done ---
+# --- effects ---
 
 
 @dataclass(frozen=True, slots=True)
 class Save:
-    """Remember this before anything that follows."""
+    """Save this record before performing the effects that follow."""
 
     record: LauncherRecord
 
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Have the worker run; ``number`` is that of the guard's command, if it is one."""
+    """Start the worker. ``number`` identifies the guard's command, and is None for a local decision."""
 
     delay_s: float
     environment: Mapping[str, str]
@@ -130,7 +128,7 @@ class Start:
 
 @dataclass(frozen=True, slots=True)
 class Stop:
-    """Stop it."""
+    """Stop the worker."""
 
     reason: StopReason
     because: str
@@ -141,7 +139,7 @@ class Stop:
 
 @dataclass(frozen=True, slots=True)
 class Signal:
-    """Send this to its process."""
+    """Send a signal to the worker's process."""
 
     signal: int
     epoch: int
@@ -150,7 +148,7 @@ class Signal:
 
 @dataclass(frozen=True, slots=True)
 class Say:
-    """For people."""
+    """Log a message."""
 
     text: str
     is_warning: bool = False
@@ -161,28 +159,28 @@ Effect: TypeAlias = Save | Start | Stop | Signal | Say
 
 @dataclass(frozen=True, slots=True)
 class _Failure:
-    """The worker is down, or hangs, and somebody has to have it run again."""
+    """The worker is down or hung, and the guard or the launcher must restart it."""
 
     at: float
     delay_s: float | None
-    """Until the restart; None: it has failed too often."""
+    """The restart delay, or None if the restart limit has been reached."""
     hung: str = ""
-    """It has to be stopped first, for this reason."""
+    """If not empty, the worker is hung for this reason and must be stopped first."""
     stopped_by_guard: bool = False
-    """To start it again, also if that restarts no worker that has failed."""
+    """The guard stopped the worker to restart it, which it does even with recovery disabled."""
 
 
 class LauncherCore:
-    """One worker, its launcher's side.
+    """The launcher's state for one worker.
 
     Args:
-        record: of the launcher before this one, or a new one.
+        record: the previous launcher's record, or a new one.
         policy: how often and how fast the worker may restart.
-        jitter: from 0 to below 1, at random.
+        jitter: returns a random number in [0, 1).
 
     Attributes:
-        record: as it is to be remembered; every change comes out as ``Save``.
-        events: what the guard has not confirmed.
+        record: the persistent state. Every change produces a ``Save``.
+        events: the events that the guard has not confirmed.
     """
 
     def __init__(self, record: LauncherRecord, policy: RestartPolicy, jitter: Callable[[], float]) -> None:
@@ -193,14 +191,14 @@ class LauncherCore:
         self._guard: Registered | None = None
         self._recovers = False
         self._timeout_s = 0.0
-        """The guard's heartbeat timeout, as it last said."""
+        """The most recent heartbeat timeout from the guard."""
         self._heard_at = -inf
         self._failure: _Failure | None = None
         self._ending = False
         self._effects: list[Effect] = []
 
     def step(self, event: Event, now: float) -> tuple[Effect, ...]:
-        """Take in one event; ``now`` is monotonic seconds."""
+        """Process one event and return its effects. ``now`` is in monotonic seconds."""
         before = self.record
         match event:
             case Begun():
@@ -218,50 +216,50 @@ class LauncherCore:
                 self._done(event)
             case Ending():
                 self._ending, self._failure = True, None
-                self._change(finished=False)  # who starts a launcher wants to see its worker run
+                self._change(finished=False)  # the next launcher should run the worker again
         self._decide(now)
         effects, self._effects = self._effects, []
         return (Save(self.record), *effects) if self.record != before else tuple(effects)
 
-    # --- what is known
+    # --- status
 
     @property
     def guard(self) -> Registered | None:
-        """What it said when we registered; None: we have to register."""
+        """The guard's registration response, or None if the launcher must register."""
         return self._guard
 
     @property
     def timeout_s(self) -> float:
-        """The guard's heartbeat timeout; 0 as long as none has said it."""
+        """The guard's heartbeat timeout, or 0 before the first registration."""
         return self._timeout_s
 
     @property
     def next_event(self) -> int:
-        """The number of the first event that the guard does not have."""
+        """The sequence number of the first event that the guard has not confirmed."""
         return self.events[0].seq if self.events else self.record.next_event
 
     @property
     def has_news(self) -> bool:
-        """There is something that the guard has not confirmed."""
+        """Whether any events or results are unconfirmed."""
         return bool(self.events or self.record.results)
 
     @property
     def stays_down(self) -> bool:
-        """Once the worker is down, only a command starts it."""
+        """Whether only a command can start the worker once it is down."""
         return self._ending or not self.record.wanted or self.record.finished
 
     def in_touch(self, now: float) -> bool:
-        """The guard was heard within its timeout."""
+        """Return whether the guard has responded within its heartbeat timeout."""
         return now < self._heard_at + self._timeout_s
 
     def next_deadline(self) -> float:
-        """When to step with ``Tick``."""
+        """Return when the next ``Tick`` is due."""
         if self._failure is None:
             return inf
         return min(self._heard_at + self._timeout_s, self._failure.at + GUARD_DECIDES_S)
 
     def heartbeat(self, worker: WorkerReport, wait_s: float) -> Heartbeat | None:
-        """What to send; None: we have to register first."""
+        """Return the next heartbeat, or None if the launcher must register first."""
         if self._guard is None:
             return None
         return Heartbeat(
@@ -277,7 +275,7 @@ class LauncherCore:
     # --- the worker
 
     def _begun(self, event: Begun, now: float) -> None:
-        """Go on with what the launcher before us had begun."""
+        """Resume the previous launcher's pending work."""
         record = self.record
         signals = [command for command in record.pending if command.verb is CommandVerb.SIGNAL]
         results = [CommandResult(number=each.number, ok=False, error=INTERRUPTED) for each in signals]
@@ -309,14 +307,14 @@ class LauncherCore:
             self._failed(event, now)
 
     def _failed(self, event: RemoteEvent, now: float) -> None:
-        """Counted also where the guard decides, for it may be gone the next time."""
+        """Count the failure even if the guard handles it, because it may be unreachable next time."""
         history = RestartHistory(self.record.restarts_due, self.record.failures_in_a_row)
         decision = decide_restart(history, self._policy, now, self._jitter())
         self._change(restarts_due=decision.restarts.due, failures_in_a_row=decision.restarts.in_a_row)
         self._failure = _Failure(now, decision.delay_s, event.text if event.hung else "")
 
     def _decide(self, now: float) -> None:
-        """Do what the guard does not do, if there is something."""
+        """Handle a pending failure locally if the guard will not."""
         failure = self._failure
         if failure is None:
             return
@@ -342,11 +340,11 @@ class LauncherCore:
     def _registered(self, answer: Registered, now: float) -> None:
         self._guard, self._heard_at = answer, now
         self._recovers, self._timeout_s = answer.recovers, answer.heartbeat_timeout_s
-        if answer.epoch != self.record.epoch:  # another guard, which has commands of its own
+        if answer.epoch != self.record.epoch:  # a new guard numbers its commands from the start
             self._change(epoch=answer.epoch, received=0, pending=(), results=())
 
     def _answered(self, heartbeat: Heartbeat, answer: HeartbeatAnswer, now: float) -> None:
-        """Answers may come in another order than the heartbeats were sent."""
+        """Handle a heartbeat response. Responses may arrive out of order."""
         if self._guard is None or answer.epoch != self._guard.epoch or heartbeat.epoch != answer.epoch:
             return
         self._heard_at = now
@@ -370,7 +368,7 @@ class LauncherCore:
             self._effects.append(start)
         else:
             is_final = command.reason in _FINAL
-            # A guard that stops a worker to start it again may be gone before it does.
+            # A guard that stops a worker to restart it may die before it sends the start.
             self._failure = None if is_final else _Failure(now, 0.0, stopped_by_guard=True)
             self._change(wanted=not is_final)
             self._effects.append(Stop(command.reason, command.because, command.force, epoch, number))

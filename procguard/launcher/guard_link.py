@@ -1,8 +1,8 @@
-"""A connection to the guard's HTTP server, for one thread.
+"""A persistent connection to the guard's HTTP server. Not thread-safe.
 
-It is kept open. Where the other end has closed it meanwhile, the request is sent once more on a new one: all
-that a launcher says may be said twice. Every answer has a deadline, so a connection of which only our half
-is left is noticed. Variables that name a proxy count for nothing here.
+If the server has closed the connection, the request is retried once on a new one, which is safe because all
+launcher requests are idempotent. Every response has a timeout, which detects half-open connections. Proxy
+environment variables are ignored.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ TOKEN_VARIABLE = "PROCGUARD_TOKEN"
 M = TypeVar("M", bound=BaseModel)
 _PORTS = {"http": 80, "https": 443}
 _PASSING = (408, 429, 500, 502, 503, 504)
-"""Statuses of a server, or a proxy before it, that may answer otherwise soon."""
+"""HTTP statuses that indicate a transient server or proxy error."""
 
 
 class ManagerUrl(NamedTuple):
-    """Where the guard's server is."""
+    """The address of the guard's HTTP server."""
 
     scheme: str
     host: str
     port: int
     path: str = ""
-    """What stands before ``/api``."""
+    """The path prefix before ``/api``."""
 
     def __str__(self) -> str:
         host = f"[{self.host}]" if ":" in self.host else self.host
@@ -43,7 +43,7 @@ class ManagerUrl(NamedTuple):
 
 
 def parse_url(text: str) -> ManagerUrl:
-    """``http://host:5000``; without a scheme it is http. Raises ``UsageError``."""
+    """Parse a URL such as ``http://host:5000``. The scheme defaults to http. Raises ``UsageError``."""
     whole = text.strip() if "://" in text else f"http://{text.strip()}"
     try:
         parts = urlsplit(whole)
@@ -58,7 +58,7 @@ def parse_url(text: str) -> ManagerUrl:
 
 
 class GuardLink:
-    """``close`` it, or let it go with the process."""
+    """An HTTP client for the guard. Calling ``close`` before the process exits is optional."""
 
     def __init__(self, url: ManagerUrl, token: str | None) -> None:
         self._url = url
@@ -74,13 +74,13 @@ class GuardLink:
         timeout_s: float = ANSWER_TIMEOUT_S,
         content_type: str = "application/json",
     ) -> M:
-        """Send this, and return the answer, which is of that ``kind``.
+        """Send a request, and parse the response as ``kind``.
 
         Raises:
             NotRegistered: the guard does not know this launcher.
-            Conflict: another one has the worker id.
-            GuardUnreachable: no answer in time, or none that means anything; try again.
-            UsageError: it will not work like this; says what to change.
+            Conflict: another launcher has this worker ID.
+            GuardUnreachable: a timeout or another transient error. Retry the request.
+            UsageError: a permanent error. The message suggests a fix.
         """
         headers = {**self._headers, "Content-Type": content_type}
         is_used = self._connection is not None
@@ -108,7 +108,7 @@ class GuardLink:
             ) from None
 
     def close(self) -> None:
-        """The next request opens a new one."""
+        """Close the connection. The next request opens a new one."""
         if self._connection is not None:
             with suppress(OSError):
                 self._connection.close()
@@ -126,7 +126,7 @@ class GuardLink:
         self._connection.request("POST", path, body, headers)
         answer = self._connection.getresponse()
         content = answer.read(ANSWER_BYTES_MAX)
-        if answer.length:  # the guard died while it spoke; `read` with a limit says nothing of that
+        if answer.length:  # `read` with a limit does not detect a truncated response
             raise http.client.IncompleteRead(content, answer.length)
         return answer.status, content
 
@@ -173,7 +173,7 @@ class GuardLink:
 
 
 def _text_of(answer: bytes, *keys: str) -> str:
-    """What the guard says is wrong; empty if it was not the guard."""
+    """Return the guard's error message, or an empty string if the response is not from a guard."""
     try:
         fault = json.loads(answer)["error"]
         return "; ".join(str(fault[key]) for key in keys or ("what", "remedy") if fault.get(key))

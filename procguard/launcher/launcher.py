@@ -1,9 +1,9 @@
-"""``Launcher``: runs one worker, and talks with the guard.
+"""``Launcher``: runs one worker and communicates with the guard.
 
-Three threads talk, each on a connection of its own: one waits at the guard for commands, one reports at once
-what happens here, one ships the worker's output. None of them can hold up the others, or the worker. All that
-happens is decided by ``core``, one event at a time; what it asks for is done on the thread that brought the
-event, and takes no time: whoever starts or stops a worker is told later.
+Three threads each have their own connection: one long-polls for commands, one reports events immediately, and
+one uploads the worker's output. None can block the others or the worker. ``core`` processes one event at a
+time, and its effects run on the thread that delivered the event. Starts and stops do not block; their results
+arrive as later events.
 """
 
 from __future__ import annotations
@@ -58,40 +58,40 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 FIRST_ANSWER_S = 1.0
-"""So long a manager may take to say that this worker runs elsewhere, before it is started here."""
+"""How long to wait for the guard to report a duplicate worker ID before starting the worker."""
 RETRY_S = 0.1
 RETRY_S_MAX = 2.0
 REFUSED_RETRY_S = 5.0
-"""After an answer that will stay the same until somebody changes something."""
+"""Maximum retry delay after a rejection, which is unlikely to change without an operator."""
 TIMEOUT_S_MAX = 120.0
-"""The heartbeat timeout of a guard that has not said it."""
+"""The heartbeat timeout to assume before the guard has reported one."""
 LAST_WORDS_S = 2.0
-"""For the news and the output that the guard does not have when the launcher ends."""
+"""Time allowed at shutdown for sending the remaining events and output."""
 LOOK_INTERVAL_S = 5.0
 BECAUSE = "its launcher is shutting down"
 SHORT_WAIT_S = 0.01
-"""An answer without a command comes sooner only from a server that is about to end."""
+"""Minimum delay after an empty long-poll response. Only a server that is shutting down responds faster."""
 _CHARS_MAX = 2_000
 _REASONS_COUNT_MAX = 20
 _SETTINGS = {
     *("max_restarts", "restart_window", "restart_delay", "restart_delay_max", "restart"),
     *("stop_signal", "stop_timeout", "start_period"),
 }
-"""What the guard has to know to recover the worker."""
+"""The settings that the guard needs to recover the worker."""
 
 
 class Launcher:
-    """One worker's.
+    """Supervises one worker on behalf of a remote guard.
 
     Args:
         config: the worker's settings.
-        folder: for all that it keeps; a launcher that is killed finds its worker again by it.
-        autostart: start the worker at once, if nobody has stopped it before.
+        folder: the state directory, through which a restarted launcher adopts its worker.
+        autostart: start the worker immediately, unless it was stopped earlier.
         zombie_detection: a worker that is idle for too long has failed.
-        obituaries: told of its process's start and end.
+        obituaries: reports the worker's exits to the lighthouse.
 
     Raises:
-        UsageError: another launcher of this worker runs here, or a setting cannot be.
+        UsageError: another launcher of this worker runs here, or a setting is invalid.
         StateError: the folder cannot be used.
     """
 
@@ -116,7 +116,7 @@ class Launcher:
         )
         self._core = LauncherCore(record, policy, random.random)
         self._lock = threading.RLock()
-        """Held while the core decides and while that is done; never waited for on the processes' thread."""
+        """Held during a core step and its effects. Never acquired on the process manager's thread."""
         self._manager = ProcessManager(folder)
         self._manager.register_worker_config(self._worker_id, config)
         self._monitor = ProcessMonitor(
@@ -135,10 +135,10 @@ class Launcher:
         self._exit_code = 0
 
     def run(self) -> int:
-        """Launch until SIGTERM or Ctrl-C; then stop the worker. Returns the exit code.
+        """Run until SIGTERM or Ctrl-C, and then stop the worker. Returns the exit code.
 
         Raises:
-            UsageError, Conflict: the manager refuses this launcher, and the worker does not run yet.
+            UsageError, Conflict: the guard rejects this launcher, and the worker does not run yet.
         """
         with stop_signals(self._signalled):
             try:
@@ -151,21 +151,21 @@ class Launcher:
         return self._exit_code
 
     def stop(self) -> None:
-        """Have ``run`` stop the worker and return; from any thread. Said again: with SIGKILL at once."""
+        """Make ``run`` stop the worker and return. A second call sends SIGKILL. Thread-safe."""
         if self._stop_asked.is_set():
             threading.Thread(target=self._kill, name="procguard-force", daemon=True).start()
         self._stop_asked.set()
         self._wake.set()
 
     def close(self) -> None:
-        """Stop the worker, tell the guard, and end."""
+        """Stop the worker, notify the guard, and release all resources."""
         self._step(core.Ending())
         self._manager.stop_worker(self._worker_id, because=BECAUSE)
         self._jobs.close(LAST_WORDS_S)
         self._ending.set()
         self._news.set()
         until = time.monotonic() + LAST_WORDS_S
-        for thread in self._threads[1:]:  # the first one waits for commands, and may do so for long
+        for thread in self._threads[1:]:  # skip the first thread, which may be in a long poll
             thread.join(max(0.0, until - time.monotonic()))
         if self._obituaries:
             self._obituaries.close(max(0.0, until - time.monotonic()))
@@ -217,7 +217,7 @@ class Launcher:
     # --- the worker
 
     def _step(self, event: core.Event) -> None:
-        """Have the core decide, and do what it says. Never on the thread of the processes, which do it."""
+        """Step the core and perform its effects. Never call this on the process manager's thread."""
         with self._lock:
             for effect in self._core.step(event, time.monotonic()):
                 self._perform(effect)
@@ -266,7 +266,7 @@ class Launcher:
             self._answer_later(future, start.epoch, start.number)
 
     def _start_done(self, future: Future[bool]) -> None:
-        """Of a start that nobody has commanded: so a failure is ours to tell."""
+        """Report the failure of a local restart, which has no command result to carry it."""
         if (error := future.exception()) is not None:
             event = self._event(EventKind.FAILED, text=f"could not be started: {error}"[:_CHARS_MAX])
             _log.error("%s could not be started: %s", self._worker_id, error)
@@ -301,7 +301,7 @@ class Launcher:
         self._step(core.Happened(happened))
 
     def _failed(self, failures: list[FailureDetails]) -> None:
-        """On the monitor's thread for that."""
+        """Queue failure events. Runs on the monitor's callback thread."""
         for failure in failures:
             event = self._event(
                 EventKind.FAILED,
@@ -317,7 +317,7 @@ class Launcher:
         return RemoteEvent(seq=1, kind=kind, at=time.time() if at is None else at, **fields)
 
     def _worker_report(self) -> WorkerReport:
-        """With the lock held, so that a later report has a greater number."""
+        """Build a status report. Requires the lock, so that report numbers are in order."""
         status = self._manager.get_worker_status(self._worker_id)
         usage = self._monitor.get_usage(self._worker_id) if status.pid is not None else None
         due = status.next_start_at
@@ -339,7 +339,7 @@ class Launcher:
             adopted=status.adopted,
             rss_bytes=usage.rss_bytes if usage else None,
             cpu_percent=usage.cpu_percent if usage else None,
-            number=time.monotonic_ns(),  # grows also over a restart of this launcher
+            number=time.monotonic_ns(),  # keeps increasing across launcher restarts
         )
 
     # --- the guard
@@ -348,7 +348,7 @@ class Launcher:
         return GuardLink(self._url, self._token)
 
     def _register(self, link: GuardLink, timeout_s: float = ANSWER_TIMEOUT_S) -> None:
-        """Raises as ``GuardLink.post``."""
+        """Register with the guard. Raises like ``GuardLink.post``."""
         with self._lock:
             registration = Registration(
                 worker_id=self._worker_id,
@@ -368,8 +368,8 @@ class Launcher:
         self._news.set()
 
     def _exchange(self, link: GuardLink, wait_s: float) -> bool:
-        """One heartbeat; returns whether it brought a command. Raises as ``GuardLink.post``."""
-        with self._lock:  # the report is no older than the events and results that it goes with
+        """Send one heartbeat, and return whether it brought a command. Raises like ``GuardLink.post``."""
+        with self._lock:  # the report must be at least as recent as its events and results
             heartbeat = self._core.heartbeat(self._worker_report(), wait_s)
         if heartbeat is None:
             return False
@@ -384,7 +384,7 @@ class Launcher:
         return bool(answer.commands)
 
     def _hear_commands(self) -> None:
-        """Has always a heartbeat under way, which is answered when there is a command."""
+        """Long-poll for commands by keeping one heartbeat outstanding at all times."""
         link, failures = self._new_link(), 0
         while not self._ending.is_set():
             try:
@@ -408,7 +408,7 @@ class Launcher:
                 self._ending.wait(min(RETRY_S * 2.0**failures, longest_s) * (1 - random.random() / 2))
 
     def _report_news(self) -> None:
-        """Tells at once what has happened. Where that fails, the heartbeat of the other thread tells it."""
+        """Report events immediately. If that fails, the next long-poll heartbeat carries them."""
         link = self._new_link()
         while True:
             self._news.wait()
@@ -420,7 +420,7 @@ class Launcher:
                 return
 
     def _ship_logs(self) -> None:
-        """When the launcher ends, until the guard has all."""
+        """Upload the worker's output. At shutdown, continue until the guard has all of it."""
         known, pause_s, is_done = None, 0.0, False
         while not is_done:
             is_last = self._ending.wait(pause_s)
@@ -432,22 +432,24 @@ class Launcher:
                 if guard is not None:
                     pause_s = self._sender.send(self._core.record.launcher_id)
                 is_done = is_last and (guard is None or self._sender.is_level)
-            except ProcGuardError:  # the thread that hears commands says why
+            except ProcGuardError:  # the command thread logs the cause
                 pause_s, is_done = RETRY_S_MAX, is_last
 
     def _give_way(self, error: Conflict) -> None:
-        """While this launcher was away another one has got its worker, and two processes of it do harm. A
-        launcher that is dead stands in the way, too, but no longer than for the heartbeat timeout."""
+        """Shut down if another launcher has taken this worker ID, since duplicate workers are harmful.
+
+        A dead launcher's registration conflicts too, but only until its heartbeat timeout, so wait that out.
+        """
         now = time.monotonic()
         self._replaced_since = min(self._replaced_since, now)
         patience_s = 2 * (self._core.timeout_s or TIMEOUT_S_MAX)
         if now - self._replaced_since > patience_s and not self._stop_asked.is_set():
             _log.error("Stopping %s because it now runs elsewhere: %s", self._worker_id, error)
-            self._exit_code = USAGE  # two launchers of one name
+            self._exit_code = USAGE  # duplicate worker ID
             self.stop()
 
     def _say_trouble(self, error: ProcGuardError) -> None:
-        """Once, until it is another one. A network that fails does so in many words."""
+        """Log an error unless it repeats the last one. All network errors count as the same."""
         trouble = type(error).__name__ if isinstance(error, GuardUnreachable) else str(error)
         if trouble != self._trouble:
             self._trouble = trouble
@@ -465,7 +467,7 @@ def _exit_report(exit_: Exit) -> ExitReport:
 
 
 def _short_enough(report: Mapping[str, Any] | None) -> dict[str, Any] | None:
-    """The stacks of thousands of threads are left out."""
+    """Drop the bulkiest fields of an oversized report, such as the stacks of thousands of threads."""
     if report is None:
         return None
     short = dict(report)

@@ -1,6 +1,6 @@
-"""Ships the worker's output to the guard: from the byte on that the guard does not have, at a bounded rate.
+"""Uploads the worker's output to the guard at a bounded rate, starting at the guard's end offset.
 
-What has been rotated away before it could be sent is skipped, and said.
+Output that is rotated out before it can be sent is skipped with a warning.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ PART_BYTES = 256 << 10
 LOOK_INTERVAL_S = 0.1
 BYTES_PER_S_MAX = 16 << 20
 FULL_PAUSE_S = 1.0
-"""Until the next try when the guard has taken nothing: its disk may be full."""
+"""Retry delay when the guard accepted nothing, possibly because its disk is full."""
 REPORT_INTERVAL_S = 60.0
-"""Between two warnings of what was skipped."""
+"""Minimum interval between warnings about skipped output."""
 
 
 class LogSender:
-    """For one thread, which calls ``send`` again and again."""
+    """Uploads logs through repeated calls to ``send``. Not thread-safe."""
 
     def __init__(self, manager: ProcessManager, worker_id: str, link: GuardLink) -> None:
         self._manager = manager
@@ -37,19 +37,18 @@ class LogSender:
         self._skipped_bytes = 0
         self._silent_until = -inf
         self.is_level = False
-        """The guard has all that there was at the last look."""
+        """Whether the last ``send`` found no backlog to continue with immediately."""
 
     def registered(self, ends: Mapping[str, int]) -> None:
-        """The guard has said, by stream, what it has. Where that is more than there is here, the log was
-        begun anew since."""
+        """Set the guard's end offset for each stream. One beyond the local end means the log was reset."""
         self._ends = dict(ends)
         for stream, end in ends.items():
             self._manager.advance_log(self._worker_id, stream, end)
 
     def send(self, launcher_id: str) -> float:
-        """Send a part of each stream that has something new; returns the seconds to wait before the next one.
+        """Send one chunk of each stream with new output, and return the seconds until the next call.
 
-        Raises as ``GuardLink.post``.
+        Raises like ``GuardLink.post``.
         """
         pause_s, self.is_level = LOOK_INTERVAL_S, True
         for stream, offset in self._ends.items():

@@ -1,7 +1,7 @@
-"""Tells a lighthouse that the worker has ended, when ``PROCGUARD_LIGHTHOUSE`` names one.
+"""Reports the worker's exit to the lighthouse in ``PROCGUARD_LIGHTHOUSE``, if that is set.
 
-A trainer's own listener does so, too, and sooner; this is a second witness, for one whose listener died with
-it. The lighthouse finds the member by its process, and takes no notice where there is none.
+A trainer's listener reports the exit sooner, so this is a fallback for when the listener dies too. The
+lighthouse identifies the member by its process, and ignores the report if there is no match.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ _log = logging.getLogger(__name__)
 
 DEFAULT_JOB = "default"
 REPORT_S = 10.0
-"""How long it is repeated while no lighthouse answers."""
+"""How long to retry while the lighthouse does not respond."""
 REPEAT_S = 0.2
 _ASKED_TO_END = ("SIGTERM", "SIGINT", "SIGHUP")
 
 
 class Obituaries:
-    """Of one worker. Nobody waits for them.
+    """Sends one worker's exit reports in the background.
 
     Args:
-        environment: the worker's; its variables say where the lighthouse is, and with which key to speak.
+        environment: the worker's environment, which specifies the lighthouse address and the key.
 
     Raises:
         ConfigError: a variable, or the key, cannot be read.
@@ -53,7 +53,7 @@ class Obituaries:
         self._jobs = JobThread("procguard-obituary")
 
     def started(self, pid: int) -> None:
-        """This is the process now."""
+        """Record the worker's current process."""
         stat = proc.find_stat(pid) if self._lighthouse else None
         if stat is None:
             self._process = None
@@ -63,19 +63,19 @@ class Obituaries:
         )
 
     def ended(self, exit_: Exit) -> None:
-        """It is no more."""
+        """Report the exit of the current process."""
         process, self._process = self._process, None
         if process is not None and self._lighthouse is not None:
             obituary = Obituary(self._job_id, b"", process, cause_of(exit_))
             self._jobs.call(partial(_report, self._lighthouse, self._keys, obituary))
 
     def close(self, timeout_s: float) -> None:
-        """Give the last one so much time."""
+        """Wait up to ``timeout_s`` for the last report to be sent."""
         self._jobs.close(timeout_s)
 
 
 def cause_of(exit_: Exit) -> Cause:
-    """As a trainer's own listener judges it: who was asked to end has left."""
+    """Classify an exit as a listener does: a clean exit or a stop signal counts as leaving."""
     number = signal_number(exit_.signal, "signal") if exit_.signal else None
     if exit_.code == 0 or exit_.signal in _ASKED_TO_END:
         return Cause(CauseKind.LEFT, signal=number)
@@ -91,7 +91,7 @@ def _report(address: Address, keys: MemberKeys | None, obituary: Obituary) -> No
                 transport.wait(REPEAT_S)
                 if any(_is_ack(frame) for frame in transport.receive(count_max=100)):
                     return
-                transport.reconnect()  # the other of a name's addresses, perhaps
+                transport.reconnect()  # try the host's other address family
     except ProcGuardError as error:
         _log.warning("Could not report the worker's exit to the lighthouse: %s", error)
         return

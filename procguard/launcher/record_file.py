@@ -1,4 +1,4 @@
-"""The launcher's record in a file, and the lock that keeps a second launcher of the same worker away."""
+"""Stores the launcher's record, with a lock that prevents a second launcher for the same worker."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _log = logging.getLogger(__name__)
 
 
 class RecordFile:
-    """In ``folder``, which is made if need be.
+    """The record file in ``folder``, which is created if necessary.
 
     Raises:
         UsageError: another launcher of this worker runs here.
@@ -43,7 +43,7 @@ class RecordFile:
             ) from None
 
     def read(self, *, wanted: bool) -> LauncherRecord:
-        """What the last launcher has left, or a new record; ``wanted``: its worker is to run."""
+        """Return the previous launcher's record, or a new one with the given ``wanted``."""
         record = None
         try:
             record = LauncherRecord.model_validate_json(self._path.read_bytes())
@@ -54,13 +54,15 @@ class RecordFile:
         boot_id = proc.boot_id()
         if record is None:
             return LauncherRecord(launcher_id=secrets.token_hex(16), wanted=wanted, boot_id=boot_id)
-        if record.boot_id != boot_id:  # the times of the clock before the boot mean nothing now
+        if record.boot_id != boot_id:  # monotonic times are invalid after a reboot
             return record.model_copy(update={"boot_id": boot_id, "restarts_due": (), "failures_in_a_row": 0})
         return record
 
     def write(self, record: LauncherRecord) -> None:
-        """Replace it as a whole. A disk that does not take it is reported, once: then this launcher goes on,
-        and only one that is killed now forgets."""
+        """Replace the record atomically.
+
+        A write error is logged once. The launcher continues, but loses the changes if it is killed.
+        """
         try:
             replace_file(self._path, record.model_dump_json(exclude_defaults=True).encode())
             self._is_kept = True
@@ -73,5 +75,5 @@ class RecordFile:
             self._is_kept = False
 
     def close(self) -> None:
-        """Let another launcher have the worker."""
+        """Release the lock."""
         os.close(self._lock)

@@ -1,7 +1,7 @@
-"""``procguard slurm``: keeps replica groups alive as Slurm jobs of their own, against one lighthouse.
+"""``procguard slurm``: runs each replica group as a separate Slurm job, and resubmits it after a failure.
 
-Slurm's view of the jobs comes in, ``sbatch`` and ``scancel`` go out. ``core`` decides and is pure; open it
-first. ``slurm`` has Slurm's commands, ``runner`` performs, ``cli`` is the command.
+Start with ``core``, which decides without I/O what to submit and cancel. ``commands`` wraps Slurm's commands,
+``runner`` performs the decisions, and ``cli`` is the command.
 """
 
 from __future__ import annotations

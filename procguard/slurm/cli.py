@@ -1,4 +1,4 @@
-"""``procguard slurm``: replica groups as jobs of their own, kept alive."""
+"""The ``procguard slurm`` subcommands."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""``Slurm``: what the runner needs of its commands.
+"""``Slurm``: wraps the Slurm commands that the runner uses.
 
-``squeue`` knows jobs for some minutes after their end (``MinJobAge``), and is always there. ``sacct`` is
-asked only for those that it has forgotten, for many clusters keep no accounts.
+``squeue`` is always available and lists jobs for a few minutes after they end (``MinJobAge``). ``sacct`` is
+used only for jobs that ``squeue`` no longer lists, because many clusters have accounting disabled.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from procguard.slurm.core import UNKNOWN, Job
 TIMEOUT_S = 60.0
 COLUMNS = {"JobID": 20, "Name": 300, "State": 30, "exit_code": 12, "NodeList": 2000}
 KEPT = ("SLURM_CONF", "SLURM_CONF_SERVER", "SLURM_CLUSTERS")
-"""Of the variables of a job that this runs in itself: others would steer those that it submits."""
+"""The ``SLURM_*`` variables to pass on. Others, from an enclosing job, would affect the submitted jobs."""
 
 
 class SlurmError(ProcGuardError):
-    """A command of Slurm's has failed; it says why."""
+    """A Slurm command failed."""
 
 
 class Slurm:
-    """The jobs that are called ``NAME-0``, ``NAME-1`` and so on, and the user's own."""
+    """Manages the current user's jobs named ``NAME-0``, ``NAME-1`` and so on."""
 
     def __init__(self, name: str, environment: Mapping[str, str] = os.environ) -> None:
         self._name = name
@@ -37,7 +37,7 @@ class Slurm:
     def submit(
         self, replica: int, command: Sequence[str], exclude: Sequence[str], variables: Mapping[str, str]
     ) -> int:
-        """Returns the job's id. Raises ``SlurmError``."""
+        """Submit a replica's job and return its ID. Raises ``SlurmError``."""
         options = ["--parsable", "--no-requeue", f"--job-name={self._name}-{replica}"]
         if exclude:
             options.append(f"--exclude={','.join(exclude)}")
@@ -45,13 +45,13 @@ class Slurm:
         return int(answer.strip().partition(";")[0])  # the cluster's name may follow
 
     def jobs(self, known: Mapping[int, int] | None = None) -> list[Job]:
-        """All that Slurm knows, and those of ``known`` that it has forgotten.
+        """Return the jobs that ``squeue`` lists, plus those in ``known`` that it no longer lists.
 
         Args:
-            known: jobs and their replicas.
+            known: the replica index of each tracked job, by job ID.
 
         Raises:
-            SlurmError: nobody knows.
+            SlurmError: Slurm could not be queried.
         """
         columns = ",".join(f"{name}:{width}" for name, width in COLUMNS.items())
         answer = self._ask(["squeue", "-h", "-a", "-t", "all", "-u", getpass.getuser(), "-O", columns])
@@ -62,7 +62,7 @@ class Slurm:
         ]
 
     def cancel(self, jobs: Sequence[int]) -> None:
-        """Raises ``SlurmError``."""
+        """Cancel jobs. Raises ``SlurmError``."""
         self._ask(["scancel", *map(str, jobs)])
 
     def _read(self, line: str) -> Job | None:
@@ -117,5 +117,5 @@ class Slurm:
 
 
 def exit_code(status: int) -> int:
-    """Of a wait status."""
+    """Convert a wait status to an exit code, with 128 + N for signal N."""
     return os.waitstatus_to_exitcode(status) if not status & 0x7F else SIGNAL_BASE + (status & 0x7F)

@@ -1,17 +1,13 @@
-"""The runner's decisions: which replica gets a job, when, and on which nodes it must not run.
+"""Decides when to submit each replica's job, and which nodes to exclude.
 
-A replica has one job at a time. What becomes of it when that has ended:
+A replica has one job at a time. When that job ends, the outcome determines what happens next:
 
-- ended well: the training is over, and no replica is started any more;
-- exit code 2 or 93: it would fail again, so it is never started again;
-- cancelled: somebody wants it so;
-- out of time, stopped early (exit code 143), preempted, its node lost: it is started again, and that is
-  nobody's failure;
-- anything else is a failure: it is started again, later each time, as often as the policy allows. The nodes
-  on which replicas fail again and again get no more of them.
+- Success: training is complete, and no more jobs are submitted.
+- Exit code 2 or 93, or cancellation: the replica is never restarted.
+- Time limit, early stop (exit code 143), preemption or node loss: it restarts without counting a failure.
+- Anything else: it restarts with backoff, up to the policy's limit. Nodes that fail repeatedly are excluded.
 
-Pure: what Slurm shows comes in, what is to be done goes out. Nothing has to be remembered for the next
-runner: it finds the jobs by their names.
+This module does no I/O and persists nothing. A restarted runner finds the jobs by name.
 """
 
 from __future__ import annotations
@@ -24,20 +20,22 @@ from procguard.exit_codes import DO_NOT_RETRY, DONE, FAILED, LOST_PEERS, SIGNAL_
 from procguard.process.restart_policy import RestartHistory, RestartPolicy, decide_restart
 
 SUBMIT_AGAIN_S = 60.0
-"""After ``sbatch`` was refused, say because Slurm's controller is away."""
+"""Retry delay after ``sbatch`` fails, for example because the Slurm controller is unreachable."""
 NO_FAILURE = frozenset({"TIMEOUT", "PREEMPTED", "NODE_FAIL"})
 STOPPED = SIGNAL_BASE + 15
-"""A replica that was told to end, or has stopped before its time is over, and has more to do."""
+"""The exit code of an unfinished replica that received SIGTERM or stopped ahead of its time limit."""
 STOPS = RestartPolicy(max_restarts=100, window_s=300.0, delay_s=10.0, delay_max_s=600.0)
-"""At once for who has run for five minutes, and later each time for a script that only ever stops.
-``max_restarts`` is never reached."""
+"""Restart policy for early stops: immediate after a five-minute run, and with backoff if they repeat sooner.
+
+``max_restarts`` is never reached.
+"""
 UNKNOWN = "UNKNOWN"
-"""Of a job that Slurm has forgotten."""
+"""The state of a job that Slurm no longer has a record of."""
 ENDED = NO_FAILURE | {"BOOT_FAIL", "CANCELLED", "COMPLETED", "DEADLINE", "FAILED", "OUT_OF_MEMORY", "REVOKED"}
 
 
 class Options(NamedTuple):
-    """``quarantine_after``: failures on a node within the policy's window; 0: never."""
+    """Runner options. A node is excluded after ``quarantine_after`` failures in the window (0: never)."""
 
     replicas: int
     policy: RestartPolicy
@@ -46,7 +44,7 @@ class Options(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One of Slurm's jobs. ``exit_code``: 128 + N where signal N has ended it."""
+    """A Slurm job. ``exit_code`` is 128 + N if signal N killed it."""
 
     id: int
     replica: int
@@ -56,18 +54,18 @@ class Job:
 
     @property
     def has_ended(self) -> bool:
-        """For good: one that is COMPLETING may still hold its nodes."""
+        """Whether the job is in a final state. A COMPLETING job may still hold its nodes."""
         return self.state in ENDED or self.state == UNKNOWN
 
 
-# --- what happens ---
+# --- events ---
 
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """All jobs of this name that Slurm knows, and those that it has forgotten since we saw them.
+    """The result of a poll: all jobs with this name, including tracked ones that Slurm no longer lists.
 
-    ``chance``: from 0 to below 1, at random.
+    ``chance`` is a random number in [0, 1) for backoff jitter.
     """
 
     jobs: Sequence[Job]
@@ -76,7 +74,7 @@ class Seen:
 
 @dataclass(frozen=True, slots=True)
 class Submitted:
-    """The answer to ``Submit``."""
+    """A ``Submit`` succeeded."""
 
     replica: int
     job: int
@@ -84,7 +82,7 @@ class Submitted:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """The other answer to ``Submit``."""
+    """A ``Submit`` failed."""
 
     replica: int
     why: str
@@ -92,7 +90,7 @@ class Refused:
 
 @dataclass(frozen=True, slots=True)
 class Signalled:
-    """The runner was told to end. ``cancels``: its jobs end with it."""
+    """The runner received a stop signal. If ``cancels``, it cancels its jobs."""
 
     number: int
     cancels: bool
@@ -101,12 +99,12 @@ class Signalled:
 Event = Seen | Submitted | Refused | Signalled
 
 
-# --- what is to be done ---
+# --- effects ---
 
 
 @dataclass(frozen=True, slots=True)
 class Submit:
-    """Give this replica a job; answer ``Submitted`` or ``Refused``."""
+    """Submit a job for this replica, and report ``Submitted`` or ``Refused``."""
 
     replica: int
     exclude: tuple[str, ...] = ()
@@ -114,7 +112,7 @@ class Submit:
 
 @dataclass(frozen=True, slots=True)
 class Cancel:
-    """End these jobs."""
+    """Cancel these jobs."""
 
     jobs: tuple[int, ...]
 
@@ -128,7 +126,7 @@ class Say:
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """The runner ends, with this exit status."""
+    """Exit the runner with this status."""
 
     status: int
 
@@ -140,23 +138,23 @@ Effect = Submit | Cancel | Say | End
 class _Replica:
     index: int
     due: float | None = 0.0
-    """When it gets a job; None: it has one, or will never have."""
+    """When to submit its next job. None if it has a job or will not get another."""
     job: Job | None = None
     last: Job | None = None
-    """The one that has ended last."""
+    """The most recently ended job."""
     restarts: RestartHistory = field(default_factory=RestartHistory)
     stops: RestartHistory = field(default_factory=RestartHistory)
-    """Those that are no failures."""
+    """Restarts after early stops, which do not count as failures."""
 
 
 class RunnerCore:
-    """One run's."""
+    """The runner's state machine for one training run."""
 
     def __init__(self, options: Options) -> None:
         self._options = options
         self._replicas = [_Replica(index) for index in range(options.replicas)]
         self._failures: dict[str, list[float]] = {}
-        """When replicas have failed, by node."""
+        """Failure times by node."""
         self._quarantined: set[str] = set()
         self._has_looked = self._has_submitted = self._has_finished = False
         self._old: frozenset[int] = frozenset()
@@ -164,11 +162,11 @@ class RunnerCore:
 
     @property
     def running_jobs(self) -> dict[int, int]:
-        """Those that should be there, with their replicas."""
+        """The replica index of each job that is believed to be active, by job ID."""
         return {replica.job.id: replica.index for replica in self._replicas if replica.job}
 
     def step(self, event: Event, now: float) -> tuple[Effect, ...]:
-        """Take in what has happened; the effects are to be performed in their order."""
+        """Process one event, and return the effects to perform in order."""
         return tuple(self._step(event, now))
 
     def _step(self, event: Event, now: float) -> Iterator[Effect]:
@@ -183,7 +181,7 @@ class RunnerCore:
                 yield Say(f"Replica {event.replica} could not be submitted: {event.why}")
                 if self._has_submitted:
                     self._replicas[event.replica].due = now + SUBMIT_AGAIN_S
-                else:  # the first one: the script or an option is wrong
+                else:  # no submission has succeeded, so the script or an option is wrong
                     yield End(USAGE)
             case Signalled():
                 if event.cancels and self.running_jobs:
@@ -212,12 +210,12 @@ class RunnerCore:
                 if replica.due is not None:
                     yield Say(f"Replica {replica.index} is already running as job {job.id}")
                 replica.job, replica.due, self._has_submitted = job, None, True
-        for replica, job in ended:  # once it is known who runs
+        for replica, job in ended:  # second pass: this needs to know which replicas are running
             yield from self._ended(replica, job, now, event.chance)
         yield from self._start(now)
 
     def _start(self, now: float) -> Iterator[Effect]:
-        """Those that are due; or end, where none ever will be."""
+        """Submit the replicas that are due, or exit if none is running or will run."""
         if self._has_finished:
             for replica in self._replicas:
                 replica.due = None
@@ -261,7 +259,10 @@ class RunnerCore:
             yield Say(f"{what} will restart in {delay_s:.0f} s: {how}")
 
     def _blame(self, job: Job, now: float) -> Iterator[Effect]:
-        """Nodes are to blame only where others run: what fails everywhere has another cause."""
+        """Count a failure against the job's nodes, but only while other replicas run.
+
+        If all replicas fail, the nodes are unlikely to be the cause.
+        """
         most = self._options.quarantine_after
         others_run = any(one.job and one.job.state == "RUNNING" for one in self._replicas)
         if not most or not others_run or job.exit_code == LOST_PEERS:
@@ -274,7 +275,7 @@ class RunnerCore:
                 self._quarantined.add(node)
                 yield Say(f"Node {node} is excluded after {len(lately) + 1} failures")
 
-    # --- the end ---
+    # --- exit status ---
 
     @property
     def _status(self) -> int:

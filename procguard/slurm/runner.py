@@ -1,4 +1,4 @@
-"""``Runner``: performs what ``core`` decides, with Slurm's commands, until the training is over."""
+"""``Runner``: polls Slurm and performs the decisions of ``core`` until training ends."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class Runner:
     Args:
         command: the batch script and its arguments.
         variables: for all replicas; each also gets ``REPLICA_GROUP_ID`` and ``NUM_REPLICA_GROUPS``.
-        interval_s: from one look at the jobs to the next.
-        cancels: its jobs end with it, when it is told to end.
+        interval_s: the polling interval.
+        cancels: cancel the jobs when the runner receives a stop signal.
     """
 
     def __init__(
@@ -44,7 +44,7 @@ class Runner:
         self._status: int | None = None
 
     def run(self) -> int:
-        """Returns the exit status. Raises ``UsageError`` where Slurm's commands are missing."""
+        """Run to completion and return the exit status. Raises ``UsageError`` if Slurm is not installed."""
         with stop_signals(self._signals.put):
             while self._status is None:
                 self._look()

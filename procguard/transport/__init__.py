@@ -1,7 +1,7 @@
-"""Frames from process to process: what the lighthouse, a member and a guard hold of the network.
+"""Carries frames between the lighthouse, its members and guards.
 
-``base`` is the interface; open it first. ``zmq`` implements it. Frames are bytes here;
-``procguard.wire`` gives them a meaning.
+Start with ``base``, which defines the interface. ``zmq`` implements it. Frames are opaque bytes here, and
+``procguard.wire`` defines their meaning.
 """
 
 from __future__ import annotations

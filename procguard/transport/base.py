@@ -1,18 +1,14 @@
-"""The two ends of the wire, as the lighthouse and a member see them.
+"""The transport interfaces for the lighthouse and its members.
 
-``zmq`` implements this interface, and the tests have an in-memory implementation. Both pass one contract
-suite (tests/transport/test_contract.py). Frames are opaque bytes here: what they mean is the codec's affair,
-what to do about them the cores'.
+``zmq`` implements them, and the tests have an in-memory implementation. Both pass one contract suite
+(tests/transport/test_contract.py). Frames are opaque bytes here. Every implementation guarantees:
 
-What every adapter promises:
-
-- Frames of one connection arrive in order, whole, or not at all; a lost connection may lose frames silently.
-- A peer's address is chosen by the transport, never by the peer, and is not used again for another one
-  while the first is known.
-- ``send`` and ``publish`` never block. ``send`` says False when the frame was dropped: the peer is gone or
-  does not read. ``publish`` is allowed to lose.
-- The publishing side is told of each subscription, and of its end when the last connection holding it ends.
-- Every queue is bounded. No frame of a peer can make any call here raise.
+- A connection delivers whole frames in order. A lost connection may drop frames silently.
+- The transport, never the peer, chooses a peer's address, and does not reuse it while that peer is known.
+- ``send`` and ``publish`` never block. ``send`` returns False if the peer is gone or is not reading.
+- ``publish`` may drop frames silently.
+- The publisher is notified of each subscription, and of its end when its last connection closes.
+- Every queue is bounded, and no frame from a peer can make a method raise.
 """
 
 from __future__ import annotations
@@ -29,13 +25,13 @@ class Frame(NamedTuple):
 
 
 class OneWayFrame(NamedTuple):
-    """Bytes that came up the notice connection, on which nothing can be answered."""
+    """Bytes from a notification connection, which cannot carry a reply."""
 
     payload: bytes
 
 
 class OperatorFrame(NamedTuple):
-    """Bytes from a connection that has proved to hold this operator's key."""
+    """Bytes from a connection that authenticated with this operator's key."""
 
     peer: bytes
     payload: bytes
@@ -49,35 +45,35 @@ class Subscribed(NamedTuple):
 
 
 class Unsubscribed(NamedTuple):
-    """No connection subscribes to this topic any longer: closed, or lost."""
+    """The last connection that subscribed to this topic has unsubscribed, closed or been lost."""
 
     topic: bytes
 
 
 class HandshakeFailed(NamedTuple):
-    """Something connected that does not speak our protocol, an HTTP client for example."""
+    """A client connected that does not use ProcGuard's protocol, such as an HTTP client."""
 
     text: str
 
 
 class FilesRunOut(NamedTuple):
-    """So many files are open, and each connection is one: soon nobody else can connect."""
+    """The process is close to its file descriptor limit, so new connections will soon fail."""
 
     files: int
     files_max: int
 
 
 class KeyRefused(NamedTuple):
-    """Something with a key that is not, or no longer, on the allow-list, and was not listened to."""
+    """A peer was rejected because its key is not, or is no longer, on the allow-list."""
 
     counter: str
-    """What kind of thing is counted."""
+    """The name of the counter to increment."""
     text: str
-    """Who it was, for one line in a log."""
+    """A log message that identifies the peer."""
 
 
 class KeysRead(NamedTuple):
-    """The allow-list has changed; ``text`` says how, or what was wrong with it."""
+    """The allow-list file has changed. ``text`` describes the change or the error."""
 
     text: str
 
@@ -100,52 +96,52 @@ class LighthouseTransport(Protocol):
 
     @property
     def port(self) -> int:
-        """Where members connect."""
+        """The port that members connect to."""
         ...
 
     @property
     def notice_port(self) -> int:
-        """Where listeners subscribe."""
+        """The port that listeners subscribe to."""
         ...
 
     def wait(self, timeout_s: float) -> None:
-        """Return as soon as something can be drained, ``wake`` was called, or the time is over."""
+        """Block until there is input to drain, ``wake`` is called, or the timeout expires."""
         ...
 
     def drain(self, count_max: int) -> list[Inbound]:
-        """What has arrived, oldest first for each connection, at most ``count_max``. Never blocks.
+        """Return up to ``count_max`` received items, in order per connection. Never blocks.
 
-        With keys this also is where newcomers are let in.
+        With authentication enabled, this also admits new connections.
         """
         ...
 
     def send(self, peer: bytes, frame: bytes) -> bool:
-        """Hand a frame to a peer; False when it was dropped."""
+        """Send a frame to a peer. Returns False if it was dropped."""
         ...
 
     def publish(self, frame: bytes) -> None:
-        """Hand a frame to all whose subscription is a prefix of it."""
+        """Send a frame to every subscriber whose topic is a prefix of it."""
         ...
 
     def wake(self) -> None:
-        """End a ``wait`` from a signal handler or another thread."""
+        """Interrupt ``wait`` from a signal handler or another thread."""
         ...
 
     def close(self) -> None:
-        """Close, after giving what was sent a bounded time to get out. Idempotent."""
+        """Flush pending frames for a bounded time, and close. Idempotent."""
         ...
 
 
 class RankServer(Protocol):
-    """The place at which rank 0 of a replica group serves the others."""
+    """The server through which rank 0 of a replica group serves the other ranks."""
 
     @property
     def address(self) -> str:
-        """Where the ranks reach it, as ``host:port``."""
+        """The ``host:port`` that the ranks connect to."""
         ...
 
     def fileno(self) -> int:
-        """To poll for reading. It signals changes only: wait on it after ``has_input`` has said False."""
+        """Return an edge-triggered descriptor. Poll it only after ``has_input`` has returned False."""
         ...
 
     def has_input(self) -> bool:
@@ -153,48 +149,50 @@ class RankServer(Protocol):
         ...
 
     def drain(self, count_max: int) -> list[Frame]:
-        """What has arrived, oldest first for each connection, at most ``count_max``. Never blocks."""
+        """Return up to ``count_max`` received frames, in order per connection. Never blocks."""
         ...
 
     def send(self, peer: bytes, frame: bytes) -> bool:
-        """Hand a frame to a rank; False when it was dropped."""
+        """Send a frame to a rank. Returns False if it was dropped."""
         ...
 
     def close(self) -> None:
-        """Close, after giving what was sent a bounded time to get out. Idempotent."""
+        """Flush pending frames for a bounded time, and close. Idempotent."""
         ...
 
 
 class MemberTransport(Protocol):
-    """A member's end: one connection to talk on, and on demand one to hear notices."""
+    """A member's end: a request connection, and optionally a second one for notifications."""
 
     def send(self, frame: bytes) -> bool:
         """Queue a frame for the lighthouse, connected or not; False when the bounded queue is full."""
         ...
 
     def send_one_way(self, frame: bytes) -> bool:
-        """``send`` by another way, if there is one: up the connection on which notices come down.
+        """Send a frame that needs no reply, on the notification connection if there is one.
 
-        A packet that is lost holds up what was sent after it in the same connection, not in the other.
-        For what wants no answer. False when it was dropped.
+        A lost packet delays only its own connection, so this provides an independent path. Returns False if
+        the frame was dropped.
         """
         ...
 
     def listen(self, notice_port: int, topics: Iterable[bytes]) -> None:
-        """Subscribe to exactly these topics at the host's ``notice_port``, leaving earlier ones."""
+        """Subscribe to these topics at the host's ``notice_port``, replacing earlier subscriptions."""
         ...
 
     def reconnect(self) -> None:
-        """Drop the connection and everything queued on it, and connect afresh."""
+        """Drop the connection and its queued frames, and connect again."""
         ...
 
     def wait(self, timeout_s: float, fds: Iterable[int] = ()) -> list[int]:
-        """Return when a frame or notice can be received, one of ``fds`` is readable, or the time is
-        over. Returns those of ``fds`` that are readable (or at their end)."""
+        """Block until a frame or notification arrives, one of ``fds`` is readable, or the timeout expires.
+
+        Returns the ``fds`` that are readable or at EOF.
+        """
         ...
 
     def receive(self, count_max: int) -> list[bytes]:
-        """Frames from the lighthouse, oldest first; none that is alike to what was sent. Never blocks."""
+        """Return frames from the lighthouse, oldest first, never an echo of a sent one. Never blocks."""
         ...
 
     def notices(self, count_max: int) -> list[bytes]:
@@ -202,9 +200,9 @@ class MemberTransport(Protocol):
         ...
 
     def explain(self) -> str:
-        """Why nobody answers, should it be for want of the right key; else empty. May take a second."""
+        """Explain a silent server if keys or versions mismatch, or return "". May take a second."""
         ...
 
     def close(self) -> None:
-        """Close, after giving what was sent a bounded time to get out. Idempotent."""
+        """Flush pending frames for a bounded time, and close. Idempotent."""
         ...

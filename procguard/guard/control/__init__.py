@@ -1,9 +1,9 @@
-"""The socket of a running guard, for ``procguard status``, ``stop``, ``logs`` and the other verbs.
+"""The control socket of a running guard, used by ``procguard status``, ``stop`` and other subcommands.
 
-``api`` lists the verbs with what each takes and returns, ``snapshot`` the state that a guard shows; open
-these first, and add a verb there. ``commands`` does the verbs, ``server`` serves them, ``client`` asks.
-``protocol`` is a JSON object a line. ``socket_file`` says where the socket is; ``registry`` finds the guards
-of this user.
+Start with ``api``, which defines the commands (called verbs in the protocol) and is the place to add one, and
+``snapshot``, which defines the reported state. ``commands`` implements the commands, ``server`` serves them,
+and ``client`` sends them. ``protocol`` defines the JSON lines format, ``socket_file`` locates the socket, and
+``registry`` finds the current user's guards.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""The API of a running guard: each verb, what it takes and what it returns.
+"""The API of a running guard: its commands (verbs), their arguments and their results.
 
-``GuardApi`` is what the guard offers; ``perform`` does one verb for whoever asks in JSON. Who asks may be
-another version, or a person at ``socat``: so each argument is checked here, and an unknown worker is answered
-with the nearest names *before* anything is done to the others. Pure: the object behind ``GuardApi`` does the
-work.
+``GuardApi`` is the interface, and ``perform`` dispatches a JSON request to it. The client may be another
+ProcGuard version or a person using ``socat``, so every argument is validated here. An unknown worker is
+rejected, with suggestions, *before* any other worker is affected. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -25,77 +24,77 @@ SEQ_MAX = 1 << 62
 
 
 class GuardApi(Protocol):
-    """The verbs by name, with their arguments. Called from several threads at once.
+    """The guard's commands. Methods are called concurrently from several threads.
 
-    Every method may raise ``UsageError`` (the question must change) or another ``ProcGuardError``. All are
-    idempotent: a worker that runs is started with success, one that does not is stopped with success.
+    Every method may raise ``UsageError`` for an invalid request, or another ``ProcGuardError``. Commands are
+    idempotent: starting a running worker succeeds, and so does stopping a stopped one.
     """
 
     def worker_ids(self) -> Sequence[str]:
-        """Of all workers; measures nothing. Not a verb."""
+        """Return all worker IDs without measuring usage. Not exposed on the socket."""
         ...
 
     def status(self) -> GuardSnapshot:
-        """The whole state; measures each worker."""
+        """Return the complete state, including each worker's resource usage."""
         ...
 
     def log_paths(self, id: str) -> Mapping[str, str]:
-        """Absolute paths by stream (``stdout``, ``stderr``), the same one twice where both go to one file."""
+        """Return absolute log paths by stream (``stdout``, ``stderr``). Both may be the same file."""
         ...
 
     def read_log(self, id: str, stream: str, offset: int | None, bytes_max: int) -> LogPart:
-        """A part of what a worker has printed to ``stdout`` or ``stderr``; ``offset`` None: the last bytes.
+        """Return part of a worker's ``stdout`` or ``stderr``, or its tail if ``offset`` is None.
 
-        Not a verb: ``procguard logs`` reads the files itself.
+        Not exposed on the socket, because ``procguard logs`` reads the files directly.
         """
         ...
 
     def tasks(self) -> Mapping[str, Any]:
-        """``{"workers": {worker id: [task id]}, "queue": [task id]}``; the queue is nobody's."""
+        """Return ``{"workers": {worker id: [task id]}, "queue": [unassigned task id]}``."""
         ...
 
     def events(self, after_seq: int | None, count: int) -> Sequence[Mapping[str, Any]]:
-        """The first events after ``after_seq``, or, where that is None, the last there are; oldest first.
+        """Return the events after ``after_seq``, or the latest events if it is None, oldest first.
 
         ``{"seq", "at", "worker_id" or null, "kind", "text"}``; ``seq`` grows with each event of this guard.
         """
         ...
 
     def failures(self, count: int) -> Sequence[Mapping[str, Any]]:
-        """The last failures that there are reports of, newest first, also of earlier guards.
+        """Return the latest failure reports, newest first, including those of earlier guards.
 
-        ``{"id", "worker_id", "at", "status", "cause", "text", "pid", "exit_kind"}``; ``at`` is in Unix
-        seconds, ``exit_kind`` null for one whose process lived.
+        Each is ``{"id", "worker_id", "at", "status", "cause", "text", "pid", "exit_kind"}``. ``at`` is in
+        Unix seconds. ``exit_kind`` is null if the process was still running.
         """
         ...
 
     def failure(self, failure_id: str) -> Mapping[str, Any]:
-        """The whole report: also ``exit stderr history machine``, and of a hang ``stacks``."""
+        """Return a full report, which adds ``exit stderr history machine``, and ``stacks`` for a hang."""
         ...
 
     def start(self, ids: Sequence[str]) -> Mapping[str, bool]:
-        """For each worker whether it runs now."""
+        """Start workers, and return whether each is now running."""
         ...
 
     def stop(self, ids: Sequence[str], force: bool) -> Mapping[str, bool]:
-        """For each worker whether nothing of it lives any longer."""
+        """Stop workers, and return for each whether all of its processes have exited."""
         ...
 
     def restart(self, ids: Sequence[str]) -> Mapping[str, bool]:
-        """For each worker whether it runs now, and not as the process that it was."""
+        """Restart workers, and return whether each is now running as a new process."""
         ...
 
     def kill(self, ids: Sequence[str], signal: int) -> Mapping[str, bool]:
-        """For each worker whether there was a process to signal."""
+        """Signal workers, and return whether each had a process to signal."""
         ...
 
     def reload(self) -> Mapping[str, Any]:
-        """Read the configuration file again, and follow it; the fields of ``reload.ReloadResult``."""
+        """Reload the configuration file, and return the fields of ``reload.ReloadResult``."""
         ...
 
 
 READING = ("status", "log_paths", "tasks", "events", "failures", "failure")
-"""Verbs that change nothing."""
+"""Read-only commands."""
 VERBS: Mapping[str, tuple[str, ...]] = {
     "status": (),
     "log_paths": ("id",),
@@ -109,15 +108,15 @@ VERBS: Mapping[str, tuple[str, ...]] = {
     "kill": ("ids", "signal"),
     "reload": (),
 }
-"""The arguments of each verb, in JSON as in ``GuardApi``."""
+"""The argument names of each command, which are the same in JSON and in ``GuardApi``."""
 
 
 def perform(guard: GuardApi, request: Request) -> Any:
-    """Do what is asked for; the result is what ``json`` can write.
+    """Execute a request and return its JSON-serializable result.
 
     Raises:
         UsageError: there is no such verb, argument or worker.
-        ProcGuardError: the guard could not.
+        ProcGuardError: the command failed.
     """
     verb, given = request
     if verb not in VERBS:
@@ -135,15 +134,15 @@ def perform(guard: GuardApi, request: Request) -> Any:
 
 class _Argument(NamedTuple):
     wanted: str
-    """What it must be, in words."""
+    """A description of the valid values, for error messages."""
     fits: Callable[[Any], bool]
     default: Any = ...
-    """``...``: it must be given."""
+    """``...`` marks a required argument."""
     read: Callable[[Any], Any] = lambda value: value
 
 
 def _is_ids(value: Any) -> bool:
-    """``null`` means all, and nothing is never all."""
+    """Accept ``null`` (all workers) or a list of IDs. An empty list is invalid and never means all."""
     if value is None:
         return True
     return isinstance(value, list) and bool(value) and all(isinstance(name, str) for name in value)
@@ -182,7 +181,7 @@ def _checked(verb: str, name: str, given: Mapping[str, Any]) -> Any:
 
 
 def _known(ids: Sequence[str] | None, guard: GuardApi) -> list[str]:
-    """The workers that are meant, each once, in order; None means all."""
+    """Validate worker IDs and remove duplicates, preserving order. None selects all workers."""
     there = list(guard.worker_ids())
     if ids is None:
         return there

@@ -1,7 +1,7 @@
-"""``ControlClient``: asks a running guard over its socket, and says in words why it could not.
+"""``ControlClient``: sends commands to a running guard and turns socket errors into readable messages.
 
-One connection, kept for those who ask again and again. Where the guard has cut it meanwhile (it was started
-again, or made room for others), it is made anew.
+The connection is reused across requests. If the guard has closed it, after a restart or to admit other
+clients, the client reconnects. Only read-only commands are retried automatically.
 """
 
 from __future__ import annotations
@@ -22,32 +22,32 @@ from procguard.guard.control.socket_file import UNKNOWN_PID, Peer, peer_of
 
 TIMEOUT_S = 5.0
 CROWD_PAUSE_S = 0.01
-"""Between two attempts to get into a full backlog."""
+"""Delay between connection attempts while the listen backlog is full."""
 
 
 class ControlClient:
-    """Not for several threads at once.
+    """A connection to a guard's control socket. Not thread-safe.
 
     Args:
-        path: of the guard's socket.
-        timeout_s: for the connection, and for the answer to begin.
+        path: path of the guard's socket.
+        timeout_s: timeout for connecting and for the response to begin.
     """
 
     def __init__(self, path: Path, timeout_s: float = TIMEOUT_S) -> None:
         self.path = path
         self.timeout_s = timeout_s
         self.guard_pid = UNKNOWN_PID
-        """Of the guard that was reached last."""
+        """PID of the most recently connected guard."""
         self._connection: socket.socket | None = None
         self._answers: Iterator[bytes] = iter(())
 
     def ask(self, verb: str, **args: object) -> Any:
-        """What the guard answers.
+        """Send a command and return its result.
 
         Raises:
-            UsageError: the guard says that this cannot be asked.
-            GuardUnreachable: no guard there, or no answer in time.
-            GuardError: it could not; or its user is another one.
+            UsageError: the guard rejected the request as invalid.
+            GuardUnreachable: no guard is listening, or it did not respond in time.
+            GuardError: the command failed, or the guard belongs to another user.
         """
         line = request_line(verb, args)
         kept = self._connection is not None
@@ -110,7 +110,7 @@ class ControlClient:
         return connection
 
     def _check(self, guard: Peer) -> None:
-        """In a folder that others can write, somebody else may listen where our guard would."""
+        """Verify the server's user, because another user could bind the path in a shared directory."""
         if guard.uid not in (0, os.geteuid()) and os.geteuid() != 0:
             raise GuardError(
                 f"the socket {self.path} is served by another user ({user_name(guard.uid)}), so the "
@@ -146,7 +146,7 @@ class ControlClient:
 
 
 def _owner_of(path: Path) -> str:
-    """The user whose socket this is, or whose folder, where the socket itself cannot be seen."""
+    """Return the socket's owner, or that of the nearest parent directory if it is inaccessible."""
     for place in (path, *path.parents):
         with suppress(OSError):
             return user_name(os.lstat(place).st_uid)
@@ -154,7 +154,7 @@ def _owner_of(path: Path) -> str:
 
 
 def user_name(uid: int) -> str:
-    """As people know the user; ``uid 1000`` where nobody knows."""
+    """Return the user's login name, or a text such as ``uid 1000`` if there is none."""
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:

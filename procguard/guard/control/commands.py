@@ -1,6 +1,6 @@
-"""``GuardCommands``: does the verbs of ``api.GuardApi`` with the guard's components.
+"""``GuardCommands``: implements ``api.GuardApi`` with the guard's components.
 
-Each answer is put together from what the components know at that moment; nothing is remembered here.
+Each response is built from the components' current state. Nothing is cached here.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ class GuardCommands:
     """The guard's ``GuardApi``.
 
     Args:
-        about: the snapshot's part on the guard itself.
+        about: returns the status of the guard process.
         ended_at: Unix seconds at which a worker's last process ended, as far as this guard has seen it.
-        reload: reads the file again and follows it; the fields of ``reload.ReloadResult``.
+        reload: reloads the configuration and returns the fields of ``reload.ReloadResult``.
     """
 
     def __init__(
@@ -126,7 +126,7 @@ class GuardCommands:
         )
 
     def _last_exit(self, status: WorkerStatus, record: WorkerRecord) -> LastExit | None:
-        """Of a worker that an earlier guard has left out, only the report on its failure knows."""
+        """Return the worker's last exit, using the failure report if an earlier guard left the worker out."""
         if (last := status.last_exit) is not None:
             return LastExit(last.kind, last.text, self._ended_at.get(status.worker_id))
         if status.pid is not None or record.left_out in ("", LEFT_OUT_FINISHED):
@@ -140,7 +140,7 @@ class GuardCommands:
         return [record.left_out] if record.left_out else []
 
     def _awaited(self, config: WorkerConfig, status: WorkerStatus, record: WorkerRecord) -> list[str]:
-        """Whom a worker waits for that is to start, and has not."""
+        """Describe the dependencies that block a worker's pending start."""
         if status.pid is not None or record.start_due is None or status.next_start_at is not None:
             return []
         not_ready = [w for w in config.depends_on if self._workers.get_status(w) is HealthStatus.STARTING]
@@ -233,13 +233,13 @@ class GuardCommands:
 
 
 def _is_recovering(worker_id: str, record: WorkerRecord, journal: Journal | None) -> bool:
-    """Its start is due, or the recovery has not decided yet whether it starts again."""
+    """Return whether the worker's start is pending, or the recovery has yet to decide on its restart."""
     undecided = journal is not None and not journal.restarts_decided and worker_id in journal.stop
     return record.wanted is not False and (undecided or record.start_due is not None)
 
 
 def _reported_exit(report: Mapping[str, Any]) -> LastExit:
-    """What a failure report says of the end; a worker that hung had not ended when it was written."""
+    """Extract the exit from a failure report. A hung worker's report predates its exit."""
     exit_ = report.get("exit") or {"kind": ExitKind.WATCHDOG, "text": f"hung: {report.get('text')}"}
     kind = next((kind for kind in ExitKind if kind.value == exit_.get("kind")), ExitKind.UNKNOWN)
     return LastExit(kind, str(exit_.get("text", "")), report["at"])

@@ -1,12 +1,12 @@
-"""The protocol of a guard's socket: a JSON object a line, and a line for each answer.
+"""The control socket protocol: one JSON object per line, and one response per request.
 
-A request is ``{"verb": ..., "args": {...}}``. An answer is ``{"ok": true, "result": ...}`` or ``{"ok":
-false, "error": text, "usage": bool}``, where ``usage`` says that the question must change and not the
-guard. A connection may ask again and again, one thing at a time: who wants to follow something asks
-again. So nobody is owed more than one answer, and somebody who does not read costs no more than that.
+A request is ``{"verb": ..., "args": {...}}``. A response is ``{"ok": true, "result": ...}`` or ``{"ok":
+false, "error": text, "usage": bool}``, where ``usage`` means that the request was invalid. A connection
+carries any number of sequential requests, and clients poll to follow changes. The server therefore holds at
+most one response for a client that does not read.
 
-Lines and not frames, so that ``socat - UNIX-CONNECT:...`` is a client too. Every length has a bound. Pure:
-``server`` and ``client`` send and receive.
+The format uses lines so that ``socat - UNIX-CONNECT:...`` works as a client. All lengths are bounded. This
+module does no I/O; see ``server`` and ``client``.
 """
 
 from __future__ import annotations
@@ -18,21 +18,21 @@ from typing import Any, NamedTuple
 from procguard.errors import GuardError, ProtocolError, UsageError
 
 REQUEST_BYTES_MAX = 256 << 10
-"""Names of a few thousand workers."""
+"""Enough for the names of a few thousand workers."""
 ANSWER_BYTES_MAX = 16 << 20
-"""Snapshots of some twenty thousand workers."""
+"""Enough for a snapshot of about twenty thousand workers."""
 PIECE_BYTES = 64 << 10
 
 
 class Request(NamedTuple):
-    """What is asked for; nothing is known yet of whether it can be done."""
+    """A parsed request. Its verb and arguments have not been validated yet."""
 
     verb: str
     args: dict[str, Any]
 
 
 def request_line(verb: str, args: Mapping[str, object]) -> bytes:
-    """A request as it is sent. ``UsageError``: it is longer than a guard takes."""
+    """Encode a request. Raises ``UsageError`` if it exceeds the size limit."""
     line = _line({"verb": verb, "args": args})
     if len(line) > REQUEST_BYTES_MAX:
         raise UsageError(
@@ -42,7 +42,7 @@ def request_line(verb: str, args: Mapping[str, object]) -> bytes:
 
 
 def read_request(line: bytes) -> Request:
-    """The request in a line from anybody. ``UsageError``: there is none."""
+    """Parse a request from an untrusted line. Raises ``UsageError`` if it is malformed."""
     try:
         request = _object_in(line)
     except ProtocolError as error:
@@ -60,7 +60,7 @@ def read_request(line: bytes) -> Request:
 
 
 def result_line(result: object) -> bytes:
-    """The answer to what could be done; one that would be too long is a refusal that says so."""
+    """Encode a successful response, or an error response if the result is too large."""
     line = _line({"ok": True, "result": result})
     if len(line) > ANSWER_BYTES_MAX:
         return refusal_line(
@@ -71,17 +71,17 @@ def result_line(result: object) -> bytes:
 
 
 def refusal_line(error: str, usage: bool) -> bytes:
-    """The answer to what could not."""
+    """Encode an error response."""
     return _line({"ok": False, "error": error, "usage": usage})
 
 
 def read_answer(line: bytes) -> Any:
-    """The result in a guard's answer.
+    """Return the result in a guard's response.
 
     Raises:
-        UsageError: it said that the question cannot be answered.
-        GuardError: it said that it could not do it.
-        ProtocolError: this is no answer.
+        UsageError: the guard rejected the request as invalid.
+        GuardError: the command failed.
+        ProtocolError: the line is not a valid response.
     """
     answer = _object_in(line)
     if answer.get("ok") is True and "result" in answer:
@@ -93,7 +93,7 @@ def read_answer(line: bytes) -> Any:
 
 
 def _line(content: Mapping[str, object]) -> bytes:
-    """ASCII throughout, so that a name with half a surrogate in it can be said, too."""
+    """Encode a line as ASCII, so that strings with unpaired surrogates can be sent too."""
     return json.dumps(content, separators=(",", ":"), default=str).encode() + b"\n"
 
 
@@ -108,7 +108,7 @@ def _object_in(line: bytes) -> dict[str, Any]:
 
 
 def lines(receive: Callable[[int], bytes], bytes_max: int) -> Iterator[bytes]:
-    """The whole lines, without their ends, of what ``receive`` gives piece by piece until it gives nothing.
+    """Yield complete lines, without newlines, from the chunks that ``receive`` returns until EOF.
 
     Raises:
         ProtocolError: a line is longer than ``bytes_max``.

@@ -1,9 +1,8 @@
-"""The register of the guards that run for this user: how a verb finds its guard when nobody names one.
+"""The registry of the current user's guards, which subcommands search if no guard is specified.
 
-A small file for each guard, in a folder that only its user can write (``env.guard_folders`` says which). A
-file is a hint and no more: it counts as long as somebody listens at the socket that it names. So a guard that
-was killed leaves nothing behind that misleads, and what it leaves is removed by the next guard that starts.
-A folder that somebody else could write is neither read nor written.
+Each guard has a small file in a private directory (see ``env.guard_folders``). An entry counts only while a
+process listens on the socket that it names, so a killed guard's entry is harmless. The next guard that starts
+removes it. Directories that other users can write to are neither read nor written.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ SUFFIX = ".json"
 
 
 class Entry(NamedTuple):
-    """A guard, as it presents itself: ``started_at`` in Unix seconds, paths absolute."""
+    """A guard's registry entry. ``started_at`` is in Unix seconds, and paths are absolute."""
 
     pid: int
     socket: str
@@ -33,7 +32,7 @@ class Entry(NamedTuple):
 
 
 def register(entry: Entry, folders: Sequence[Path]) -> Path | None:
-    """Write the entry into the first folder that takes it; where it is now, or None."""
+    """Write the entry to the first usable directory. Returns its path, or None."""
     for folder in folders:
         path = folder / (short_name(Path(entry.state_file)) + SUFFIX)
         if make_private(folder):
@@ -44,7 +43,7 @@ def register(entry: Entry, folders: Sequence[Path]) -> Path | None:
 
 
 def running(folders: Sequence[Path]) -> list[Entry]:
-    """The guards that listen, each once, the longest running first."""
+    """Return the guards that are listening, without duplicates, oldest first."""
     found = {entry.socket: entry for _, entry in _entries(folders) if _listens(entry)}
     return sorted(found.values(), key=lambda entry: entry.started_at)
 
@@ -74,7 +73,7 @@ def _entries(folders: Sequence[Path]) -> Iterator[tuple[Path, Entry]]:
 
 
 def _read(path: Path) -> Entry | None:
-    """None for what is no entry: another version's, or one whose writer was cut off."""
+    """Parse an entry. Returns None if it is truncated or in another version's format."""
     try:
         with path.open("rb") as file:
             content = json.loads(file.read(ENTRY_BYTES_MAX))

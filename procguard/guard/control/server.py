@@ -1,11 +1,11 @@
-"""``ControlServer``: serves the verbs of a running guard over its unix socket.
+"""``ControlServer``: serves a running guard's commands on its Unix socket.
 
-One thread accepts connections, and each connection has a thread of its own. So a client that sends half a
-line, never reads its answer, or asks for what takes a minute holds up nobody else. Their number is bounded:
-beyond it, the connection that has waited longest without a request makes room for the next.
+One thread accepts connections, and each connection has its own thread. A client that sends a partial line,
+never reads, or runs a slow command therefore blocks no other client. At the connection limit, the connection
+that has been idle longest is closed to admit the new one.
 
-The guard is also entered into the register of running guards. A cleaner of temporary files may take away the
-socket file or the entry; both are made again. At the end both are removed, if they are still this guard's.
+The server also adds the guard to the registry. It recreates the socket file and the entry if a temporary file
+cleaner deletes them. At shutdown, it removes the entry, and the socket file unless it was replaced.
 """
 
 from __future__ import annotations
@@ -35,26 +35,26 @@ from procguard.system.after_fork import own
 
 CONNECTIONS_MAX = 64
 PATIENCE_S = 60.0
-"""A client that neither asks nor reads for so long is cut off."""
+"""A client that neither sends nor reads for this long is disconnected."""
 PACE_S = 0.005
-"""Between the starts of two requests, whoever asks: a flood leaves time for the watching of workers."""
+"""Minimum interval between requests across all clients, so that a flood cannot starve worker monitoring."""
 ACCEPT_PAUSE_S = 0.5
-"""After the kernel would not give us a connection (no file descriptors left, for one)."""
+"""Delay after ``accept`` fails, for example when file descriptors run out."""
 UPKEEP_S = 60.0
-"""Between two looks whether socket file and entry are still there."""
+"""Interval between checks that the socket file and the registry entry still exist."""
 CLOSE_S = 2.0
 
 logger = logging.getLogger(__name__)
 
 
 class ControlServer:
-    """Answers the verbs over a unix socket that only this user, and root, can use.
+    """Serves commands on a Unix socket that only this user and root can access.
 
     Args:
-        guard: does the verbs; called from several threads.
-        state_file: of the guard, whose lock the caller holds; the socket lies beside it if it can.
-        folders: ``env.guard_folders()``: where the guard is registered, and the socket if not there.
-        config: the guard's configuration file, for whoever names the guard by it.
+        guard: executes the commands; called from several threads.
+        state_file: the guard's state file, locked by the caller. The socket goes next to it if possible.
+        folders: ``env.guard_folders()``: the registry directories and fallback socket locations.
+        config: the guard's configuration file, by which clients can select this guard.
         started_at: Unix seconds; now if None.
     """
 
@@ -82,16 +82,16 @@ class ControlServer:
         self._lock = threading.Lock()
         self._connections: set[socket.socket] = set()
         self._waiting: dict[socket.socket, None] = {}
-        """Connections without a request in work, the longest first."""
+        """Idle connections, longest idle first."""
 
     @property
     def path(self) -> Path:
-        """Of the socket, once it is started."""
+        """The socket's path. Available after ``start``."""
         assert self._path is not None, "not started"
         return self._path
 
     def start(self) -> None:
-        """Listen from now on. ``StateError``: another guard listens there, or no socket can be made."""
+        """Start listening. Raises ``StateError`` if the socket is in use or cannot be created."""
         forget_dead(self._folders)
         listener, self._path = open_listener(self._state_file, self._folders)
         self._listen_to(listener)
@@ -99,7 +99,7 @@ class ControlServer:
         self._thread.start()
 
     def close(self) -> None:
-        """Listen no longer. A command that is being done goes on, unanswered."""
+        """Stop listening. A command in progress continues, but gets no response."""
         if self._listener is None or self._closing.is_set():
             return
         self._closing.set()
@@ -132,7 +132,7 @@ class ControlServer:
                 upkeep_at = time.monotonic() + UPKEEP_S
 
     def _accept(self) -> None:
-        """Take the next connection, if one comes in time."""
+        """Accept the next connection, waiting up to ``UPKEEP_S``."""
         assert self._listener is not None
         poll = select.poll()
         poll.register(self._listener, select.POLLIN)
@@ -140,7 +140,7 @@ class ControlServer:
             return
         try:
             connection = own(self._listener.accept()[0])
-        except BlockingIOError:  # who came is gone again
+        except BlockingIOError:  # the client has already disconnected
             return
         except OSError as error:
             if not self._closing.is_set():
@@ -162,7 +162,7 @@ class ControlServer:
         self._drop(connection)
 
     def _make_room(self, connection: socket.socket) -> bool:
-        """Whether this one may stay."""
+        """Admit a connection, evicting an idle one if necessary. Returns False if all are busy."""
         with self._lock:
             if len(self._connections) >= CONNECTIONS_MAX:
                 if not self._waiting:
@@ -183,11 +183,11 @@ class ControlServer:
         connection.close()
 
     def _serve(self, connection: socket.socket) -> None:
-        """One connection, in its thread, until either side ends it."""
+        """Serve one connection until either side closes it."""
         try:
             for line in lines(connection.recv, REQUEST_BYTES_MAX):
                 with self._lock:
-                    if connection not in self._waiting:  # it had to make room
+                    if connection not in self._waiting:  # it was evicted
                         return
                     del self._waiting[connection]
                 with self._pace:
@@ -199,12 +199,12 @@ class ControlServer:
         except ProtocolError as error:
             with suppress(OSError):
                 connection.sendall(refusal_line(f"{error}: not a request", True))
-        except OSError:  # it went away, or its time is over
+        except OSError:  # the client disconnected or timed out
             pass
         finally:
             self._drop(connection)
 
-    # --- socket file and register
+    # --- socket file and registry
 
     def _listen_to(self, listener: socket.socket) -> None:
         if self._listener:
@@ -224,7 +224,7 @@ class ControlServer:
             )
 
     def _keep_up(self) -> None:
-        """Make socket file and entry again where they are gone; a young entry is not cleaned away."""
+        """Recreate a missing socket file or entry, and touch the entry so that cleaners skip it."""
         if self._entry is not None:
             try:
                 os.utime(self._entry)
@@ -242,12 +242,12 @@ class ControlServer:
 
 
 def answer(guard: GuardApi, line: bytes) -> bytes:
-    """Do what a line asks for. What goes wrong is the answer; a bug of ours is in the log, too."""
+    """Execute a request and return the response. Errors become responses; unexpected ones are logged."""
     try:
         return result_line(perform(guard, read_request(line)))
     except ProcGuardError as error:
         return refusal_line(str(error), isinstance(error, UsageError))
-    except Exception as error:  # the guard goes on, and whoever asked is told
+    except Exception as error:  # report it to the client and keep running
         verb = read_request(line).verb
         logger.exception("The guard could not %s", verb)
         return refusal_line(
@@ -256,7 +256,7 @@ def answer(guard: GuardApi, line: bytes) -> bytes:
 
 
 def _hang_up(connection: socket.socket) -> None:
-    """End it for both sides, whoever else holds a copy; wakes a thread that waits for it."""
+    """Shut down the socket in both directions, even if its descriptor is shared, and wake blocked threads."""
     with suppress(OSError):
         connection.shutdown(socket.SHUT_RDWR)
 

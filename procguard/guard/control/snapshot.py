@@ -14,7 +14,7 @@ from procguard.process.health.events import HealthStatus
 
 
 class GuardState(str, Enum):
-    """What the guard does."""
+    """The guard's current state."""
 
     RUNNING = "running"
     RECOVERING = "recovering"
@@ -23,7 +23,7 @@ class GuardState(str, Enum):
 
 
 class StepState(str, Enum):
-    """How far a step of the recovery is."""
+    """The progress of a recovery step."""
 
     DONE = "done"
     DOING = "doing"
@@ -32,7 +32,7 @@ class StepState(str, Enum):
 
 @dataclass(frozen=True, slots=True)
 class GuardStatus:
-    """The guard itself. ``reason`` and ``exit_code`` say why it ends, and how."""
+    """The status of the guard process. ``reason`` and ``exit_code`` describe why and how it exits."""
 
     pid: int
     started_at: float
@@ -47,7 +47,7 @@ class GuardStatus:
 
 @dataclass(frozen=True, slots=True)
 class LastExit:
-    """How a worker's last process ended; ``at`` is None where it is not known."""
+    """How a worker's last process exited. ``at`` is None if the time is unknown."""
 
     kind: ExitKind
     text: str
@@ -72,17 +72,17 @@ class WorkerSnapshot:
     tasks: tuple[str, ...]
     rss_bytes: int | None
     cpu_percent: float | None
-    """Of one CPU."""
+    """Percentage of one CPU."""
     adopted: bool
     host: str = ""
-    """Where it runs; empty: on the guard's machine."""
+    """The worker's host. Empty for a local worker."""
     recovering: bool = False
-    """It does not run, and the guard is about to start it, or to decide whether it does."""
+    """The worker is not running, and its start is pending or still being decided."""
 
 
 @dataclass(frozen=True, slots=True)
 class StepSnapshot:
-    """One step of the recovery, in words for people."""
+    """One recovery step, with a human-readable name."""
 
     step: str
     state: StepState
@@ -90,7 +90,7 @@ class StepSnapshot:
 
 @dataclass(frozen=True, slots=True)
 class RecoverySnapshot:
-    """The recovery that is under way; ``text`` says why its last attempt failed."""
+    """The recovery in progress. ``text`` explains why its last attempt failed."""
 
     failed: tuple[str, ...]
     attempt: int
@@ -102,7 +102,7 @@ class RecoverySnapshot:
 
 @dataclass(frozen=True, slots=True)
 class GuardSnapshot:
-    """All there is to see."""
+    """The complete state that a guard reports."""
 
     guard: GuardStatus
     workers: tuple[WorkerSnapshot, ...]

@@ -1,13 +1,13 @@
-"""Where a guard is reached: the file of its socket, and how a guard makes it its own.
+"""Locates and claims a guard's control socket file.
 
-The file lies beside the state file, so that whoever knows the one knows the other. A path longer than a
-socket address can hold, or a file system without sockets (some that are reached over a network), is no
-reason to run without verbs: then it lies in the first of the given folders under a name made from the
-state file's, which those who ask can make as well.
+The socket is normally next to the state file, so that either path implies the other. If that path is too long
+for a socket address, or the file system does not support sockets (as with some network file systems), the
+socket goes in the first usable runtime directory. Its name there is derived from the state file's path, so
+clients can compute it too.
 
-A socket file outlives a guard that was killed, so a file alone says nothing: who connects to it learns
-whether somebody listens. The file of a dead guard is replaced, that of a living one never, also when two
-guards start at the same moment: looking, removing and binding happen under a lock on the folder.
+A socket file outlives a killed guard, so only connecting to it reveals whether a guard is listening. A stale
+file is replaced, but a live one never is. Checking, removing and binding happen under a directory lock, in
+case two guards start simultaneously.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from procguard.system.after_fork import own
 from procguard.system.files import locked_folder
 
 PATH_BYTES_MAX = 107
-"""What ``sun_path`` holds beside the NUL at its end."""
+"""The size of ``sun_path`` without the terminating NUL."""
 BACKLOG = 128
 LOCK_S = 2.0
 UNKNOWN_PID = 0
@@ -37,7 +37,7 @@ _ELSEWHERE = {
     *(errno.EOPNOTSUPP, errno.ENOSYS, errno.EPERM, errno.EACCES, errno.EROFS, errno.EINVAL, errno.ENOSPC),
     errno.ENAMETOOLONG,
 }
-"""What a folder says in which no socket can be made: another one is tried."""
+"""Errors that mean a directory cannot hold a socket, so the next one is tried."""
 
 
 class Peer(NamedTuple):
@@ -48,19 +48,19 @@ class Peer(NamedTuple):
 
 
 def peer_of(connection: socket.socket) -> Peer:
-    """Who connected, or, for one who connected, who listens."""
+    """Return the credentials of the process at the other end of a connection."""
     packed = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("3i"))
     pid, uid, _ = struct.unpack("3i", packed)
     return Peer(pid, uid)
 
 
 def short_name(path: Path) -> str:
-    """A name for what belongs to this file, the same for every spelling of its path."""
+    """Return a short name derived from the resolved path."""
     return "guard-" + hashlib.sha256(os.fsencode(os.path.realpath(path))).hexdigest()[:16]
 
 
 def socket_places(state_file: Path, folders: Sequence[Path]) -> list[Path]:
-    """Where the socket of the guard with this state file may be, the usual place first."""
+    """Return the candidate socket paths for a state file, in order of preference."""
     whole = Path(os.path.realpath(state_file))
     places = [
         whole.with_name(whole.name + ".sock"),
@@ -70,26 +70,26 @@ def socket_places(state_file: Path, folders: Sequence[Path]) -> list[Path]:
 
 
 def listener_pid(path: Path) -> int | None:
-    """The process that listens there (``UNKNOWN_PID``: it is too busy to tell), or None.
+    """Return the listening process's PID, ``UNKNOWN_PID`` if its backlog is full, or None.
 
     Raises:
-        PermissionError: the socket is somebody else's.
+        PermissionError: the socket belongs to another user.
     """
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         try:
             probe.connect(str(path))
             return peer_of(probe).pid
-        except BlockingIOError:  # its backlog is full, so there is one
+        except BlockingIOError:  # the backlog is full, so a listener exists
             return UNKNOWN_PID
         except PermissionError:
             raise
-        except OSError:  # nothing there, nobody listens, no socket, too long to be one
+        except OSError:  # missing, stale, not a socket, or the path is too long
             return None
 
 
 def is_private(folder: Path) -> bool:
-    """Whether only we can put anything there: ours, no link, closed to all others."""
+    """Return whether this is a directory (not a symlink) that only the current user can access."""
     try:
         status = os.lstat(folder)
     except OSError:
@@ -98,14 +98,14 @@ def is_private(folder: Path) -> bool:
 
 
 def make_private(folder: Path) -> bool:
-    """Make the folder if it is missing; whether it is private now."""
+    """Create the directory if it is missing, and return whether it is private."""
     with contextlib.suppress(OSError):
         folder.mkdir(mode=0o700)
     return is_private(folder)
 
 
 def open_listener(state_file: Path, folders: Sequence[Path]) -> tuple[socket.socket, Path]:
-    """A listening socket in the first place that can hold one, non-blocking, and its file (mode 0600).
+    """Return a nonblocking listening socket at the first usable location, and its path (mode 0600).
 
     Raises:
         StateError: a guard listens there already, or no place can hold a socket.
@@ -131,20 +131,20 @@ def open_listener(state_file: Path, folders: Sequence[Path]) -> tuple[socket.soc
 
 
 def claim(path: Path) -> socket.socket:
-    """Listen at this path, over the file of a guard that is dead.
+    """Listen at this path, replacing a stale socket file.
 
     Raises:
-        StateError: somebody listens there, or what is there is no socket.
+        StateError: the socket is in use, or the path exists and is not a socket.
         OSError: no socket can be made there.
     """
     with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError):  # where folders cannot be locked, we go on without
+        with contextlib.suppress(OSError):  # continue unlocked if directory locks are unsupported
             stack.enter_context(locked_folder(path.parent, LOCK_S))
         _clear(path)
-        # A forked child that held it would be taken for this guard, long after its end.
+        # A forked child that inherited the socket would be mistaken for this guard after it exits.
         listener = own(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM))
         try:
-            # The file is made with this mode: nobody gets in before the chmod.
+            # bind() creates the file with this mode, so no other user can connect before the chmod.
             os.fchmod(listener.fileno(), 0o600)
             listener.bind(str(path))
             path.chmod(0o600)

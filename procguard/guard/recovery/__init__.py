@@ -1,8 +1,8 @@
-"""Recovery from failures: stop the workers, move their tasks, start them again, each step in a journal.
+"""Failure recovery: stops workers, moves their tasks and restarts them, journaling each step.
 
-``handler`` takes failures and operators' commands one at a time; open it first. ``plan`` decides, without
-I/O, ``chain`` carries that out, ``state`` keeps the journal, the desired state of the workers and their tasks
-in one file. ``reload`` follows a changed configuration file.
+Start with ``handler``, which serializes failures and operator commands. ``plan`` makes the decisions without
+I/O, and ``chain`` executes them (a *chain* is one recovery's sequence of steps). ``state`` persists the
+journal, the desired state and the tasks in one file. ``reload`` applies a changed configuration file.
 """
 
 from __future__ import annotations

@@ -1,16 +1,16 @@
-"""One recovery chain, carried out: its journal says which step is next, this does it and ticks it off.
+"""Executes a recovery chain: runs the journal's next step and marks it complete, until none remain.
 
-All that the chain knows stands in the journal, so it makes no difference whether the guard that does a step
-is the one that began the chain. What goes wrong makes an **attempt** fail; the next one goes on where that
-is of use, up to ``max_recovery_attempts``, each within ``recovery_timeout``. After the last one it depends
-on what was asked: where all stop for one (``stop_all_on_failure``) all stay stopped, because one job cannot
-run in part; otherwise the worker that cannot be helped stays out and the others go on.
+The journal holds the chain's progress, so another guard can continue it. An error fails the current
+**attempt**, and the next attempt resumes at the appropriate step. There are up to ``max_recovery_attempts``,
+each limited by ``recovery_timeout``. If the last one fails with ``stop_all_on_failure``, all workers stay
+stopped, because the job cannot run partially. Otherwise, the unrecoverable worker is left out and the others
+continue.
 
-Unless all workers restart together, a chain that is only waiting for ``depends_on`` yields to other work.
-Its waiting workers are **deferred**: a follow-up chain runs the remaining steps once they have started.
+Unless all workers restart together, a chain that is only waiting for ``depends_on`` yields to other work. Its
+waiting workers are **deferred**: a follow-up chain runs the remaining steps once they have started.
 
-A full disk does not end a chain: it goes on in memory. Only tasks do not move then, because a move that a
-killed guard forgets would put a task on two workers; the failed worker restarts with its own.
+If the disk is full, the chain continues in memory, but the failed worker keeps its tasks. An unsaved move
+would put a task on two workers if the guard were killed.
 """
 
 from __future__ import annotations
@@ -35,14 +35,14 @@ from procguard.process.restart_policy import backoff_delay
 _log = logging.getLogger(__name__)
 
 EXIT_GAVE_UP = 1
-"""The exit code of a guard whose recovery has given up."""
+"""The guard's exit code after recovery fails permanently."""
 ATTEMPT_DELAY_S = 1.0
-"""Before the second attempt; doubles with each."""
+"""Delay before the second attempt. It doubles with each further attempt."""
 ATTEMPT_DELAY_MAX_S = 30.0
 
 
 class Chain:
-    """``begin`` writes the journal of a new chain; ``run`` carries out the journal that the state holds."""
+    """Runs recoveries. ``begin`` creates a journal, and ``run`` executes the stored journal."""
 
     def __init__(
         self,
@@ -65,7 +65,7 @@ class Chain:
         self._settings = settings
         self._clock = clock
         self._failed: Mapping[str, Stop] = {}
-        """Who has failed and has not been stopped yet, each with the reason of its stop."""
+        """Failed workers that have not been stopped yet, with the stop reason for each."""
         self._began = self._deadline = 0.0
         self._perform = {
             Step.CHECKPOINT: self._save,
@@ -76,8 +76,7 @@ class Chain:
         }
 
     def begin(self) -> bool:
-        """Write the journal of a recovery from the failures that wait, or else of the good ends; False if
-        there are none."""
+        """Create a journal for the queued failures, or else for clean exits. False if there is no work."""
         failed = self._failures.take()
         if finished := not failed:
             failed = self._failures.take(finished=True)
@@ -100,14 +99,14 @@ class Chain:
                 rules,
                 started_at=self._clock.unix_now(),
                 saves=saves,
-                ready=self._hooks.knows_ready and not finished,  # a failure would wait for that
+                ready=self._hooks.knows_ready and not finished,  # waiting would delay real failures
                 context=context,
                 finished=finished,
             )
             return _with_new_chain(document, journal, views)
 
-        # A journal that says no more than that the dead are to be stopped may wait for the decision's write:
-        # without it the next guard finds the same dead.
+        # If the journal only stops workers that have already exited, it can be saved later with the restart
+        # decision. Without it, the next guard would detect the same failures.
         concerned = states if rules.stop_all or rules.reassign else failed
         idle = not saves and not any(states[worker_id] in plan.LIVING for worker_id in concerned)
         self._state.update_anyway(change, later=idle)
@@ -124,12 +123,12 @@ class Chain:
         return False
 
     def run(self) -> RecoveryOutcome:
-        """Do what the journal says is left."""
+        """Execute the journal's remaining steps."""
         self._began = self._clock.now()
         self._deadline = self._began + self._settings.recovery_timeout
         journal = self._journal()
         if journal.step in (Step.READY, Step.RESUME):
-            # An earlier guard's, with which those that it had started may have ended.
+            # An earlier guard wrote this journal, and the workers it restarted may have exited with it.
             self._set_journal(replace(journal, at=journal.steps.index(Step.RESTART)))
         while True:
             journal = self._journal()
@@ -143,12 +142,12 @@ class Chain:
                 self._stop_again(journal)
                 continue
             if error := self._perform[journal.step](journal):
-                # Those who were not ready together are stopped first; what else failed is tried once more.
+                # After a readiness failure, stop the workers first. Any other step is simply retried.
                 self._next_attempt(error, from_the_stop=journal.step is Step.READY)
             elif self._clock.now() > self._deadline:
                 self._next_attempt(self._too_long("took longer than"), from_the_stop=False)
 
-    # --- the steps: each returns its error, or ticks itself off and returns nothing
+    # --- steps: each returns an error message, or marks itself complete and returns ""
 
     def _save(self, journal: Journal) -> str:
         self._hooks.before_stop(journal.stop, self._deadline)
@@ -157,12 +156,12 @@ class Chain:
 
     def _stop(self, journal: Journal) -> str:
         unkillable: set[str] = set()
-        to_stop = self._take_more_failures() or journal.stop  # who hangs by now is stopped for that
+        to_stop = self._take_more_failures() or journal.stop  # include newly reported hangs
         while to_stop:
             unkillable = self._workers.stop(to_stop, failed=self._failed)
-            self._failed = {}  # what runs from now on is another process
+            self._failed = {}  # later stops concern new processes
             to_stop = self._take_more_failures()
-        unkillable -= self._workers.unreachable()  # stopped and started again when their launchers are back
+        unkillable -= self._workers.unreachable()  # these restart when their launchers reconnect
         journal = self._journal()
         if unkillable and (journal.stop_all or not self._is_last_attempt(journal)):
             return f"{', '.join(sorted(unkillable))} could not be stopped"
@@ -211,8 +210,10 @@ class Chain:
         return ""
 
     def _start_ended(self, journal: Journal) -> bool:
-        """Start again who always runs and has ended in good order: the others may wait for it in a quorum.
-        Nobody is stopped for it. False if one could not be started: that is for the next recovery."""
+        """Restart ``restart: always`` workers that exited cleanly, since a quorum may be waiting for them.
+
+        No other worker is stopped. Returns False if a start failed, which the next recovery then handles.
+        """
         ended = self._failures.take(finished=True)
         if not ended:
             return True
@@ -247,10 +248,10 @@ class Chain:
         self._tick_off()
         return ""
 
-    # --- parts of the steps
+    # --- step helpers
 
     def _decide_restarts(self, unkillable: set[str]) -> None:
-        """Write down who starts again and when, and which tasks move; that ticks off the stop."""
+        """Record the restart times and task moves, which completes the stop step."""
         document, states, stop = self._state.document, self._workers.states(), self._journal().stop
         dead = [w for w, state in states.items() if w in stop and state not in plan.LIVING]
 
@@ -281,7 +282,7 @@ class Chain:
             _log.warning("Worker %s will not be restarted: %s", worker_id, why)
 
     def _tick_off_restart(self, errors: Mapping[str, str]) -> None:
-        """In the last attempt, those who could not be started stay out."""
+        """Complete the restart step. Workers that failed to start in the last attempt are left out."""
         now = self._clock.now()
 
         def change(document: Document) -> Document:
@@ -301,10 +302,10 @@ class Chain:
             return replace(with_workers(document, changed), recovery=journal)
 
         last = self._journal().steps[-1] is Step.RESTART
-        self._state.update_anyway(change, later=last)  # then the end of the chain is written right after it
+        self._state.update_anyway(change, later=last)  # saved with the end of the chain, which follows
 
     def _take_more_failures(self) -> tuple[str, ...]:
-        """Take in who failed meanwhile; who is to be stopped then, empty if nobody failed."""
+        """Add new failures to the journal. Returns all workers to stop, or nothing if there are none."""
         journal = self._journal()
         failed = {} if journal.finished else self._failures.take()
         if not failed:
@@ -316,7 +317,7 @@ class Chain:
         return journal.stop
 
     def _must_stop_again(self, journal: Journal) -> bool:
-        """Somebody failed after it was decided who starts, and all are to stop for it."""
+        """Return whether a failure after the restart decision requires stopping all workers again."""
         return journal.restarts_decided and journal.stop_all and self._failures.has_more()
 
     def _stop_again(self, journal: Journal) -> None:
@@ -326,8 +327,7 @@ class Chain:
             self._set_journal(plan.back_to_stop(journal, failed, self._workers.views(), table))
 
     def _restarted(self, journal: Journal) -> tuple[str, ...]:
-        """Who was started, and has neither been stopped by an operator since nor finished; not those that
-        wait for their launcher."""
+        """Return the restarted workers, except those that are now stopped, finished or unreachable."""
         gone = (WorkerState.UNREACHABLE, WorkerState.FINISHED)
         there = {w for w, view in self._workers.views().items() if view.to_run and view.state not in gone}
         return tuple([worker_id for worker_id in journal.start if worker_id in there])
@@ -358,10 +358,10 @@ class Chain:
     def _too_long(self, what: str) -> str:
         return f"{what} recovery_timeout ({self._settings.recovery_timeout:g} s)"
 
-    # --- the end
+    # --- completion
 
     def _give_up(self, journal: Journal, reason: str) -> RecoveryOutcome:
-        """The end is written first: a guard that dies while it stops the others leaves no half of a chain."""
+        """Stop all workers. The failure is saved first, so a guard crash leaves no partial chain."""
         outcome = self._outcome(OutcomeKind.GAVE_UP, journal, reason, EXIT_GAVE_UP)
         _log.error("Recovery failed: %s", reason)
         self._desired.start_queue.cancel(self._workers.states())
@@ -387,7 +387,7 @@ class Chain:
         return outcome
 
     def _delays(self, worker_ids: Collection[str]) -> dict[str, float]:
-        """Who of them starts later, because it has failed before, and in how many seconds."""
+        """Return the remaining backoff in seconds for each of these workers whose start is delayed."""
         records, now = self._state.document.workers, self._clock.now()
         due = {w: records[w].start_due or now for w in sorted(worker_ids) if w in records}
         return {worker_id: at - now for worker_id, at in due.items() if at > now}
@@ -423,7 +423,7 @@ class Chain:
 
 
 def _with_new_chain(document: Document, journal: Journal, views: Mapping[str, plan.WorkerView]) -> Document:
-    """The document with a chain begun, and with all written down that run, or should."""
+    """Return the document with a new chain, marking workers that run or should run as wanted."""
     changed = {}
     for worker_id, view in views.items():
         if view.to_run or (worker_id in journal.failed and view.wanted is None):
@@ -433,7 +433,7 @@ def _with_new_chain(document: Document, journal: Journal, views: Mapping[str, pl
 
 
 def _with_decision(document: Document, decision: Decision) -> Document:
-    """The document with all that was decided."""
+    """Return the document with the decision applied."""
     changed = {}
     for worker_id in {*decision.due, *decision.restarts, *decision.left_out}:
         record = document.workers.get(worker_id, WorkerRecord())

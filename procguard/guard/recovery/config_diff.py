@@ -7,20 +7,20 @@ from typing import NamedTuple
 
 
 class Change(NamedTuple):
-    """What is to happen to each worker; each is in one of these."""
+    """The effect of a reload on the workers. Each worker is in exactly one field."""
 
     started: tuple[str, ...] = ()
     """New, or changed and not running."""
     restarted: tuple[str, ...] = ()
-    """Running with other settings."""
+    """Running with outdated settings."""
     stopped: tuple[str, ...] = ()
-    """No longer named."""
+    """Removed from the configuration."""
     unchanged: tuple[str, ...] = ()
     """Left as they are, running or not."""
 
     @property
     def to_start(self) -> tuple[str, ...]:
-        """All that are to start."""
+        """The workers to start or restart."""
         return (*self.restarted, *self.started)
 
 
@@ -31,11 +31,11 @@ def change_between(
     running: Collection[str],
     outdated: Collection[str] = (),
 ) -> Change:
-    """From the settings that hold to those that shall, by worker.
+    """Compare the current and the new settings of each worker.
 
     Args:
-        running: of whom something lives.
-        outdated: who of them was started with other settings than those that hold.
+        running: the workers that have a live process.
+        outdated: the running workers that were started with settings other than ``before``.
     """
     changed = [w for w in after if w not in before or before[w] != after[w] or w in outdated]
     return Change(

@@ -1,12 +1,12 @@
-"""The desired state: which workers are to run, and starting and stopping them to match.
+"""The desired state: records which workers should run, and starts and stops them to match.
 
-What an operator wants is on the disk before it is done, so that a guard that dies meanwhile leaves it to
-the next one. It counts from the moment it is asked for: a chain that is under way looks at it before each
-start, and no start is under way while it is written down. So a stop needs not wait for a chain to end.
+An operator's request is saved before it is executed, so the next guard completes it after a crash. It takes
+effect immediately: a running chain checks it before each start, and no start runs while it is being saved. A
+stop therefore does not have to wait for the chain.
 
-A worker's first tasks are those of its configuration; a task that exists already, wherever it is by now, is
-not made again. What a chain has put into the queue, because nobody was left for it, goes to whoever starts
-next; so do the tasks of a worker that is gone from the configuration, first to whom that gives them now.
+A worker's initial tasks come from its configuration. Existing tasks are never recreated, even if they have
+moved. Tasks that a chain queued for lack of a worker go to the next worker that starts. So do the tasks of a
+removed worker, with priority for a worker whose configuration now lists them.
 """
 
 from __future__ import annotations
@@ -31,17 +31,16 @@ _log = logging.getLogger(__name__)
 
 
 _ENDED = (WorkerState.FINISHED, WorkerState.FAILED)
-"""An operator's stop is not among them: whoever stopped a worker may start it again."""
+"""Excludes ``STOPPED``, because the operator who stopped a worker may start it again."""
 _AT_REST = (WorkerState.STOPPED, *_ENDED)
-"""Nothing of it lives, and nothing is due."""
+"""States with no running process and no scheduled start."""
 
 
 class DesiredState:
-    """Which workers are to run.
+    """Tracks which workers should be running.
 
     Args:
-        dependency_timeout_s: how long a start waits for workers that others depend on; then those start
-            without.
+        dependency_timeout_s: how long a worker waits for its dependencies before it starts anyway.
         recovers: whether failed workers are restarted.
         on_skip: receives a worker that is not started, its failed dependency, and the reason as text.
     """
@@ -62,22 +61,22 @@ class DesiredState:
         self._clock = clock
         self._dependency_timeout_s = dependency_timeout_s
         self._starting = threading.RLock()
-        """Held for each start, and while it is written down who is wanted, or has finished."""
+        """Held during each start, and while recording that a worker is stopped or has finished."""
         self.start_queue = StartQueue(workers, clock, self._start_if_wanted, self._skip, recovers=recovers)
         self._ends = False
-        """This guard has begun to stop its workers for good."""
+        """Whether this guard has begun to stop its workers for shutdown."""
 
-    # --- what operators ask for
+    # --- operator requests
 
     def mark_wanted(self, worker_ids: Collection[str]) -> None:
-        """These are to run. Writes it down; ``start`` carries it out."""
+        """Record that these workers should run. Call ``start`` to start them."""
         now = self._clock.now()
         self._change(
             worker_ids, lambda record: replace(record, wanted=True, start_due=record.start_due or now)
         )
 
     def stop(self, worker_ids: Collection[str], force: bool = False) -> set[str]:
-        """These are not to run; who of them could not be stopped."""
+        """Mark these workers as unwanted and stop them. Returns those that could not be stopped."""
         with self._starting:
             self._change(worker_ids, lambda record: replace(record, wanted=False, start_due=None))
         if force:
@@ -85,12 +84,12 @@ class DesiredState:
         return self._workers.stop_in_order(worker_ids, StopReason.OPERATOR)
 
     def is_wanted(self, worker_id: str) -> bool:
-        """No operator has stopped it."""
+        """Return True unless an operator has stopped the worker."""
         record = self._state.document.workers.get(worker_id)
         return record is None or record.wanted is not False
 
     def reset_failures(self, worker_ids: Collection[str]) -> None:
-        """Forget the failures of these, and their delays, and that the recovery has given up."""
+        """Clear these workers' failure history and backoff, and any permanent recovery failure."""
         now = self._clock.now()
 
         def fresh(record: WorkerRecord) -> WorkerRecord:
@@ -102,10 +101,10 @@ class DesiredState:
         self._state.update_anyway(lambda document: replace(document, gave_up=None))
 
     def stop_for_reload(self, removed: Collection[str], changed: Collection[str]) -> set[str]:
-        """Stop those that the configuration no longer names and those with other settings, dependents first.
+        """Stop removed and changed workers, dependents first. Returns those that could not be stopped.
 
-        Which of them are to run is written down before, so that a guard that dies meanwhile leaves it to the
-        next one; ``start`` starts them. Returns who could not be stopped.
+        The desired state is saved first, so that the next guard can continue after a crash. Call ``start`` to
+        start the changed workers.
         """
         self.record_reload(removed, changed)
         return self._workers.stop_in_order({*removed, *changed}, StopReason.RELOAD)
@@ -151,7 +150,7 @@ class DesiredState:
         return dict(errors)
 
     def create_tasks(self, worker_ids: Iterable[str]) -> None:
-        """Make the tasks that their settings name and that do not exist yet."""
+        """Create these workers' configured tasks, unless they already exist."""
         configured = {w: config.tasks for w in worker_ids if (config := self._workers.config_of(w))}
 
         def change(document: Document) -> Document:
@@ -164,8 +163,7 @@ class DesiredState:
         self._state.update_anyway(change, durable=True)
 
     def with_orphans(self, document: Document, starting: Collection[str]) -> Document:
-        """The document with the tasks of workers that are gone given to those who start; itself if there are
-        none."""
+        """Assign orphaned tasks to the starting workers. Returns the same document if nothing changes."""
         configs = {worker_id: self._workers.config_of(worker_id) for worker_id in starting}
         takers = [worker_id for worker_id, config in configs.items() if config is None or config.takes_tasks]
         configured = {name: w for w, config in configs.items() if config for name in config.tasks}
@@ -181,14 +179,14 @@ class DesiredState:
         interrupted: Callable[[], bool] = lambda: False,
         should_yield: Callable[[], bool] = lambda: False,
     ) -> dict[str, str]:
-        """Start these workers, unless an operator has stopped them; who could not be started, and why.
+        """Start the wanted workers among these, and return the errors by worker.
 
-        Those that others depend on start first, and the others when they run.
+        Each worker starts once its dependencies are running.
 
         Args:
             due: when each of them starts, at the earliest; monotonic seconds.
-            deadline: until then a worker waits for those it depends on; then it starts without.
-            interrupted: asked while waiting; True ends it all, with the rest not started.
+            deadline: after this time, workers start without waiting for their dependencies.
+            interrupted: polled while waiting; True cancels the remaining starts.
             should_yield: polled while waiting; True returns early and leaves the rest in ``start_queue``.
         """
         errors: dict[str, str] = {}
@@ -204,25 +202,27 @@ class DesiredState:
                 return errors
             self._clock.sleep(POLL_S)
 
-    # --- what happens to workers
+    # --- worker events
 
     def clear_start_due(self, worker_ids: Collection[str]) -> None:
-        """Their starts have happened, or failed for good."""
+        """Clear the pending starts of workers that have started or failed permanently."""
         self._change(worker_ids, lambda record: replace(record, start_due=None))
 
     def record_finished(self, worker_ids: Collection[str]) -> None:
-        """They have ended in good order; who has been started again since is not concerned."""
+        """Record clean exits, except for workers that have restarted since."""
         with self._starting:
             states = self._workers.states()
             still = [worker_id for worker_id in worker_ids if states.get(worker_id) is WorkerState.FINISHED]
             self._change(still, lambda record: replace(record, left_out=LEFT_OUT_FINISHED, start_due=None))
 
     def close(self) -> None:
-        """The guard is about to stop all workers, and to end. When it starts again, so do they, and so does
-        what has finished: that is due from now on, so that the next guard takes nobody's end for a failure.
+        """Prepare for a graceful shutdown, after which the next guard starts the workers again.
+
+        This includes finished workers. The starts are marked as due now, so that the next guard does not
+        mistake the exits for failures.
         """
         now = self._clock.now()
-        # A guard that ends before it has adopted anybody stops nobody either.
+        # A guard that exits before adopting any workers does not stop any.
         stops = any(view.living for view in self._workers.views().values())
 
         def change(record: WorkerRecord) -> WorkerRecord:
@@ -237,16 +237,17 @@ class DesiredState:
             self._state.update_anyway(lambda document: replace(document, ending=True))
 
     def closed(self) -> None:
-        """All workers have been stopped, so the next guard has nobody to stop. One that nothing could end is
-        left to it, and so is all by a guard that has not come to adopt anybody."""
+        """Record that shutdown has stopped all workers.
+
+        If a worker is unkillable, or this guard never adopted the workers, the next guard must stop them.
+        """
         if self._ends and not self._workers.living_here():
             self._state.update_anyway(lambda document: replace(document, ending=False))
 
     # --- after the guard was killed
 
     def finish_end(self) -> None:
-        """End who has outlived a guard that was killed while it stopped them: they were told to end, and
-        start anew with all the others."""
+        """Finish the shutdown of a killed guard. Its remaining workers stop, and restart with the others."""
         if self._state.document.ending:
             if left := sorted(self._workers.living_here()):
                 _log.warning("The previous guard was killed while stopping %s", ", ".join(left))
@@ -254,7 +255,7 @@ class DesiredState:
             self._state.update_anyway(lambda document: replace(document, ending=False))
 
     def reconcile(self, among: Collection[str] | None = None) -> None:
-        """Finish the stops that operators asked for; who lives takes part, whatever a full disk forgot.
+        """Complete pending operator stops, and treat running workers as active even if that was not saved.
 
         Args:
             among: only these; None: all.
@@ -266,11 +267,11 @@ class DesiredState:
         back = [w for w, view in views.items() if view.living and view.wanted is not False]
         self.create_tasks([w for w in back if views[w].wanted is None])  # the state file is lost
         self._change(back, lambda record: replace(record, left_out="", exhausted=False, start_due=None))
-        # On another machine, whose workers do not stop with the guard.
+        # Remote workers do not stop with the guard, so they may have finished in the meantime.
         self.clear_start_due([w for w, view in views.items() if view.state is WorkerState.FINISHED])
 
     def missing(self, configured: Collection[str]) -> list[str]:
-        """Who is to run, and does not; the ``configured`` are, unless the state says otherwise."""
+        """Return the workers that should run but do not. ``configured`` workers should run by default."""
         return [
             worker_id
             for worker_id, view in self._workers.views().items()
@@ -281,7 +282,10 @@ class DesiredState:
         ]
 
     def died_unseen(self, missing: Iterable[str]) -> list[str]:
-        """Who of them has died while no guard ran and others lived on; not those who die with their guard."""
+        """Return the missing workers that crashed while no guard ran, provided that others survived.
+
+        Workers that are configured to exit with their guard are excluded.
+        """
         views = self._workers.views()
         if not any(view.living for view in views.values()):
             return []
@@ -291,17 +295,17 @@ class DesiredState:
             if views[w].wanted and views[w].start_due is None and not self._dies_with_guard(w)
         ]
 
-    # --- the end
+    # --- completion
 
     def completion(self, *, recovers: bool) -> Completion | None:
-        """Whether the guard has nothing left to do; see ``completion_of``. None too without any worker."""
+        """Return the result of ``completion_of``, or None if there are no workers."""
         states = self._workers.states()
         if not states:
             return None
         configs = {worker_id: self._workers.config_of(worker_id) for worker_id in states}
         return completion_of(states, self._state.document.workers, configs, recovers=recovers)
 
-    # --- inside
+    # --- internals
 
     def _start_if_wanted(self, worker_id: str, due: float) -> str:
         with self._starting:
@@ -313,7 +317,7 @@ class DesiredState:
         self._on_skip(worker_id, dependency, reason)
 
     def _may_start(self, worker_id: str) -> bool:
-        """Whether it may start now; if so, that it has finished is no longer true."""
+        """Return whether the worker may start now. If so, clear its finished mark."""
         if not self.is_wanted(worker_id):
             return False
         record = self._state.document.workers.get(worker_id)
@@ -326,7 +330,7 @@ class DesiredState:
         return config is not None and config.on_supervisor_death == "kill"
 
     def _assign_orphans(self, starting: Collection[str]) -> None:
-        """Hand out what a chain has put into the queue; not while the disk is full, as no task moves then."""
+        """Assign queued orphan tasks, unless the assignment cannot be saved."""
         if self.with_orphans(self._state.document, starting) is not self._state.document:
             try:
                 self._state.update_if_kept(lambda document: self.with_orphans(document, starting))
@@ -334,7 +338,7 @@ class DesiredState:
                 _log.error("Tasks stay in the queue because the state could not be saved: %s", error)
 
     def _change(self, worker_ids: Collection[str], change: Callable[[WorkerRecord], WorkerRecord]) -> None:
-        """Change these records, in one write; none if that changes nothing."""
+        """Update these workers' records in one write. Nothing is written if nothing changes."""
 
         def changed(document: Document) -> Document:
             records = {w: document.workers.get(w, WorkerRecord()) for w in worker_ids}
@@ -345,10 +349,10 @@ class DesiredState:
 
 
 class Completion(NamedTuple):
-    """Every worker has ended, and none will start by itself."""
+    """The final result after all workers have exited and none will restart automatically."""
 
     failed: tuple[str, ...]
-    """Those that have not ended in good order."""
+    """The workers that did not exit successfully."""
 
     @property
     def text(self) -> str:
@@ -362,7 +366,7 @@ def completion_of(
     *,
     recovers: bool,
 ) -> Completion | None:
-    """None while a worker runs, or is to run again. Asked between two recoveries.
+    """Return the final result, or None while a worker runs or will run. Call between recoveries.
 
     Args:
         recovers: failed workers are restarted, and so are those that always run.
@@ -379,7 +383,7 @@ def completion_of(
 
 
 def _may_run(state: WorkerState, record: WorkerRecord, restart: str, recovers: bool) -> bool:
-    """It runs, or will by itself, or an operator may want it to."""
+    """Return whether the worker is running, will start automatically, or may be started by an operator."""
     if record.start_due is not None:
         return True
     if _had_finished(state, record) or (
@@ -394,5 +398,5 @@ def _may_run(state: WorkerState, record: WorkerRecord, restart: str, recovers: b
 
 
 def _had_finished(state: WorkerState, record: WorkerRecord) -> bool:
-    """Perhaps under an earlier guard, of whose workers' ends this one's process manager knows nothing."""
+    """Return whether the worker is recorded as finished, possibly by an earlier guard."""
     return record.left_out == LEFT_OUT_FINISHED and state in _AT_REST

@@ -1,10 +1,10 @@
-"""Failures that were reported, until a recovery has dealt with them; and how a recovery ended.
+"""The queue of reported failures, and the outcome of a recovery.
 
-Reports wait in a queue. A chain takes what has come by now, also while it is under way, and its outcome
-answers all that it took. A report counts only as long as it is about the process that the worker has.
+A chain takes all queued reports, including those that arrive while it runs, and its outcome applies to all of
+them. A report is ignored once the worker's process has been replaced.
 
-Workers that have ended in good order, and are to run again, have chains of their own: nobody is stopped for
-them, and failures do not join them.
+Workers that restart after a clean exit get separate chains, which stop no other workers and accept no
+failures.
 """
 
 from __future__ import annotations
@@ -27,39 +27,39 @@ class OutcomeKind(str, Enum):
     """How a recovery ended."""
 
     RECOVERED = "recovered"
-    """All who were to run do."""
+    """All workers that should run are running."""
     DEGRADED = "degraded"
-    """It is over, and at least one worker stays out."""
+    """The recovery completed, but at least one worker was left out."""
     GAVE_UP = "gave_up"
-    """All are stopped."""
+    """The recovery failed, and all workers are stopped."""
     NOTHING_TO_DO = "nothing_to_do"
     JOINED = "joined"
-    """Reported by a hook of the chain under way, which takes it in."""
+    """A hook of the running chain reported the failure, so that chain handles it."""
     INTERRUPTED = "interrupted"
-    """The guard is about to end; the next one finishes it."""
+    """The guard is shutting down. The next guard finishes the recovery."""
     DISABLED = "disabled"
     """``enable_auto_recovery`` is off."""
 
 
 class RecoveryOutcome(NamedTuple):
-    """What became of a failure. True where those who were to run again do."""
+    """The result of a recovery. Falsy if it failed, was interrupted, or is disabled."""
 
     kind: OutcomeKind
     failed: tuple[str, ...] = ()
     restarted: tuple[str, ...] = ()
-    """Who was started; some perhaps after a delay that is not over."""
+    """The restarted workers, including those whose start is still delayed."""
     left_out: tuple[tuple[str, str], ...] = ()
-    """Who stays out, and why."""
+    """The workers that were not restarted, with the reason for each."""
     moves: tuple[Move, ...] = ()
     attempts: int = 0
     started_at: float = 0.0
     """Unix seconds."""
     duration_s: float = 0.0
     reason: str = ""
-    """Why it was given up."""
+    """Why the recovery failed."""
     exit_code: int = 0
     delays_s: tuple[tuple[str, float], ...] = ()
-    """Whose start is yet to come, and in how many seconds."""
+    """The workers whose start is delayed, with the remaining seconds."""
     deferred: tuple[str, ...] = ()
     """Workers that are still waiting for their dependencies. Their restart has a separate outcome."""
 
@@ -71,7 +71,7 @@ class RecoveryOutcome(NamedTuple):
 
     @property
     def later(self) -> list[str]:
-        """The starts that are yet to come, in words."""
+        """Descriptions of the pending starts."""
         delayed = [f"{worker_id} restarts in {span(delay_s)}" for worker_id, delay_s in self.delays_s]
         return delayed + [f"{w} restarts when its dependencies are ready" for w in self.deferred]
 
@@ -84,17 +84,17 @@ class FailureReport:
     """Workers that have failed."""
 
     pids: Mapping[str, int | None]
-    """The process of each that failed; None: it was gone already."""
+    """The failed PID of each worker, or None if the process had already exited."""
     hung: Mapping[str, str] = field(default_factory=dict)
-    """Why those have failed whose process lives."""
+    """The failure reason of each worker whose process is still running."""
     finished: bool = False
-    """They have ended in good order and are to run again: nobody else is stopped for that."""
+    """The workers exited cleanly and will restart, so no other worker is stopped."""
     outcome: RecoveryOutcome | None = None
     """None until the recovery is over."""
 
 
 class FailureQueue:
-    """Thread-safe."""
+    """A thread-safe queue of failure reports."""
 
     def __init__(self, workers: Workers, start_queue: StartQueue) -> None:
         self._start_queue = start_queue
@@ -107,13 +107,12 @@ class FailureQueue:
         recovery lock."""
 
     def put(self, report: FailureReport) -> None:
-        """Have the next chain recover from it, or the one under way if it is not too late."""
+        """Queue a report for the next chain, or for the running one if it can still accept it."""
         with self._lock:
             self._waiting.append(report)
 
     def take(self, *, finished: bool = False) -> dict[str, Stop]:
-        """Who has failed by the reports so far, or has ``finished``; and the reason for which each is
-        stopped, if it runs."""
+        """Take the queued failures, or the clean exits if ``finished``. Returns a stop reason by worker."""
         with self._lock:
             reports = [report for report in self._waiting if report.finished is finished]
             self._waiting = [report for report in self._waiting if report.finished is not finished]
@@ -127,14 +126,14 @@ class FailureQueue:
         return bool(self._current(reports))
 
     def answer(self, outcome: RecoveryOutcome) -> None:
-        """This is what became of all that was taken."""
+        """Set the outcome of all reports that have been taken."""
         with self._lock:
             taken, self._taken = self._taken, []
         for report in taken:
             report.outcome = outcome
 
     def _current(self, reports: Collection[FailureReport]) -> dict[str, Stop]:
-        """Whose failure is not over yet: not stopped or replaced since."""
+        """Return the reported workers that have not been stopped or replaced since."""
         if not reports:
             return {}
         views, now_pids = self._workers.views(), self._workers.pids()

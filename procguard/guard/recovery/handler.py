@@ -1,20 +1,19 @@
-"""Recovers failed workers, and starts and stops workers for operators: one thing at a time, in order.
+"""Recovers failed workers and executes operator commands, one at a time.
 
-Whoever calls waits for its turn and gets the outcome. Failures that come together are one chain. One that
-comes while a chain is under way joins it as long as workers are still being stopped, and also later where all
-stop for one; otherwise the next chain is about it, unless the worker has been replaced since. A worker that
-has ended in good order and is to run again joins none: it starts with all the others, or after the chain.
+Callers wait for the recovery lock and receive the outcome. Simultaneous failures share one chain. A new
+failure joins the running chain while workers are still being stopped, or later too with
+``stop_all_on_failure``. Otherwise, the next chain handles it, unless the worker has been replaced. A worker
+that restarts after a clean exit joins no chain: it starts with all the others, or after the chain.
 
-A stop by an operator is remembered the moment it is asked for, so that the chain in progress does not start
-that worker again, and carried out without waiting for that chain. A restart or reload releases the
-recovery lock while its workers exit, so other workers can recover in the meantime.
+An operator's stop is recorded and executed immediately, so the running chain does not restart that worker. A
+restart or reload releases the recovery lock while its workers exit, so other workers can recover in the
+meantime.
 
-After the guard has been killed the next one calls ``resume``, which ends the chain that was under way, starts
-what should be running, and takes what died unseen for a failure.
+After a guard is killed, the next one calls ``resume``. It completes the interrupted chain, starts the workers
+that should be running, and treats unobserved exits as failures.
 
-All starts of workers should come through here: they hand out the tasks. Not to be called from the callback
-of a ``ProcessManager``, whose thread must not wait; from a hook of the chain itself a failure may be
-reported.
+Start all workers through this module, because starting a worker assigns its tasks. Do not call blocking
+methods from a ``ProcessManager`` callback. A chain's own hooks may report failures.
 """
 
 from __future__ import annotations
@@ -132,15 +131,15 @@ class FailureHandler:
             others_waiting=lambda: bool(self._waiting_threads),
         )
         self._turn = threading.Lock()
-        """Held while workers are recovered, started or restarted."""
-        self._lock = threading.Lock()  # for what follows; held for moments only
+        """The recovery lock. Held while workers are recovered, started or restarted."""
+        self._lock = threading.Lock()  # protects the following fields; held only briefly
         self._background: list[threading.Thread] = []
         self._returned: set[str] = set()
-        """Who is in touch again, and has not been looked at yet."""
+        """Remote workers that have reconnected and have not been reconciled yet."""
         self._history: deque[RecoveryOutcome] = deque(maxlen=HISTORY_COUNT_MAX)
         self._subscribers: list[Callable[[RecoveryOutcome], object]] = []
 
-    # --- what is going on
+    # --- status
 
     @property
     def in_progress(self) -> bool:
@@ -228,7 +227,7 @@ class FailureHandler:
         def recover() -> None:
             try:
                 then(self._wait_for(report))
-            except Exception:  # noqa: BLE001 - a bug of ours, or of ``then``: nobody waits here who could hear of it
+            except Exception:  # noqa: BLE001 - this thread has no caller to raise to
                 _log.exception("Unexpected error during recovery")
 
         threading.Thread(target=recover, name="procguard-recovery", daemon=True).start()
@@ -241,7 +240,7 @@ class FailureHandler:
         *,
         finished: bool = False,
     ) -> FailureReport:
-        """A report that waits in the queue, or is answered already."""
+        """Create a report, and either queue it or set its outcome immediately."""
         now_pids = self._workers.pids()
         asked = _unique(worker_ids)
         known = [worker_id for worker_id in asked if worker_id in now_pids]
@@ -303,7 +302,7 @@ class FailureHandler:
 
         with self._in_turn():
             first(self._desired)
-            self._desired.finish_end()  # unless that has done it
+            self._desired.finish_end()  # unless ``first`` already did
             if self.gave_up is not None:
                 _log.warning(
                     "Recovery failed under the previous guard: %s; resetting restart counts",
@@ -328,12 +327,12 @@ class FailureHandler:
             self._publish(outcome)
         elif outcome and self.gave_up is not None:
             outcome = self._refusal()
-        if self._state.unsaved:  # without auto_save: what the guard before this one has left no longer holds
-            with suppress(StateError):  # which is logged
+        if self._state.unsaved:  # without auto_save, the file still holds the previous guard's state
+            with suppress(StateError):  # already logged
                 self._state.save()
         return outcome
 
-    # --- operators; never refused as busy. Each answers by worker whether it is so now.
+    # --- operator commands: never rejected as busy; each returns success by worker
 
     def start(self, worker_ids: Iterable[str]) -> dict[str, bool]:
         """Start workers and reset their failure history. Returns success by worker ID.
@@ -359,7 +358,7 @@ class FailureHandler:
         return self._start(self._checked(worker_ids), stop_first=True)
 
     def _start(self, asked: list[str], *, stop_first: bool) -> dict[str, bool]:
-        self._refuse_at_the_end()  # before it is written: the next guard would do it
+        self._refuse_at_the_end()  # check before saving, or the next guard would execute the request
         self._desired.mark_wanted(asked)
         errors: dict[str, str] = {}
 
@@ -431,11 +430,11 @@ class FailureHandler:
             self._recover()
             yield self._desired
 
-    # --- to be told by whoever hears the process manager's events; these return at once
+    # --- nonblocking handlers for process manager events
 
     def worker_started(self, worker_id: str) -> None:
         """Record that a worker's process has started."""
-        if self._state.document.ending:  # it is adopted only to be stopped, and its start is yet to come
+        if self._state.document.ending:  # adopted only to be stopped, so its start is still pending
             return
         record = self._state.document.workers.get(worker_id)
         if record is not None and record.start_due is not None and record.start_due <= self._clock.now():
@@ -465,14 +464,14 @@ class FailureHandler:
         with self._in_turn():
             with self._lock:
                 back, self._returned = {*worker_ids, *self._returned}, set()
-            if self.gave_up is not None:  # all were stopped then, but for these
+            if self.gave_up is not None:  # all other workers were stopped when recovery failed
                 self._workers.stop(back, StopReason.GAVE_UP)
             elif not self._closing.is_set():
                 self._desired.reconcile(back)
                 self._desired.start([w for w in self._desired.missing(()) if w in back])
 
     def _restart_finished(self, worker_id: str) -> None:
-        with suppress(UsageError):  # the configuration no longer names it
+        with suppress(UsageError):  # the worker was removed from the configuration
             self.handle_end([worker_id])
 
     def close(self) -> None:
@@ -497,13 +496,13 @@ class FailureHandler:
         """Record that shutdown has stopped the workers. Otherwise, the next guard stops any that remain."""
         self._desired.closed()
 
-    # --- inside
+    # --- internals
 
     def _recover(self, dead: Iterable[str] = ()) -> RecoveryOutcome:
-        """Carry out chains until no failure waits for one; the last outcome. In turn.
+        """Run chains until no failures remain, and return the last outcome. Requires the recovery lock.
 
         Args:
-            dead: further workers that have failed, and of which nothing lives.
+            dead: additional failed workers whose processes have exited.
         """
         if pids := dict.fromkeys(dead):
             self._failures.put(FailureReport(pids))
@@ -541,11 +540,11 @@ class FailureHandler:
         for callback in subscribers:
             try:
                 callback(outcome)
-            except Exception:  # noqa: BLE001 - a bug in the callback does not end the recovery; told here
+            except Exception:  # noqa: BLE001 - a subscriber's bug must not abort the recovery
                 _log.exception("A recovery subscriber raised an exception")
 
     def _checked(self, worker_ids: Iterable[str]) -> list[str]:
-        """Raises ``UsageError`` for one that is not known."""
+        """Return the unique worker IDs. Raises ``UsageError`` for an unknown worker."""
         asked = _unique(worker_ids)
         known = self._workers.states()
         for worker_id in asked:
@@ -555,7 +554,7 @@ class FailureHandler:
         return asked
 
     def _in_background(self, call: Callable[[], None]) -> None:
-        """Do this on a thread of its own, which ``close`` waits for; nothing is done once closed."""
+        """Run ``call`` on a new thread that ``close`` waits for. Does nothing after ``close``."""
         thread = threading.Thread(target=call, name="procguard-state")
         with self._lock:
             if not self._closing.is_set():
@@ -587,7 +586,7 @@ class FailureHandler:
 
     @contextmanager
     def _in_turn_to_start(self) -> Iterator[None]:
-        """Not after ``close``: the workers are being stopped, and who starts then would be left running."""
+        """Hold the recovery lock. Raises after ``close``, because a new worker would outlive shutdown."""
         with self._in_turn():
             self._refuse_at_the_end()
             yield
@@ -598,12 +597,12 @@ class FailureHandler:
 
 
 def _unique(worker_ids: Iterable[str]) -> list[str]:
-    """Each once; a single name is meant as that, not as its letters."""
+    """Remove duplicates. A string is treated as a single ID."""
     return list(dict.fromkeys([worker_ids] if isinstance(worker_ids, str) else worker_ids))
 
 
 def _settings_of(config: Mapping[str, Any] | None) -> RecoveryConfig:
-    """Raises ``UsageError`` for a key or a value that cannot be; names it and says what can."""
+    """Validate the settings. Raises ``UsageError`` that names the invalid key or value."""
     try:
         return RecoveryConfig.model_validate(dict(config or {}))
     except ValidationError as error:

@@ -1,4 +1,4 @@
-"""Calls to the user's adapters during a recovery. One that raises or hangs is logged, and delays nothing."""
+"""Calls the user's adapters during a recovery. Exceptions and timeouts are logged, and recovery continues."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from procguard.guard.recovery.workers import Clock, EnvironmentOf
 _log = logging.getLogger(__name__)
 
 HOOK_PART = 0.5
-"""A hook may take this part of the time that is left until the deadline."""
+"""The fraction of the time until the deadline that a hook may use."""
 READY_SLICE_S = 1.0
-"""How long one question for readiness may take, so that a further failure is seen between two."""
+"""Timeout of one readiness check, so that new failures are noticed between checks."""
 READY_GRACE_S = 5.0
-"""How much later than asked an adapter may answer before it is called hung."""
+"""How far an adapter may exceed that timeout before it is considered hung."""
 READY_POLL_S = 0.05
 
 
@@ -24,17 +24,17 @@ class Checkpoints(Protocol):
     """A ``CheckpointAdapter``."""
 
     def before_stop(self, worker_ids: Sequence[str], /) -> object:
-        """These are about to be stopped."""
+        """Called before these workers are stopped."""
 
     def after_restart(self, worker_ids: Sequence[str], /) -> object:
-        """These run again."""
+        """Called after these workers have restarted."""
 
 
 class Hooks:
-    """What the recovery calls of a ``CommunicationAdapter`` and a ``CheckpointAdapter``; both may be None.
+    """Wraps an optional ``CommunicationAdapter`` and an optional ``CheckpointAdapter``.
 
     Args:
-        environment: further variables for a worker's start.
+        environment: returns additional environment variables for a worker's start.
 
     Attributes:
         saves: there is a checkpoint adapter.
@@ -52,24 +52,24 @@ class Hooks:
         self.knows_ready = self._wait_ready is not None
 
     def environment(self, worker_id: str) -> dict[str, str]:
-        """Variables for a worker's start. Raises what an adapter raises."""
+        """Return the environment variables for a worker's start. Adapter exceptions propagate."""
         environment: dict[str, str] = {}
         for of in self._environments:
             environment |= of(worker_id)
         return environment
 
     def before_stop(self, worker_ids: Sequence[str], deadline: float) -> None:
-        """Let the workers' state be saved."""
+        """Let the checkpoint adapter save these workers' state."""
         if self._checkpoint is not None:
             self._call("before_stop", self._checkpoint.before_stop, worker_ids, deadline)
 
     def after_restart(self, worker_ids: Sequence[str], deadline: float) -> None:
-        """Tell who runs again."""
+        """Notify the checkpoint adapter that these workers have restarted."""
         if self._checkpoint is not None:
             self._call("after_restart", self._checkpoint.after_restart, worker_ids, deadline)
 
     def ready(self, worker_ids: Sequence[str], deadline: float) -> bool:
-        """Ask once whether these are ready, for a second at most. True where the adapter cannot tell."""
+        """Wait up to a second for these workers to be ready. Returns True if the adapter cannot check."""
         if self._wait_ready is None:
             return True
         wait_ready = self._wait_ready
@@ -77,7 +77,7 @@ class Hooks:
         slice_s = min(READY_SLICE_S, max(0.0, deadline - asked_at))
         try:
             ready = call_with_timeout(lambda: wait_ready(worker_ids, slice_s), slice_s + READY_GRACE_S)
-        except Exception:  # noqa: BLE001 - what somebody else's adapter raises; told here
+        except Exception:  # noqa: BLE001 - third-party adapter code
             _log.exception("wait_ready failed; continuing the recovery")
             return True
         if not ready and self._clock.now() - asked_at < READY_POLL_S:
@@ -92,7 +92,7 @@ class Hooks:
             call_with_timeout(lambda: hook(worker_ids), timeout_s)
         except HookTimeout:
             _log.error("Checkpoint adapter hook %s timed out after %.0f s; continuing", name, timeout_s)
-        except Exception:  # noqa: BLE001 - what somebody else's adapter raises; told here
+        except Exception:  # noqa: BLE001 - third-party adapter code
             _log.exception("Checkpoint adapter hook %s failed; continuing", name)
 
 
@@ -100,7 +100,7 @@ _thread = threading.local()
 
 
 def in_hook() -> bool:
-    """Whether this is the thread of a hook, which a chain waits for."""
+    """Return whether the current thread runs a hook that a chain is waiting for."""
     return getattr(_thread, "runs_hook", False)
 
 
@@ -109,7 +109,7 @@ class HookTimeout(Exception):
 
 
 def call_with_timeout(hook: Callable[[], Any], timeout_s: float) -> Any:
-    """The result of a hook; the thread of one that hangs is left behind.
+    """Run a hook and return its result. If it hangs, its thread is abandoned.
 
     Raises:
         HookTimeout: it has not returned in time. What the hook itself raises is raised here.
@@ -121,7 +121,7 @@ def call_with_timeout(hook: Callable[[], Any], timeout_s: float) -> Any:
         _thread.runs_hook = True
         try:
             results.append(hook())
-        except BaseException as error:  # noqa: BLE001 - raised again by whoever waits here
+        except BaseException as error:  # noqa: BLE001 - re-raised on the calling thread
             errors.append(error)
 
     thread = threading.Thread(target=run, name="procguard-hook", daemon=True)

@@ -1,13 +1,13 @@
-"""Decides a recovery: who is stopped, whose tasks go where, who starts again and when. Pure.
+"""Plans a recovery without I/O: which workers stop, where their tasks go, and when they restart.
 
-A chain has a **journal**, which says what the chain is about and which of its steps is next. A step is
-ticked off in the same write that holds what it has decided, so that a guard which dies at any point finds
-either the step undone or its whole outcome. Every step may therefore be begun twice, never completed twice:
-stopping the dead and starting the living does nothing, and tasks are moved by the write that ticks off.
+Each chain has a **journal** of its failures and its next step. A step's completion and its decisions are
+saved in one write, so after a guard crash the step is either pending or fully recorded. A step may begin
+twice but completes only once. That is safe because stops and starts are idempotent, and tasks move in the
+write that completes the step.
 
-The order is what keeps a task from being on two workers: all who lose or gain one are known dead before it
-moves, and none of them starts before the move is on the disk. A failure before that becomes part of the
-chain; a later one begins the next chain.
+Ordering keeps a task from running on two workers: every worker that loses or gains a task has exited before
+the move, and none starts until the move is saved. A failure before that point joins the chain. A later
+failure begins the next chain.
 """
 
 from __future__ import annotations
@@ -35,49 +35,49 @@ LIVING = frozenset(
         WorkerState.UNREACHABLE,
     }
 )
-"""States of a worker of which something is, or may be, alive."""
+"""States in which a worker has, or may have, a running process."""
 
 
 class Step(str, Enum):
-    """What a chain does, in this order."""
+    """The steps of a chain, in execution order."""
 
     CHECKPOINT = "checkpoint"
-    """Those who are to be stopped may save what they have."""
+    """Let the workers that will be stopped save their state."""
     STOP = "stop"
-    """They end; then their tasks move, if asked."""
+    """Stop the workers, and then move their tasks if reassignment is enabled."""
     RESTART = "restart"
-    """Those who go on start, each after those it depends on."""
+    """Start the workers in dependency order."""
     READY = "ready"
-    """They have found together, as far as the adapter can see."""
+    """Wait until the adapter reports that the workers are ready."""
     RESUME = "resume"
-    """Those who keep checkpoints hear who is there again."""
+    """Notify the checkpoint adapter of the restarted workers."""
 
 
 class Rules(NamedTuple):
-    """What the user has asked for."""
+    """The user's recovery policy."""
 
     stop_all: bool = True
     reassign: bool = False
 
 
 class WorkerView(NamedTuple):
-    """A worker as the plan needs to know it."""
+    """The facts about a worker that planning needs."""
 
     state: WorkerState
     wanted: bool | None = None
-    """True: it is to run; False: an operator has stopped it; None: nobody has said so, its state decides."""
+    """True if it should run, False if an operator stopped it, or None to let ``state`` decide."""
     out: bool = False
     """An earlier chain has left it out until an operator starts it."""
     takes_tasks: bool = True
-    """It may be given tasks of others."""
+    """It may receive other workers' tasks."""
     may_restart: bool = True
-    """False: its settings say that it never does."""
+    """False with ``restart: never``."""
     runs_always: bool = False
-    """It is to run again also after it has ended in good order."""
+    """It also restarts after a clean exit."""
     policy: RestartPolicy = RestartPolicy()
     restarts: RestartHistory = RestartHistory()
     start_due: float | None = None
-    """A start that has not happened yet; monotonic seconds."""
+    """The time of a pending start, in monotonic seconds."""
     failed_permanently: bool = False
     """It is ``out`` for a reason other than a successful exit."""
 
@@ -87,12 +87,12 @@ class WorkerView(NamedTuple):
 
     @property
     def trades_tasks(self) -> bool:
-        """Its tasks may move, and others' to it. Not while it is silent: it may work on them."""
+        """Whether it may lose or gain tasks. An unreachable worker may still be processing its tasks."""
         return self.state is not WorkerState.UNREACHABLE
 
     @property
     def to_run(self) -> bool:
-        """It runs, or should."""
+        """Whether the worker is running or should be."""
         if self.wanted is False or self.out:
             return False
         waits = self.state is WorkerState.WAITING
@@ -102,36 +102,36 @@ class WorkerView(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Journal:
-    """A chain, and how far it got."""
+    """A chain's plan and progress."""
 
     number: int
     failed: tuple[str, ...]
-    """Whose failure it is about."""
+    """The workers whose failures this chain handles."""
     stop: tuple[str, ...]
-    """Who is to be dead before anything starts; the failed are among them."""
+    """The workers that must exit before any starts, including the failed ones."""
     steps: tuple[Step, ...]
     at: int = 0
-    """Steps before this one are done; this one may have begun."""
+    """Index of the current step, which may have begun. Earlier steps are complete."""
     attempt: int = 1
     started_at: float = 0.0
-    """Unix seconds, for people."""
+    """Unix seconds, for display."""
     stop_all: bool = True
     reassign: bool = False
     moves: tuple[Move, ...] = ()
     start: tuple[str, ...] = ()
-    """Who is to run in the end; known once all are stopped."""
+    """The workers to start. Set when the stop step completes."""
     left_out: tuple[tuple[str, str], ...] = ()
-    """Who stays out, and why."""
+    """The workers that will not restart, with the reason for each."""
     counted: tuple[str, ...] = ()
-    """Whose failure has been counted: a further attempt restarts them like the others."""
+    """The workers whose failure has been counted. Later attempts restart them without counting it again."""
     trouble: str = ""
     """Why the last attempt failed."""
     hopeless: str = ""
-    """Not empty: nothing is left but to give up, and why."""
+    """If not empty, the reason why the recovery must be abandoned."""
     context: Mapping[str, Any] | None = None
-    """How it was when the chain began, for people."""
+    """A description of the workers when the chain began, for diagnostics."""
     finished: bool = False
-    """The failed have ended in good order, and only start again: no real failure joins them."""
+    """The workers in ``failed`` exited cleanly and only need a restart. Real failures cannot join."""
 
     @property
     def step(self) -> Step | None:
@@ -139,17 +139,17 @@ class Journal:
 
     @property
     def restarts_decided(self) -> bool:
-        """Who goes on is settled: it is too late to join."""
+        """Whether the restarts have been decided, after which no failure can be added."""
         return self.at > self.steps.index(Step.STOP)
 
 
 class Decision(NamedTuple):
-    """What follows once all are stopped; written as a whole."""
+    """The decisions that follow the stop step. They are saved atomically."""
 
     journal: Journal
     moves: tuple[Move, ...]
     due: Mapping[str, float]
-    """When each of those who go on starts; monotonic seconds."""
+    """The start time of each restarting worker, in monotonic seconds."""
     restarts: Mapping[str, RestartHistory]
     left_out: Mapping[str, str]
     exhausted: frozenset[str]
@@ -172,7 +172,7 @@ def new_journal(
 
     Args:
         saves, ready: there is a checkpoint adapter, or an adapter that sees when the workers are ready.
-        finished: the ``failed`` have ended in good order.
+        finished: the workers in ``failed`` exited cleanly.
     """
     steps = [Step.STOP, Step.RESTART]
     steps = [Step.CHECKPOINT, *steps] if saves else steps
@@ -185,9 +185,9 @@ def new_journal(
 def with_failures(
     journal: Journal, failed: Iterable[str], views: Mapping[str, WorkerView], table: TaskTable
 ) -> Journal:
-    """The journal with these failures in it too. Only before it is ``restarts_decided``.
+    """Return the journal with these failures added. Valid only before ``restarts_decided``.
 
-    Those who get a task of the failed are stopped as well: a task reaches a worker when it starts.
+    Workers that will receive a failed worker's tasks are stopped too, because tasks are passed at startup.
     """
     assert not journal.restarts_decided, "a failure after the decision is the next chain's"
     everyone = tuple(dict.fromkeys([*journal.failed, *failed]))
@@ -205,7 +205,7 @@ def with_failures(
 def back_to_stop(
     journal: Journal, failed: Collection[str], views: Mapping[str, WorkerView], table: TaskTable
 ) -> Journal:
-    """The journal of a chain that must stop all again, because of failures after it decided who starts."""
+    """Return the journal rewound to the stop step, for failures after the restart decision."""
     counted = tuple([worker_id for worker_id in journal.failed if worker_id not in failed])
     back = replace(journal, at=journal.steps.index(Step.STOP), counted=counted)
     return with_failures(back, failed, views, table)
@@ -219,7 +219,7 @@ def decide_restarts(
     chance: Callable[[], float],
     unkillable: Collection[str] = (),
 ) -> Decision:
-    """What follows now that all of ``journal.stop`` are dead, but for the ``unkillable``: those stay out."""
+    """Decide restarts and task moves once ``journal.stop`` has exited. ``unkillable`` ones are left out."""
     failed = [w for w in journal.failed if w in views and w not in journal.counted and w not in unkillable]
     verdicts = {w: decide_restart(views[w].restarts, views[w].policy, now, chance()) for w in failed}
     able = {
@@ -270,21 +270,21 @@ def decide_restarts(
 
 
 def next_step(journal: Journal) -> Journal:
-    """The journal with its present step done."""
+    """Return the journal advanced to the next step."""
     return replace(journal, at=journal.at + 1)
 
 
 def next_attempt(journal: Journal, trouble: str, *, from_the_stop: bool) -> Journal:
-    """The journal of one more attempt: at the step it is at, or with all stopped once more."""
+    """Return the journal for the next attempt, which resumes at the current step or at the stop step."""
     at = journal.steps.index(Step.STOP) if from_the_stop else journal.at
     return replace(journal, attempt=journal.attempt + 1, trouble=trouble, at=at)
 
 
 def start_order(starting: Collection[str], depends_on: Mapping[str, Collection[str]]) -> list[list[str]]:
-    """Those who start, in groups: each group depends only on those before it, or on nobody who starts.
+    """Group the starting workers so that each group depends only on earlier groups.
 
-    What depends on a worker that does not start reaches through it: of a -> b -> c, where only a and c
-    start, c is first. A circle, which the configuration refuses, starts at once rather than never.
+    Dependencies are transitive: given a -> b -> c, where only a and c start, c starts first. Workers in a
+    cycle, which the configuration rejects, start together.
     """
     needs = {worker_id: all_dependencies(worker_id, depends_on) for worker_id in sorted(starting)}
     groups: list[list[str]] = []
@@ -331,7 +331,7 @@ def all_dependencies(worker_id: str, depends_on: Mapping[str, Collection[str]]) 
 
 
 def _goes_on(view: WorkerView) -> bool:
-    """No operator has stopped it meanwhile."""
+    """Return True unless an operator has stopped the worker."""
     return view.wanted is not False
 
 

@@ -1,15 +1,13 @@
-"""Reload: brings the workers of a running guard to what its configuration file says by now.
+"""Applies a changed configuration file to the workers of a running guard.
 
-New workers start, removed ones stop, those with other settings are restarted, and the others run on. A guard
-that starts after one that was killed in the middle does the first half again, the stops. It need not know how
-far that one came: the processes' records say who runs with other settings than the file has by now, and who
-runs without being named there; the state says who was stopped and is to run. So it does not matter either
-whether the file has changed again meanwhile.
+New workers start, removed ones stop, changed ones restart, and the rest keep running. If a guard is killed
+during a reload, the next guard repeats the stops. It needs no record of the progress: the process records
+show which workers are outdated or no longer configured, and the state shows which should start. This works
+even if the file has changed again.
 
-A stop by a reload is no failure, and earlier failures of the workers that it starts are forgotten.
-
-A removed worker's tasks go to the queue, for the worker whose settings name them now, or the next one that
-starts; but not while any process of it lives, for then two workers would have them.
+A stop for a reload is not a failure, and a reload clears the failure history of the workers that it starts. A
+removed worker's tasks go to the worker that now lists them, or to the next one that starts. They move only
+after all of its processes have exited, so that two workers never hold the same task.
 """
 
 from __future__ import annotations
@@ -48,9 +46,9 @@ class ReloadResult(NamedTuple):
     workers: Mapping[str, str]
     """``started``, ``restarted``, ``stopped`` or ``unchanged``, in the order of the file."""
     troubles: Mapping[str, str]
-    """Who is not as it was to be, and why."""
+    """The error for each worker that could not be updated."""
     needs_restart: tuple[str, ...]
-    """Keys that differ, and have no effect until the guard is started anew."""
+    """Changed keys that take effect only after a guard restart."""
 
     def __str__(self) -> str:
         by_what: dict[str, list[str]] = {}
@@ -61,7 +59,7 @@ class ReloadResult(NamedTuple):
         return "; ".join(f"{what} {', '.join(ids)}" for what, ids in by_what.items()) or "no workers changed"
 
     def log(self) -> None:
-        """Tell the log."""
+        """Log the result."""
         _log.info("Configuration reloaded: %s", self)
         for worker_id, why in self.troubles.items():
             _log.error("Reload incomplete: %s %s", worker_id, why)
@@ -70,7 +68,7 @@ class ReloadResult(NamedTuple):
 
 
 class Reload:
-    """Changes ``configs``, the workers' settings that hold, which others only read.
+    """Applies reloads. This is the only writer of ``configs``, the workers' current settings.
 
     Args:
         is_known: whether there is such a worker, here or on another machine.
@@ -95,9 +93,9 @@ class Reload:
         self._adapter = adapter
 
     def apply(self, before: GuardConfig, after: GuardConfig) -> ReloadResult:
-        """Have exactly the workers of ``after`` run, but for those that were stopped and have not changed.
+        """Make the running workers match ``after``. Stopped workers stay stopped unless they changed.
 
-        To be followed by ``finish``, unless the guard ends: then the next one goes on.
+        Call ``finish`` afterward, unless the guard is shutting down and the next guard must continue.
         """
         fixed = [config.model_dump(exclude={"workers"}) for config in (before, after)]
         self._state.update_anyway(lambda document: replace(document, reloading=True), durable=True)
@@ -131,8 +129,10 @@ class Reload:
         )
 
     def resume(self, desired: DesiredState) -> None:
-        """Go on with the reload of a guard that was killed, once its living workers are adopted; without one,
-        forget the workers that are gone from the configuration. The start of all workers does the rest."""
+        """Continue a killed guard's reload, or just forget removed workers if no reload was in progress.
+
+        Call this after adopting running workers. The normal startup then starts the missing ones.
+        """
         if not self._state.document.reloading:
             self._forget_removed()
             return
@@ -144,17 +144,17 @@ class Reload:
         self._apply_change(desired, self._change_to(configs, due), configs)
 
     def finish(self) -> None:
-        """All is as the file says, as far as that can be."""
+        """Mark the reload as complete."""
         if self._state.document.reloading:
             self._state.update_anyway(lambda document: replace(document, reloading=False), durable=True)
 
-    # --- inside
+    # --- internals
 
     def _change_to(self, after: Mapping[str, WorkerConfig], due: Collection[str] = ()) -> Change:
         """Compare the current workers with the new settings.
 
         Args:
-            due: who is in the middle of a restart already.
+            due: the workers whose restart is already in progress.
         """
         self._configs.update(self._manager.adopt_strangers())
         statuses = self._manager.statuses()
@@ -183,14 +183,14 @@ class Reload:
     def _unregister(self, worker_id: str) -> None:
         try:
             self._manager.unregister_worker(worker_id)
-        except UsageError as error:  # it outlives SIGKILL; as long as that lasts it is shown, with its tasks
+        except UsageError as error:  # it survived SIGKILL, so it stays listed with its tasks
             _log.error("%s", error)
             return
         self._monitor.unregister_worker(worker_id)
         del self._configs[worker_id]
 
     def _forget_removed(self) -> None:
-        with contextlib.suppress(StateError):  # a full disk, told by the state itself
+        with contextlib.suppress(StateError):  # a full disk, which the state manager logs
             known = [w for w in self._state.document.workers if self._is_known(w)]
             statuses = self._manager.statuses()
             starting = [w for w in self._configs if w in statuses and statuses[w].state not in LIVING]
@@ -206,21 +206,21 @@ class Reload:
             self._adapter.set_replica_ids(wanted)
             for worker_id in wanted.keys() - known:
                 self._adapter.register_worker(worker_id)
-        except Exception:  # noqa: BLE001 - it may be anybody's: the log hears of it, and the reload goes on
+        except Exception:  # noqa: BLE001 - a third-party adapter must not abort the reload
             _log.exception("Could not update the adapter's worker list")
 
 
 def forget_removed_workers(
     state: StateManager, configured: Collection[str], state_dir: Path, heirs: Mapping[str, str]
 ) -> list[str]:
-    """Forget the workers that the configuration no longer names and of which nothing lives; who they were.
+    """Forget the workers that are no longer configured and have no processes, and return their IDs.
 
-    Workers that no guard has ever run (those of another machine, of whom only the state was told) stay.
+    Workers that no guard has ever run (remote workers that exist only in the state) are kept.
 
     Args:
-        state_dir: of the process manager that ran them.
-        heirs: by task, which worker has it in its settings by now, and is not running. That one gets it at
-            once, for a recovery might start others first.
+        state_dir: the directory of the process manager that ran them.
+        heirs: maps each task to the stopped worker whose settings now list it. That worker receives the
+            task immediately, because a recovery might start other workers first.
 
     Raises:
         StateError: as ``StateManager.update``.
@@ -252,7 +252,7 @@ def forget_removed_workers(
 
 
 def _living(worker_ids: Collection[str], state_dir: Path) -> set[str]:
-    """Of whom a process lives: one that is recorded, or one that carries a token of the worker."""
+    """Return the workers that have a live process, identified by its record or its process tag."""
     book = RecordBook(state_dir)
     keys = {book.key_of(worker_id): worker_id for worker_id in worker_ids}
     carrying = {keys[key] for key in find_by_token(keys.keys())}

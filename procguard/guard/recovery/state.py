@@ -1,13 +1,11 @@
-"""The guard's persistent state: which workers are to run, whose the tasks are, how far a recovery got.
+"""The guard's persistent state: the desired workers, task assignments and recovery progress.
 
-Thread-safe. Memory is changed under one lock, briefly; the file is written under another one, so that
-nobody who only reads waits for a disk. Changes that come while a write is under way are written together by
-the next one. Each call returns when its change is in the file (unless ``auto_save`` is off). A full disk is
-told once, by ``StateError``; from then on the memory goes on alone, and each change tries to write again.
+Thread-safe. Memory and the file have separate locks, so that readers normally do not wait for the disk.
+Changes that arrive during a write are batched into the next one. Each call returns once its change is saved,
+unless ``auto_save`` is off. No callback is notified while a lock is held.
 
-Where a change is worth nothing unless it is kept (tasks that move), it is written first and holds afterwards.
-
-Nothing is called back from here while a lock is held.
+A full disk raises ``StateError`` once. The state then continues in memory, and each change retries the write.
+Changes that are unsafe unless saved, such as task moves, are written before they take effect.
 """
 
 from __future__ import annotations
@@ -35,9 +33,9 @@ from procguard.system import proc
 _log = logging.getLogger(__name__)
 
 OWN_FIELDS = frozenset({"wanted", "left_out", "exhausted", "start_due", "restarts", "tasks", "worker_id"})
-"""What ``get_worker_state`` tells besides the fields that ``update_worker_state`` was given."""
+"""Reserved fields that ``get_worker_state`` returns in addition to the custom ones."""
 NESTING = 16
-"""Levels that a value has around it in the file, at most."""
+"""The maximum number of JSON levels that enclose a custom value in the file."""
 
 
 class StateManager:
@@ -137,7 +135,7 @@ class StateManager:
             with self._writing:
                 self._file.close()
 
-    # --- all of it
+    # --- the whole document
 
     @property
     def document(self) -> Document:
@@ -245,7 +243,7 @@ class StateManager:
 
         self.update(change)
 
-    # --- tasks; all of these raise StateError as ``update`` does, and UsageError where the name does not fit
+    # --- tasks: these raise StateError like ``update``, and UsageError for an invalid name
 
     def tasks(self) -> dict[str, dict[str, Any]]:
         """Return each task's ``worker_id``, ``payload``, and ``state`` (assigned, queued, or completed)."""
@@ -319,7 +317,7 @@ class StateManager:
         self._update_tasks(change)
         return given
 
-    # --- inside
+    # --- internals
 
     def _update_tasks(self, change: Callable[[TaskTable], TaskTable]) -> None:
         def changed(document: Document) -> Document:
@@ -330,13 +328,13 @@ class StateManager:
         self.update(changed)
 
     def _write_up_to(self, change: int, told: bool) -> None:
-        """Have that change in the file, with all others by then. ``told``: raise whenever it fails."""
+        """Save the state up to at least this change. If ``told``, raise on repeated failures too."""
         if self._file is None:
             return
         with self._writing:
             with self._lock:
                 if self._saved_count >= change:
-                    return  # somebody's write took ours along
+                    return  # another thread's write included this change
                 document, number, durable = self._document, self._changes_count, self._durable_due
             first = not self.write_error
             try:
@@ -375,7 +373,7 @@ class StateManager:
         if found.boot_id == self._boot_id:
             return found
         workers = {
-            # Whoever was to run has ended with the machine: its start is due since this boot, 0.0.
+            # The reboot killed all workers, so the wanted ones are due since boot (0.0).
             worker_id: replace(
                 record,
                 start_due=0.0 if record.wanted and not record.left_out else None,
@@ -392,12 +390,12 @@ def task_table(document: Document) -> TaskTable:
 
 
 def with_task_table(document: Document, table: TaskTable) -> Document:
-    """The document with these tasks."""
+    """Return the document with this task table."""
     return replace(document, tasks=table.tasks, task_queue=table.queue)
 
 
 def with_workers(document: Document, changed: Mapping[str, WorkerRecord]) -> Document:
-    """The document with these records as they are now."""
+    """Return the document with these worker records updated."""
     return replace(document, workers={**document.workers, **changed})
 
 
@@ -416,7 +414,7 @@ def _state_of(document: Document, worker_id: str) -> dict[str, Any]:
 
 
 def _json(value: Any, what: str) -> Any:
-    """A copy of the value as it will be read again. Raises ``UsageError``."""
+    """Return a copy of the value after a JSON round trip. Raises ``UsageError``."""
     try:
         text = json.dumps(value, allow_nan=False)
         from_json("[" * NESTING + text + "]" * NESTING)

@@ -1,14 +1,12 @@
-"""The state file: the guard's persistent state as one JSON document, replaced as a whole by each write.
+"""The state file: the guard's persistent state as one JSON document, replaced atomically by each write.
 
-Workers, tasks, the queue and the journal stand in one file on purpose: a write that moves tasks and ticks off
-the journal's step is one rename, so nobody ever reads the one without the other. The content is on the disk
-before the rename. The rename itself is on the disk only where the writer asks for it, because that costs
-twenty times as much and is needed for what must outlive a power failure (whose a task is), not for the
-progress of a chain, whose processes a power failure ends as well.
+Workers, tasks, the queue and the journal share one file, so that a single rename both moves tasks and
+completes the journal's step. The content is always synced before the rename. The rename is synced only on
+request, because that costs twenty times as much. Task assignments need it to survive a power failure, but a
+chain's progress does not, since its processes do not survive either.
 
-What cannot be understood is set aside under another name, never overwritten. What a newer version has written
-is left alone: it may mean more than we can see. A lock file beside it admits one guard; it is not the state
-file itself, because that one is replaced with every write.
+An invalid file is renamed, never overwritten. A file from a newer version is left untouched. A separate lock
+file admits one guard at a time; the state file cannot be the lock because each write replaces it.
 """
 
 from __future__ import annotations
@@ -38,31 +36,30 @@ FILE_BYTES_MAX = 256 << 20
 LEFT_OUT_DEPENDENCY = "a worker in its depends_on failed permanently"
 """Prefix of ``left_out`` for a worker that was not started. The dependency's ID follows."""
 LEFT_OUT_FINISHED = "it has finished"
-"""In ``WorkerRecord.left_out``: it ended in good order, and the next guard does not start it either, should
-this one be killed."""
+"""The ``left_out`` value after a clean exit. If this guard is killed, the next one does not restart it."""
 REMEDY = "state_file must be a file in a writable directory with free space"
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerRecord:
-    """What is remembered of a worker. Never changed in place."""
+    """The persistent state of one worker. Immutable."""
 
     wanted: bool | None = None
-    """True: it is to run; False: an operator has stopped it; None: nobody has said so."""
+    """True if it should run, False if an operator stopped it, or None if unspecified."""
     left_out: str = ""
-    """Why no chain starts it until an operator does; empty: it takes part."""
+    """Why the worker is not restarted until an operator starts it. Empty for an active worker."""
     exhausted: bool = False
     """It was left out because it failed too often."""
     start_due: float | None = None
-    """A start that may not have happened yet; monotonic seconds of ``Document.boot_id``."""
+    """The time of a pending start, in monotonic seconds of the boot ``Document.boot_id``."""
     restarts: RestartHistory = field(default_factory=RestartHistory)
     fields: Mapping[str, Any] = field(default_factory=dict)
-    """What ``update_worker_state`` has been told."""
+    """Custom fields from ``update_worker_state``."""
 
 
 @dataclass(frozen=True, slots=True)
 class PermanentFailure:
-    """Why the recovery has given up."""
+    """Why the recovery failed permanently."""
 
     reason: str
     exit_code: int
@@ -72,22 +69,22 @@ class PermanentFailure:
 
 @dataclass(frozen=True, slots=True)
 class Document:
-    """Everything, as it stands in the file. Never changed in place."""
+    """The contents of the state file. Immutable."""
 
     version: int = VERSION
     boot_id: str = ""
-    """The boot whose monotonic clock its times are of."""
+    """The boot that the monotonic timestamps refer to."""
     workers: Mapping[str, WorkerRecord] = field(default_factory=dict)
     tasks: Mapping[str, Task] = field(default_factory=dict)
     task_queue: tuple[str, ...] = ()
     recovery: Journal | None = None
     gave_up: PermanentFailure | None = None
     chains_count: int = 0
-    """Chains that were begun, ever."""
+    """The total number of chains that have begun."""
     reloading: bool = False
-    """The living are being brought to what the configuration file says now; the next guard goes on."""
+    """A reload is in progress. After a crash, the next guard continues it."""
     ending: bool = False
-    """The guard has begun to stop all its workers, and to end."""
+    """The guard has begun to stop its workers for shutdown."""
 
 
 _DOCUMENT = TypeAdapter(Document)
@@ -95,12 +92,12 @@ _VERSIONED = TypeAdapter(dict[str, Any])
 
 
 def encoded(document: Document) -> bytes:
-    """The document as the file holds it."""
+    """Serialize the document."""
     return _DOCUMENT.dump_json(document, indent=1) + b"\n"
 
 
 def check(document: Document) -> None:
-    """Raise ``ValueError`` if its parts do not fit together."""
+    """Raise ``ValueError`` if the document is inconsistent."""
     tasks.check(tasks.TaskTable(document.tasks, document.task_queue))
     for worker_id, record in document.workers.items():
         if not all(map(isfinite, [*record.restarts.due, record.start_due or 0.0])):
@@ -113,19 +110,19 @@ def check(document: Document) -> None:
 
 
 class StateFile:
-    """Reads and writes the document at ``path``. Not thread-safe: its one user has a lock."""
+    """Reads and writes the document at ``path``. Not thread-safe; the caller must hold a lock."""
 
     def __init__(self, path: str | Path) -> None:
-        self.path = Path(os.path.realpath(path))  # a rename would put the file in the place of a link to it
+        self.path = Path(os.path.realpath(path))  # a rename would replace a symlink, not its target
         self._lock: int | None = None
         with self._or_state_error("cannot be created"):
             self.path.parent.mkdir(parents=True, exist_ok=True)
 
     def lock(self) -> None:
-        """Keep all others out until ``close``; the kernel ends it however this process ends.
+        """Lock the file until ``close``. The kernel releases the lock if this process exits.
 
         Raises:
-            StateError: another process holds it; says which.
+            StateError: another process holds the lock. The message includes its PID.
         """
         if self._lock is not None:
             return
@@ -137,11 +134,11 @@ class StateFile:
                 f"{self.path}: in use by another guard (pid {error.pid}); stop that guard, or use a "
                 "different state.state_file"
             ) from None
-        own(self)  # or a forked child would hold the lock when we have ended
+        own(self)  # otherwise, a forked child would keep the lock after this process exits
 
     @property
     def lock_exists(self) -> bool:
-        """The file is there by which others see the lock."""
+        """Whether the lock file still exists."""
         return self._beside("lock").exists()
 
     def close(self) -> None:
@@ -151,10 +148,10 @@ class StateFile:
             self._lock = None
 
     def read(self, on_broken: Callable[[Path, str], None]) -> Document | None:
-        """The document; None if there is none, or none that can be understood.
+        """Return the document, or None if the file is missing or invalid.
 
         Args:
-            on_broken: told under which name such a file stands now, and what is wrong with it.
+            on_broken: receives the new path of an invalid file, and the error.
 
         Raises:
             StateError: it cannot be read, or a newer version has written it.
@@ -175,7 +172,7 @@ class StateFile:
         """Replace the document as a whole.
 
         Args:
-            durable: also a power failure right after this does not bring the old one back.
+            durable: make the write survive a power failure.
 
         Raises:
             StateError: it could not be written; the old one is still there.
@@ -185,7 +182,7 @@ class StateFile:
 
     def _content(self) -> bytes | None:
         try:
-            # A FIFO of this name must not make us wait for a writer.
+            # Do not block if the path is a FIFO.
             opened = os.open(self.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         except FileNotFoundError:
             return None
@@ -196,7 +193,7 @@ class StateFile:
             return file.read(FILE_BYTES_MAX + 1)
 
     def _understood(self, content: bytes) -> Document:
-        """Raises ``ValueError`` that says what is wrong, or ``StateError`` for a newer version."""
+        """Parse the file. Raises ``ValueError`` if it is invalid, or ``StateError`` for a newer version."""
         if len(content) > FILE_BYTES_MAX:
             raise ValueError(f"longer than {FILE_BYTES_MAX} bytes")
         try:

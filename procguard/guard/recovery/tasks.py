@@ -1,11 +1,10 @@
-"""The tasks: which there are, whose they are, and who gets those of a worker that failed. Pure.
+"""Pure functions that assign tasks to workers and reassign those of failed workers.
 
-A task belongs to one worker or stands in the queue, never both and never neither, whatever is done here: each
-change yields a whole new table, so that a file can hold the one or the other and nothing between.
+An open task always belongs to exactly one worker or to the queue. Each change returns a new table, so the
+state file never holds an intermediate state.
 
-A task that came into the queue because its worker failed remembers that worker: the next start of a worker
-hands such tasks out again, to that one if it is among those that start. What a user has put into the queue
-stays there until it is taken.
+A task that was queued because its worker failed is an *orphan*. Orphans are reassigned at the next worker
+start, preferably to their original worker. Tasks that a user queued stay there until they are taken.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ class Task:
     """A unit of work."""
 
     payload: Any = None
-    """What its owner wants to know of it; JSON."""
+    """JSON data for the worker that owns the task."""
     worker_id: str | None = None
-    """Whose it is; None: it stands in the queue, or is completed."""
+    """The owner, or None if the task is queued or completed."""
     orphan_of: str | None = None
-    """It stands in the queue because this worker failed."""
+    """The worker whose failure put the task in the queue."""
     completed: bool = False
 
 
@@ -39,21 +38,21 @@ class TaskTable(NamedTuple):
 
     tasks: Mapping[str, Task] = {}
     queue: tuple[str, ...] = ()
-    """Tasks of nobody, the first to be taken first."""
+    """Unassigned tasks in FIFO order."""
 
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """A task changes hands."""
+    """The reassignment of one task."""
 
     task_id: str
     source: str
     target: str | None
-    """None: into the queue."""
+    """None moves the task to the queue."""
 
 
 def tasks_of(table: TaskTable, worker_id: str) -> list[str]:
-    """Its tasks, in the order in which they were added."""
+    """Return a worker's tasks in the order they were added."""
     return [task_id for task_id, task in table.tasks.items() if task.worker_id == worker_id]
 
 
@@ -63,7 +62,7 @@ def task_counts(table: TaskTable) -> Counter[str]:
 
 
 def check(table: TaskTable) -> None:
-    """Raise ``ValueError`` unless each task has a worker, stands once in the queue, or is completed."""
+    """Raise ``ValueError`` unless each task is exactly one of assigned, queued (once) and completed."""
     queued = Counter(table.queue)
     for task_id, task in table.tasks.items():
         places = queued.pop(task_id, 0) + (task.worker_id is not None) + task.completed
@@ -74,7 +73,7 @@ def check(table: TaskTable) -> None:
 
 
 def add(table: TaskTable, task_id: str, payload: Any, worker_id: str | None) -> TaskTable:
-    """With a new task, of a worker or at the end of the queue. Raises ``UsageError`` if the name is taken."""
+    """Return the table with a new assigned or queued task. Raises ``UsageError`` if the ID exists."""
     if task_id in table.tasks:
         raise UsageError(f"task {task_id!r} already exists; use another task_id")
     queue = table.queue if worker_id is not None else (*table.queue, task_id)
@@ -82,13 +81,13 @@ def add(table: TaskTable, task_id: str, payload: Any, worker_id: str | None) -> 
 
 
 def assign(table: TaskTable, task_id: str, worker_id: str) -> TaskTable:
-    """With the task in that worker's hands. Raises ``UsageError`` for one that is unknown or completed."""
+    """Return the table with the task assigned. Raises ``UsageError`` if it is unknown or completed."""
     task = _open_task(table, task_id)
     return _replaced(table, {task_id: Task(task.payload, worker_id)})
 
 
 def complete(table: TaskTable, task_id: str) -> TaskTable:
-    """With the task done; one that was done before stays so. Raises ``UsageError`` for an unknown one."""
+    """Return the table with the task completed. Idempotent. Raises ``UsageError`` for an unknown task."""
     if task_id in table.tasks and table.tasks[task_id].completed:
         return table
     _open_task(table, task_id)
@@ -101,17 +100,16 @@ def complete(table: TaskTable, task_id: str) -> TaskTable:
 
 
 def dequeue(table: TaskTable, worker_id: str) -> tuple[TaskTable, str | None]:
-    """With the first task of the queue in that worker's hands, and which it is; None if there is none."""
+    """Assign the first queued task to a worker. Returns the new table and the task ID, or None for the ID."""
     if not table.queue:
         return table, None
     return assign(table, table.queue[0], worker_id), table.queue[0]
 
 
 def plan_moves(table: TaskTable, failed: Collection[str], healthy: Iterable[str]) -> tuple[Move, ...]:
-    """Who gets the tasks of those who failed: for each task the worker with the fewest by then.
+    """Plan to move each task of the failed workers to the healthy worker with the fewest tasks.
 
-    Of two with equally many it is the first by name, so that the same table always gives the same moves. With
-    nobody healthy they go into the queue.
+    Ties are broken by name, so the result is deterministic. Without healthy workers, tasks go to the queue.
     """
     load = {worker_id: task_counts(table)[worker_id] for worker_id in sorted(set(healthy) - set(failed))}
     moves = []
@@ -125,7 +123,7 @@ def plan_moves(table: TaskTable, failed: Collection[str], healthy: Iterable[str]
 
 
 def apply_moves(table: TaskTable, moves: Iterable[Move]) -> TaskTable:
-    """After these moves. One whose task has another owner by now is not made."""
+    """Return the table after these moves, skipping tasks whose owner has changed since planning."""
     changed = {
         move.task_id: Task(task.payload, move.target, None if move.target else move.source)
         for move in moves
@@ -140,11 +138,13 @@ def assign_orphans(
     takers: Collection[str],
     configured: Mapping[str, str] | None = None,
 ) -> TaskTable:
-    """With the orphans of the queue given to those who start: to their own worker, else to the one that the
-    configuration gives them to, else to that of the ``takers`` among them who has the fewest tasks.
+    """Return the table with queued orphans assigned to the starting workers.
+
+    An orphan goes to its original worker, or else to the worker whose configuration lists it, or else to the
+    starting worker in ``takers`` with the fewest tasks.
 
     Args:
-        configured: by task, which of those who start has it in its settings.
+        configured: maps each task to the starting worker whose settings list it.
     """
     load = {worker_id: task_counts(table)[worker_id] for worker_id in sorted({*starting} & {*takers})}
     changed = {}
@@ -171,7 +171,7 @@ def _open_task(table: TaskTable, task_id: str) -> Task:
 
 
 def _replaced(table: TaskTable, changed: Mapping[str, Task]) -> TaskTable:
-    """With these tasks as they are now, and the queue to match."""
+    """Return the table with these tasks replaced and the queue updated to match."""
     if not changed:
         return table
     kept = [task_id for task_id in table.queue if task_id not in changed]

@@ -1,14 +1,13 @@
-"""The workers as the recovery sees them: their states, and stops and starts of several, each with its tasks.
+"""The recovery's view of the workers: reads their states, stops them, and starts them with their tasks.
 
-A worker learns its tasks when it starts, from ``PROCGUARD_TASKS`` (a JSON list of task ids) and from the
-file that ``PROCGUARD_TASKS_FILE`` names (a JSON list of objects with ``task_id`` and ``payload``); never
-while it runs. That is why two workers cannot both believe that a task is theirs: a task moves only between
-the death of one process and the start of another. For the same reason a stop is told by signals, which
-reach one process, and not by a command of the adapter, which reaches a name, and could be delivered to the
-process that comes next.
+A worker receives its tasks only at startup, in ``PROCGUARD_TASKS`` (a JSON list of task IDs) and in the file
+named by ``PROCGUARD_TASKS_FILE`` (a JSON list of objects with ``task_id`` and ``payload``). A task moves only
+between one process's exit and another's start, so two workers never own it at once. For the same reason,
+workers are stopped with signals, which target a process. An adapter command targets a name and could reach
+the replacement process.
 
-The process manager knows which processes run, the monitor which of them are ready. Here both are one state.
-Nothing here decides anything, and nothing raises because of a worker: errors are returned as texts.
+This module combines the process manager's state and the monitor's readiness into one state. It makes no
+decisions, and returns worker errors as values instead of raising them.
 """
 
 from __future__ import annotations
@@ -35,9 +34,9 @@ from procguard.process.tasks_file import tasks_environment
 _log = logging.getLogger(__name__)
 
 FOLDER_SUFFIX = ".d"
-"""Of the guard's folder beside its state file."""
+"""Appended to the state file's name to form the guard's directory."""
 POLL_S = 0.02
-"""How often a worker is looked at that another one waits for."""
+"""Polling interval while waiting for a dependency."""
 _NOT_READY = (
     HealthStatus.STARTING,
     HealthStatus.UNKNOWN,
@@ -45,22 +44,22 @@ _NOT_READY = (
     HealthStatus.DEAD,
     HealthStatus.ZOMBIE,
 )
-"""Of a process that runs, all but the first mean that the monitor has not heard of its start yet."""
+"""For a running process, all but the first mean that the monitor has not seen its start yet."""
 
 
 class ManagesProcesses(Protocol):
     """What the recovery needs of a ``ProcessManager``. Thread-safe."""
 
     def statuses(self) -> Mapping[str, WorkerStatus]:
-        """Of each worker."""
+        """Return the status of each worker."""
 
     def start_worker(
         self, worker_id: str, *, delay_s: float = 0.0, environment: Mapping[str, str] | None = None
     ) -> bool:
-        """True too when it runs already."""
+        """Start a worker. Also returns True if it is already running."""
 
     def stop_workers(self, stops: Mapping[str, Stop], force: bool = False) -> Mapping[str, bool]:
-        """All in parallel, each for its own reason; True where nothing of the worker lives any longer."""
+        """Stop workers concurrently. Returns True for each whose processes have all exited."""
 
 
 ConfigOf = Callable[[str], WorkerConfig | None]
@@ -70,14 +69,14 @@ HealthOf = Callable[[str], HealthStatus]
 
 @dataclass(slots=True)
 class Clock:
-    """Time as the whole recovery sees it, and the end of the guard, which cuts waits short."""
+    """The recovery's time sources, and the shutdown event that interrupts its waits."""
 
     now: Callable[[], float]
     """Monotonic seconds."""
     unix_now: Callable[[], float]
     sleep: Callable[[float], object]
     jitter: Callable[[], float]
-    """From 0 to below 1, at random: how much of a delay's random part is taken off."""
+    """Returns a random number in [0, 1) that shortens the random part of a delay."""
     closing: threading.Event
     """Set when the guard is about to end."""
 
@@ -88,8 +87,8 @@ class Workers:
     Args:
         config_of: a worker's settings; None for one without any, which gets the defaults.
         environment_of: variables for a start besides those of the settings and the tasks.
-        health_of: a worker that runs counts as starting until it is ready by this. None: it is ready as soon
-            as it runs.
+        health_of: a running worker counts as starting until this reports it ready. If None, every running
+            worker is ready.
     """
 
     def __init__(
@@ -109,10 +108,10 @@ class Workers:
         self._environment_of = environment_of
         self._health_of = health_of
 
-    # --- what they do now
+    # --- current state
 
     def pids(self) -> dict[str, int | None]:
-        """The process of each worker, None where nothing lives."""
+        """Return each worker's PID, or None if it is not running."""
         return {w: s.pid if s.state in LIVING else None for w, s in self._manager.statuses().items()}
 
     def states(self) -> dict[str, WorkerState]:
@@ -120,11 +119,11 @@ class Workers:
         return {w: self._state_of(status) for w, status in self._manager.statuses().items()}
 
     def unreachable(self) -> set[str]:
-        """Those whose launcher is silent."""
+        """Return the workers whose launcher is unreachable."""
         return {w for w, s in self._manager.statuses().items() if s.state is WorkerState.UNREACHABLE}
 
     def living_here(self) -> set[str]:
-        """Those of this machine that live."""
+        """Return the running local workers."""
         return {w for w, s in self._manager.statuses().items() if s.state in LIVING and not s.host}
 
     def scheduled_here(self) -> set[str]:
@@ -142,7 +141,7 @@ class Workers:
     def views(
         self, document: Document | None = None, states: Mapping[str, WorkerState] | None = None
     ) -> dict[str, WorkerView]:
-        """Each worker, as the plan looks at it; as of now, or of that document and those states."""
+        """Return the planning view of each worker. The arguments default to the current values."""
         document = document or self._state.document
         states = self.states() if states is None else states
         return {worker_id: self._view(worker_id, state, document) for worker_id, state in states.items()}
@@ -164,7 +163,7 @@ class Workers:
         )
 
     def describe(self, failed: Iterable[str]) -> dict[str, Any]:
-        """The workers at the moment of a failure, for the journal's readers."""
+        """Describe the workers at the time of a failure, for diagnostics in the journal."""
         statuses = self._manager.statuses()
         document = self._state.document
         living = sorted(w for w, status in statuses.items() if status.state in LIVING)
@@ -186,16 +185,16 @@ class Workers:
         *,
         failed: Mapping[str, Stop] | None = None,
     ) -> set[str]:
-        """Stop them all at once; who of them could not be stopped.
+        """Stop workers concurrently, and return those that could not be stopped.
 
         Args:
-            failed: the stops of those that are stopped for a reason of their own.
+            failed: per-worker stop reasons that override ``reason``.
         """
         known = self._manager.statuses()
         stops = {w: (failed or {}).get(w, Stop(reason)) for w in worker_ids if w in known}
         try:
             stopped = self._manager.stop_workers(stops, force)
-        except Exception:  # noqa: BLE001 - a bug of ours must not end the recovery; told here
+        except Exception:  # noqa: BLE001 - an internal error must not abort the recovery
             _log.exception("Workers could not be stopped: %s", ", ".join(stops))
             return set(stops)
         return {worker_id for worker_id, dead in stopped.items() if not dead}
@@ -224,17 +223,17 @@ class Workers:
     # --- starting
 
     def start(self, worker_id: str, due: float) -> str:
-        """Start it at that time; the error, empty if there was none."""
+        """Start a worker at the monotonic time ``due``. Returns an error message, or an empty string."""
         try:
             environment = {**self._environment_of(worker_id), **self._tasks_environment(worker_id)}
             delay_s = max(0.0, due - self._clock.now())
             started = self._manager.start_worker(worker_id, delay_s=delay_s, environment=environment)
-        except Exception as error:  # noqa: BLE001 - a command that is gone, an adapter's bug: the chain tells it
+        except Exception as error:  # noqa: BLE001 - such as a missing command; the chain reports it
             return f"could not be started: {error}"
         return "" if started else "could not be started"
 
     def dependencies(self) -> dict[str, tuple[str, ...]]:
-        """Whom each worker depends on."""
+        """Return each worker's direct dependencies."""
         return {w: config.depends_on for w in self._manager.statuses() if (config := self.config_of(w))}
 
     def start_period(self, worker_id: str) -> float:
@@ -254,7 +253,7 @@ class Workers:
 
 
 def tasks_path(state_path: Path, worker_id: str) -> Path:
-    """Where a worker reads its tasks: in the guard's folder, for other guards may have state files beside."""
+    """Return a worker's task file. It is in the guard's directory, as guards may share the parent."""
     folder = state_path.with_name(state_path.name + FOLDER_SUFFIX)
     return folder / "tasks" / f"{quote(worker_id, safe='')}.json"
 

@@ -1,8 +1,8 @@
-"""Workers on other machines: each is started by a launcher there, which reports here over HTTP.
+"""Remote workers. A launcher (``procguard-worker``) runs each one and reports to the guard over HTTP.
 
-``workers`` is what the guard holds, with the methods of a process manager; open it first. ``session``
-decides, without I/O, what a launcher's report means and which commands it still has to hear. ``messages`` are
-what launcher and guard say to each other; ``api`` is what the HTTP server calls.
+Start with ``workers``, which gives the guard a process manager's interface to them. ``session`` interprets a
+launcher's reports and tracks its pending commands without I/O. ``api`` is the interface that the HTTP server
+calls. The messages are defined in ``procguard.process.remote_messages``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""What the HTTP server calls for launchers; ``RemoteWorkers`` does it.
+"""The interface that the HTTP server calls on behalf of launchers. ``Launchers`` implements it.
 
-No call waits for a launcher, a worker or a network; all may be made from several threads at once. To wait for
-a command, ``on_command`` tells when one is there.
+All methods are thread-safe, and none waits for a launcher, a worker or the network. Use ``on_command`` to be
+notified of new commands.
 """
 
 from __future__ import annotations
@@ -13,32 +13,32 @@ from procguard.process.remote_messages import Heartbeat, HeartbeatAnswer, Regist
 
 
 class RemoteWorkerView(NamedTuple):
-    """A launcher and its worker, for people. Times in Unix seconds of the guard's machine."""
+    """A launcher and its worker, for display. Times are Unix seconds on the guard's machine."""
 
     worker_id: str
     host: str
     launcher_pid: int
     command: tuple[str, ...]
     connected: bool
-    """It has been heard within the heartbeat timeout."""
+    """The launcher has reported within the heartbeat timeout."""
     registered_at: float
     heard_at: float
 
 
 class RemoteApi(Protocol):
-    """Workers on other machines, for their launchers."""
+    """The guard's API for the launchers of remote workers."""
 
     def register(self, registration: Registration) -> Registered:
-        """A launcher begins, or comes back.
+        """Register a new or reconnecting launcher.
 
         Raises:
-            Conflict: another launcher that lives has this worker id, or a worker of this machine has.
-            UsageError: its settings cannot be.
+            Conflict: a connected launcher or a local worker already uses this worker ID.
+            UsageError: its settings are invalid.
         """
         ...
 
     def heartbeat(self, worker_id: str, heartbeat: Heartbeat) -> HeartbeatAnswer:
-        """A launcher's report; the answer holds what it has not heard yet.
+        """Process a launcher's report, and return the commands that it has not received yet.
 
         Raises:
             NotRegistered: it has to register first, perhaps again.
@@ -46,14 +46,13 @@ class RemoteApi(Protocol):
         ...
 
     def answer(self, worker_id: str, received: int) -> HeartbeatAnswer:
-        """What a launcher that has heard the commands up to ``received`` is to know and to do; for a
-        heartbeat that has waited. Raises ``NotRegistered``."""
+        """Return the commands after ``received``, for a long-polling heartbeat. Raises ``NotRegistered``."""
         ...
 
     def append_log(self, worker_id: str, launcher_id: str, stream: str, offset: int, content: bytes) -> int:
-        """Keep this part of a worker's output; returns the offset from which on the guard has nothing.
+        """Store part of a worker's output, and return the next offset that the guard expects.
 
-        What is known already is dropped. Where ``offset`` is beyond the end, the bytes between are lost.
+        Duplicate bytes are dropped. If ``offset`` is beyond the end, the bytes between are lost.
 
         Raises:
             NotRegistered: as ``heartbeat``.
@@ -62,16 +61,15 @@ class RemoteApi(Protocol):
         ...
 
     def on_command(self, callback: Callable[[str], None]) -> None:
-        """Have ``callback`` called with the worker's id whenever a command for it is there; from any thread,
-        and it must return at once."""
+        """Register a callback for new commands. It gets the worker ID on any thread and must not block."""
         ...
 
     def forget(self, worker_id: str) -> None:
-        """Strike off a worker whose machine will not come back; its tasks wait for the next one that starts.
+        """Remove a worker whose machine will not return. Its tasks go to the next worker that starts.
 
         Raises:
             UsageError: there is no such worker of another machine.
-            Conflict: its launcher is in touch.
+            Conflict: its launcher is still connected.
         """
         ...
 

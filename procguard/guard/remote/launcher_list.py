@@ -1,7 +1,7 @@
-"""The launchers that the guard knows, in a file: a guard that starts anew expects them to come back.
+"""Persists the known launchers, so that a restarted guard expects them to reconnect.
 
-Replaced as a whole, without fsync: after a power failure launchers register again, and nothing else is lost.
-A file that cannot be understood counts as empty.
+The file is replaced atomically but not synced, because launchers simply register again after a power failure.
+An invalid file is treated as empty.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ FILE_NAME = "launchers.json"
 
 
 class KnownLauncher(BaseModel):
-    """A launcher, with its worker as it was last heard of."""
+    """A launcher and the last reported state of its worker."""
 
     model_config = ConfigDict(extra="ignore", frozen=True)
 
     registration: Registration
     lost: bool = False
-    """It was silent already."""
+    """Its heartbeat had already timed out."""
     commands: tuple[RemoteCommand, ...] = ()
-    """What it is to do when it is back."""
+    """The commands to deliver when it reconnects."""
 
 
 class _Content(BaseModel):
@@ -37,13 +37,13 @@ class _Content(BaseModel):
 
 
 class LauncherList:
-    """The file in ``folder``."""
+    """Reads and writes the launcher file in ``folder``."""
 
     def __init__(self, folder: Path) -> None:
         self._path = folder / FILE_NAME
 
     def read(self) -> dict[str, KnownLauncher]:
-        """By worker id."""
+        """Return the known launchers by worker ID."""
         try:
             return _Content.model_validate_json(self._path.read_bytes()).launchers
         except FileNotFoundError:
@@ -53,7 +53,7 @@ class LauncherList:
             return {}
 
     def write(self, launchers: Mapping[str, KnownLauncher]) -> None:
-        """Replace the file; a disk that does not take it is reported."""
+        """Replace the file. Write errors are logged."""
         content = _Content(launchers=dict(launchers)).model_dump_json(exclude_defaults=True)
         try:
             self._path.parent.mkdir(parents=True, exist_ok=True)

@@ -1,7 +1,7 @@
-"""``Launchers``: all launchers that the guard knows; does what the HTTP server calls for them.
+"""``Launchers``: tracks all launchers and implements the API that the HTTP server calls for them.
 
-``session`` decides what each one's report means. Here are the lock, the clock and the files. What has
-happened is told on a thread of its own, in order, so that no HTTP request waits for whoever hears it.
+``session`` interprets each launcher's reports, and this module adds locking, timers and files. Effects are
+delivered in order on a dedicated thread, so that HTTP requests never wait for subscribers.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _log = logging.getLogger(__name__)
 WORKERS_COUNT_MAX = 10_000
 HEARTBEATS_PER_TIMEOUT = 4
 STALL_S = 1.0
-"""When the thread wakes so late, no launcher is blamed for its silence."""
+"""If the timer fires this late, the guard itself stalled, so heartbeat deadlines are reset."""
 LOGS = "logs"
 
 
@@ -51,7 +51,7 @@ class Launchers:
         recovers: this guard restarts workers that fail.
         is_local: whether a worker of this machine has that name.
         has_local: whether a worker of this machine lives.
-        tell: called with what has happened, but for answers to commands; on the thread of the launchers.
+        tell: receives every effect except command results, on the launchers' thread.
     """
 
     def __init__(
@@ -85,10 +85,10 @@ class Launchers:
         self._loop: EventLoop | None = None
         self._next_look_at = inf
 
-    # --- beginning and end
+    # --- lifecycle
 
     def start(self) -> None:
-        """Expect the launchers that an earlier guard knew, and watch for silence from now on."""
+        """Load the launchers that an earlier guard knew, and start enforcing heartbeat timeouts."""
         with self._lock:
             if self._loop is None:
                 self._loop = EventLoop("procguard-launchers", lambda: None, self._clock)
@@ -100,7 +100,7 @@ class Launchers:
                 self._loop.call_soon(self._look)
 
     def close(self) -> None:
-        """Hear nobody any more; the workers run on. Whoever waits for a command hears that it is not done."""
+        """Stop accepting reports and fail all pending commands. The workers keep running."""
         with self._lock:
             loop, self._loop = self._loop, None
             waiting, self._waiting = self._waiting, {}
@@ -111,7 +111,7 @@ class Launchers:
         if loop is not None:
             loop.close()
 
-    # --- for launchers, as RemoteApi says
+    # --- RemoteApi
 
     def register(self, registration: Registration) -> Registered:
         worker_id = registration.worker_id
@@ -201,16 +201,16 @@ class Launchers:
     # --- for the guard
 
     def sessions(self) -> dict[str, RemoteSession]:
-        """By worker id; to be read only."""
+        """Return the sessions by worker ID. Callers must not modify them."""
         with self._lock:
             return dict(self._sessions)
 
     def config_of(self, worker_id: str) -> WorkerConfig | None:
-        """A worker's settings, as its launcher has told them."""
+        """Return a worker's settings as reported by its launcher."""
         return self._configs.get(worker_id)
 
     def ask(self, worker_id: str, command: RemoteCommand) -> Future[CommandDone]:
-        """Have a launcher do this; the future is done when it has, or is lost."""
+        """Queue a command. The future completes when the launcher has executed it or is lost."""
         future: Future[CommandDone] = Future()
         with self._lock:
             session = self._sessions.get(worker_id)
@@ -220,7 +220,7 @@ class Launchers:
             number, effects = session.command(command)
             self._waiting[worker_id, number] = future
             self._perform(effects)
-            if session.lost:  # a guard that starts before the launcher is back tells it
+            if session.lost:  # persist the command in case the guard restarts first
                 self._remember()
         for callback in self._command_callbacks:
             callback(worker_id)
@@ -232,12 +232,12 @@ class Launchers:
         return {"stdout": log_file, "stderr": error_file_of(log_file)}
 
     def read_log(self, worker_id: str, stream: str, offset: int | None, bytes_max: int) -> LogPart:
-        """A part of a worker's output, as far as it is here. Raises ``UsageError`` for another stream."""
+        """Return part of the local copy of a worker's output. Raises ``UsageError`` for an unknown stream."""
         with self._lock:
             log = self._log(worker_id, stream)
         return log.read(offset, bytes_max)
 
-    # --- inside, with the lock held
+    # --- internals; these require the lock
 
     @contextmanager
     def _registered(self, worker_id: str, launcher_id: str | None = None) -> Iterator[RemoteSession]:
@@ -286,7 +286,7 @@ class Launchers:
         )
 
     def _perform(self, effects: Iterable[Effect]) -> None:
-        """Have each told in its turn; the lock makes it the order of the events."""
+        """Queue effects for delivery. Holding the lock preserves the order of events."""
         for effect in effects:
             self._call_soon(partial(self._perform_one, effect))
 
@@ -306,7 +306,7 @@ class Launchers:
             future.set_result(effect)
 
     def _look(self) -> None:
-        """Find launchers that are lost, and look again when the next one may be."""
+        """Detect lost launchers, and schedule the next check."""
         with self._lock:
             if self._loop is None:
                 return
@@ -327,6 +327,6 @@ class Launchers:
             self._loop.call_at("silence", self._next_look_at, self._look)
 
     def _hears_anybody(self, now: float) -> bool:
-        """Each launcher that can speak does so several times within a timeout."""
+        """Return whether a local worker runs, or any launcher reported within half a timeout."""
         recently = now - self._timeout_s / 2
         return self._has_local() or any(session.heard_at > recently for session in self._sessions.values())

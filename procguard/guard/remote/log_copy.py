@@ -1,7 +1,7 @@
-"""A copy of a log that is written on another machine: what the guard keeps of a remote worker's output.
+"""The guard's copy of a remote worker's log.
 
-The files are named as those of a local worker: ``x.log``, ``x.log.1`` and so on. A SIGKILL at any moment
-leaves the offsets right.
+The files are named like those of a local worker: ``x.log``, ``x.log.1`` and so on. Offsets stay correct even
+if the guard is killed at any point.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ REPORT_INTERVAL_S = 60.0
 
 
 class LogCopy:
-    """Thread-safe; one for a file at a time. A disk that does not take something is reported.
+    """A rotating log copy. Thread-safe; use one instance per file. Write errors are logged.
 
     Args:
-        bytes_max: a file that is larger is set aside as a backup.
+        bytes_max: the size above which the file is rotated.
     """
 
     def __init__(self, path: Path, bytes_max: int, backups: int) -> None:
@@ -56,10 +56,10 @@ class LogCopy:
             return self._end()
 
     def append(self, offset: int, content: bytes) -> int:
-        """Add what is new in ``content``, which begins at ``offset``; returns the new end.
+        """Append the new part of ``content``, which begins at ``offset``, and return the new end offset.
 
-        Where ``offset`` is beyond the end, the bytes between are missing: nothing before them can be read by
-        its offset from then on, but it is still in the files. On a full disk the end stays where it is.
+        An ``offset`` beyond the end leaves a gap. Data before a gap stays in the files but can no longer be
+        read by offset. If the disk is full, the end does not advance.
         """
         with self._lock:
             try:
@@ -69,7 +69,7 @@ class LogCopy:
             return self._end()
 
     def read(self, offset: int | None, bytes_max: int) -> LogPart:
-        """From ``offset`` on, or from the next one that is kept; None: the last ``bytes_max`` bytes."""
+        """Read from ``offset`` or the next retained byte. If None, read the last ``bytes_max`` bytes."""
         with self._lock:
             return read_part(self._path, self._position, offset, bytes_max)
 
@@ -91,7 +91,7 @@ class LogCopy:
             self._finish_rotation()
 
     def _finish_rotation(self) -> None:
-        """Set the file aside, if that was begun. Nobody writes into the next one before it is done."""
+        """Complete a pending rotation. This must happen before the new file is written."""
         if self._position.stage is not Stage.MOVING:
             return
         if self._backups:

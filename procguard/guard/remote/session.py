@@ -1,11 +1,11 @@
-"""One worker on another machine, as its launcher reports it, and the commands that are still to be confirmed.
+"""The state of one remote worker as its launcher reports it, and its unconfirmed commands.
 
-Pure: reports and commands come in with the time, effects go out in the order in which things happened. A
-launcher that is silent for the heartbeat timeout is lost: its worker may live, and nobody can say so. Then
-whoever waits for a command is answered, and the commands wait for the launcher's return.
+This module does no I/O: it takes reports, commands and the time, and returns effects in event order. A
+launcher that misses the heartbeat timeout is *lost*, and its worker may or may not be running. Callers that
+wait for a command then get a result, and starts and stops stay queued until the launcher reconnects.
 
-A lost launcher is a failure only to a guard that hears others. One that hears nobody is cut off itself: it
-waits until somebody is back, and then for the same time again.
+A lost launcher counts as a failure only if the guard can still reach other workers. Otherwise, the guard
+assumes that it is the one cut off. It waits for any launcher to reconnect, and then for one more timeout.
 """
 
 from __future__ import annotations
@@ -37,36 +37,36 @@ from procguard.process.remote_messages import (
 )
 
 COMMANDS_COUNT_MAX = 1_000
-"""Of one worker, not confirmed."""
+"""The maximum number of unconfirmed commands per worker."""
 _AT_REST = frozenset({WorkerState.STOPPED, WorkerState.FINISHED, WorkerState.FAILED})
 _UNKNOWN_EXIT = Exit(ExitKind.UNKNOWN, text="exited with unknown status")
 
 
 @dataclass(frozen=True, slots=True)
 class Publish:
-    """Something has happened to the worker's process."""
+    """Publish an event of the worker's process."""
 
     event: WorkerEvent
 
 
 @dataclass(frozen=True, slots=True)
 class HasFailed:
-    """The worker has failed; ``hung``: its process lives, or may."""
+    """The worker has failed. ``hung`` means that its process is, or may be, still running."""
 
     worker_id: str
     pid: int | None
     text: str
     hung: bool
     at: float
-    """Unix seconds of the launcher's machine; 0 for a launcher that is lost."""
+    """Unix seconds on the launcher's machine, or 0 for a lost launcher."""
     report: Mapping[str, Any] | None = None
     silent: bool = False
-    """Its launcher is lost, and that is all that is known."""
+    """The only evidence of failure is that the launcher is lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class HealthChanged:
-    """The worker's health is another one."""
+    """The worker's health has changed."""
 
     worker_id: str
     health: HealthStatus
@@ -75,7 +75,7 @@ class HealthChanged:
 
 @dataclass(frozen=True, slots=True)
 class CommandDone:
-    """Whoever waits for this command is answered."""
+    """The result for the caller that is waiting for this command."""
 
     worker_id: str
     number: int
@@ -85,14 +85,14 @@ class CommandDone:
 
 @dataclass(frozen=True, slots=True)
 class LauncherBack:
-    """The launcher is in touch, again or for the first time: what was decided meanwhile can be done."""
+    """The launcher has connected or reconnected, so pending decisions can be applied."""
 
     worker_id: str
 
 
 @dataclass(frozen=True, slots=True)
 class Forgotten:
-    """An operator has struck the worker off."""
+    """An operator has removed the worker."""
 
     worker_id: str
 
@@ -104,10 +104,10 @@ class RemoteSession:
     """One remote worker.
 
     Args:
-        registration: the launcher's.
+        registration: the launcher's registration.
         now: monotonic seconds, as in every later call.
-        lost: its launcher was lost when the guard before this one ended; nobody is told again.
-        commands: what has waited for the launcher's return since then.
+        lost: the launcher was already lost under the previous guard, so this is not reported again.
+        commands: the commands that the previous guard queued for the lost launcher.
     """
 
     def __init__(
@@ -126,16 +126,16 @@ class RemoteSession:
         self.event_seq = registration.next_event - 1
         self._timeout_s = heartbeat_timeout_s
         self._commands = {command.number: command for command in commands}
-        """Those without a result yet, by number."""
+        """Commands without a result, by number."""
         self._number = max(self._commands, default=0)
         self._answered = set(self._commands)
-        """Those of them for which nobody waits any more."""
+        """Pending commands whose callers have already received a result."""
         self._process_is_known = False
-        """The worker's process, if it has one, has been published."""
+        """Whether the worker's current process, if any, has been published."""
         self._is_excused = False
-        """It was lost together with all others."""
+        """Whether the launcher was lost while the guard could reach no other worker."""
         self._blamed_at = inf
-        """Then it has failed after all."""
+        """When an excused launcher counts as failed if it has not reconnected."""
 
     @property
     def worker_id(self) -> str:
@@ -144,10 +144,10 @@ class RemoteSession:
     # --- from the launcher
 
     def register(self, registration: Registration, now: float) -> tuple[Effect, ...]:
-        """The launcher, or another one in its place, introduces itself again.
+        """Handle a new registration by the same launcher or by its replacement.
 
         Raises:
-            Conflict: another launcher that is in touch has this worker.
+            Conflict: another connected launcher has this worker.
         """
         known = self.registration
         if registration.launcher_id != known.launcher_id:
@@ -163,10 +163,10 @@ class RemoteSession:
         return self._heard(registration.worker, now)
 
     def heartbeat(self, heartbeat: Heartbeat, now: float) -> tuple[Effect, ...]:
-        """A report of the launcher.
+        """Handle a report from the launcher.
 
         Raises:
-            NotRegistered: it is of another launcher than the one that is registered.
+            NotRegistered: the report is not from the registered launcher.
         """
         if heartbeat.launcher_id != self.registration.launcher_id:
             raise NotRegistered(f"{self.worker_id}: this launcher is not registered; register first")
@@ -207,7 +207,7 @@ class RemoteSession:
         return []
 
     def _adopted(self, worker: WorkerReport) -> list[Effect]:
-        """A process that has run since before this guard knew its launcher."""
+        """Publish a process that was already running when this guard learned of its launcher."""
         self._process_is_known = True
         if worker.pid is None:
             return []
@@ -217,8 +217,9 @@ class RemoteSession:
     # --- commands
 
     def command(self, command: RemoteCommand) -> tuple[int, tuple[Effect, ...]]:
-        """Have the launcher do this; its number is given here. While the launcher is lost, a start and a stop
-        wait for its return, and whoever asks is answered at once.
+        """Number a command and queue it for the launcher.
+
+        If the launcher is lost, the caller gets an immediate result. Starts and stops stay queued.
 
         Raises:
             Conflict: too many commands wait.
@@ -240,12 +241,11 @@ class RemoteSession:
         return number, (self._unreachable(number, command),)
 
     def commands_after(self, received: int) -> tuple[RemoteCommand, ...]:
-        """Those that the launcher has not heard."""
+        """Return the commands that the launcher has not received."""
         return tuple([command for number, command in self._commands.items() if number > received])
 
     def _forget_superseded(self, verb: CommandVerb) -> None:
-        """Of starts and stops that no launcher hears, a stop makes all before it needless, a start the last
-        start."""
+        """Drop superseded commands. A stop replaces earlier starts and stops; a start replaces starts."""
         gone = (CommandVerb.START, CommandVerb.STOP) if verb is CommandVerb.STOP else (CommandVerb.START,)
         for number in [n for n, command in self._commands.items() if command.verb in gone]:
             del self._commands[number]
@@ -258,27 +258,30 @@ class RemoteSession:
         return [CommandDone(self.worker_id, number, ok, error)]
 
     def _unreachable(self, number: int, command: RemoteCommand) -> CommandDone:
-        """A start will happen when the launcher is back, as one with a delay does. A stop has not, unless
-        nothing lives."""
+        """Return the result of a command for a lost launcher.
+
+        A start succeeds, like a delayed start, because it runs on reconnection. A stop succeeds only if the
+        worker is already down.
+        """
         is_so = command.verb is CommandVerb.START or (command.verb is CommandVerb.STOP and self._is_down)
         return CommandDone(self.worker_id, number, is_so, "" if is_so else self.silence_text)
 
     # --- time
 
     def next_deadline(self) -> float:
-        """When the launcher is lost, if it stays silent, or its silence is a failure."""
+        """Return when continued silence makes the launcher lost, or makes it count as failed."""
         return self._blamed_at if self.lost else self.heard_at + self._timeout_s
 
     def hears_again(self, now: float) -> None:
-        """The guard, which heard nobody, is in touch with another launcher."""
+        """Give an excused launcher one more timeout, now that another launcher has reached the guard."""
         if self._is_excused and self._blamed_at == inf:
             self._blamed_at = now + self._timeout_s
 
     def time_passed(self, now: float, *, hears_others: bool = True) -> tuple[Effect, ...]:
-        """A launcher that has been silent for too long is lost, and its worker has failed with it.
+        """Mark the launcher as lost after its timeout, and report its worker as failed.
 
         Args:
-            hears_others: the guard is not cut off itself.
+            hears_others: the guard can reach other workers. If False, no failure is reported yet.
         """
         if now < self.next_deadline():
             return ()
@@ -301,7 +304,7 @@ class RemoteSession:
         effects.append(HealthChanged(self.worker_id, HealthStatus.UNKNOWN, (self.silence_text,)))
         return effects
 
-    # --- what is known
+    # --- status
 
     @property
     def silence_text(self) -> str:
@@ -309,22 +312,22 @@ class RemoteSession:
 
     @property
     def _is_down(self) -> bool:
-        """Nothing of it lives, and its launcher starts it only by command; none is under way."""
+        """Whether the worker is down, starts only on command, and has no pending start."""
         starts = any(command.verb is CommandVerb.START for command in self._commands.values())
         return self.worker.state in _AT_REST and self.worker.stays_down and not starts
 
     @property
     def health(self) -> HealthStatus:
-        """As the launcher says; unknown while that is lost."""
+        """The health that the launcher reported, or ``UNKNOWN`` while it is lost."""
         return HealthStatus.UNKNOWN if self.lost else self.worker.health
 
     @property
     def reasons(self) -> tuple[str, ...]:
-        """Why it is not healthy; for people."""
+        """Human-readable reasons why the worker is not healthy."""
         return (self.silence_text,) if self.lost else self.worker.reasons
 
     def status(self, unix_now: float) -> WorkerStatus:
-        """The worker as a process manager has it; without log files."""
+        """Return the status in a process manager's format, without log files."""
         worker = self.worker
         due_s = worker.next_start_in_s
         status = WorkerStatus(
@@ -344,7 +347,7 @@ class RemoteSession:
 
 
 def exit_of(report: ExitReport | None) -> Exit | None:
-    """The exit that a launcher reports."""
+    """Convert a launcher's exit report to an ``Exit``."""
     if report is None:
         return None
     return Exit(report.kind, report.code, report.signal, report.core_dumped, report.text)

@@ -1,4 +1,4 @@
-"""The settings of a remote worker, as its launcher tells them: those that the recovery and the logs go by."""
+"""Parses the recovery and log settings that a launcher reports for its worker."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ KEYS = frozenset(
         *("stop_signal", "stop_timeout", "start_period", "takes_tasks", "tasks", "log_rotation"),
     }
 )
-"""Of the YAML's ``workers``. Others concern the launcher's machine alone, and are ignored here."""
+"""The worker keys that the guard uses. Other keys affect only the launcher's machine and are ignored."""
 
 
 def settings_of(registration: Registration) -> WorkerConfig:
-    """Raises ``UsageError`` for a value that cannot be."""
+    """Return the worker's settings. Raises ``UsageError`` for an invalid value."""
     settings = {key: value for key, value in registration.settings.items() if key in KEYS}
     return parse_worker(registration.worker_id, {**settings, "command": list(registration.command)})

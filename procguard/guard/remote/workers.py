@@ -90,7 +90,7 @@ class RemoteWorkers:
     # --- as a process manager
 
     def statuses(self) -> dict[str, WorkerStatus]:
-        """Of all of them; never waits."""
+        """Return the status of every remote worker. Never blocks."""
         now = self._wall_clock()
         statuses = {}
         for worker_id, session in self.launchers.sessions().items():
@@ -102,7 +102,7 @@ class RemoteWorkers:
     def start_worker(
         self, worker_id: str, *, delay_s: float = 0.0, environment: Mapping[str, str] | None = None
     ) -> bool:
-        """Have its launcher start it. True too when that is lost: it starts when that is back.
+        """Start a worker through its launcher. If that is lost, queue the start and return True.
 
         Raises:
             UsageError: it cannot be started; says why.
@@ -118,7 +118,7 @@ class RemoteWorkers:
         return done.ok
 
     def ask_to_stop(self, stops: Mapping[str, Stop], force: bool) -> dict[str, Future[CommandDone]]:
-        """Have their launchers stop them, all at once; a future each, done when nothing of it lives."""
+        """Request concurrent stops. Returns a future with the result for each worker."""
         return {
             worker_id: self.launchers.ask(
                 worker_id,
@@ -130,52 +130,52 @@ class RemoteWorkers:
         }
 
     def kill_worker(self, worker_id: str, signal: str | int) -> bool:
-        """Have a signal sent to its process; False when there is none, or its launcher is lost."""
+        """Signal a worker's process. Returns False if there is none or its launcher is lost."""
         number = signal_number(signal, "signal")
         command = RemoteCommand(number=1, verb=CommandVerb.SIGNAL, signal=number)
         return self.launchers.ask(worker_id, command).result().ok
 
     def subscribe(self, callback: Callable[[WorkerEvent], None]) -> None:
-        """Have ``callback`` called with all that happens to their processes, in order, on one thread."""
+        """Register a callback for process events. They are delivered in order on the launchers' thread."""
         self._subscribers.append(callback)
 
     def config_of(self, worker_id: str) -> WorkerConfig | None:
-        """Its settings, as its launcher has told them."""
+        """Return a worker's settings as reported by its launcher."""
         return self.launchers.config_of(worker_id)
 
     # --- as a monitor
 
     def set_failure_callback(self, callback: FailureCallback) -> None:
-        """Who is told of a worker that has failed, on the thread of the subscribers."""
+        """Set the callback for worker failures. It runs on the launchers' thread."""
         self._failure_callback = callback
 
     def set_status_callback(self, callback: HealthCallback) -> None:
-        """Who is told that a worker's health is another one, on the same thread."""
+        """Set the callback for health changes. It runs on the launchers' thread."""
         self._health_callback = callback
 
     def get_status(self, worker_id: str) -> HealthStatus:
-        """How it is."""
+        """Return the worker's health status."""
         session = self.launchers.sessions().get(worker_id)
         return HealthStatus.UNKNOWN if session is None else session.health
 
     def get_reasons(self, worker_id: str) -> list[str]:
-        """Why it is not healthy."""
+        """Return the reasons why the worker is not healthy."""
         session = self.launchers.sessions().get(worker_id)
         return [] if session is None else list(session.reasons)
 
     def get_usage(self, worker_id: str) -> WorkerUsage | None:
-        """As its launcher has last measured it."""
+        """Return the launcher's latest usage measurement, or None."""
         session = self.launchers.sessions().get(worker_id)
         if session is None or session.lost or session.worker.rss_bytes is None:
             return None
         return WorkerUsage(session.worker.cpu_percent, session.worker.rss_bytes)
 
     def set_return_callback(self, callback: Callable[[str], object]) -> None:
-        """Who is told that a worker's launcher is here, or here again, on the same thread."""
+        """Set the callback for a launcher that connects or reconnects. It runs on the launchers' thread."""
         self._return_callback = callback
 
     def set_forget_callback(self, callback: Callable[[str], object]) -> None:
-        """Who is told that an operator has struck a worker off, on the same thread."""
+        """Set the callback for a worker that an operator removed. It runs on the launchers' thread."""
         self._forget_callback = callback
 
     # --- on the launchers' thread
@@ -185,7 +185,7 @@ class RemoteWorkers:
             for callback in tuple(self._subscribers):
                 try:
                     callback(effect.event)
-                except Exception:  # noqa: BLE001 - a subscriber's mistake: logged, the others hear of it
+                except Exception:  # noqa: BLE001 - the other subscribers must still be notified
                     _log.exception("A worker event subscriber raised an exception for %s", effect.event)
         elif isinstance(effect, HealthChanged):
             self._health_callback(effect.worker_id, effect.health, effect.reasons)
@@ -201,7 +201,7 @@ class RemoteWorkers:
 
 
 def _tasks_in(path: str | None) -> tuple[dict[str, Any], ...]:
-    """What stands in a worker's file of tasks."""
+    """Read a worker's task file."""
     if path is None:
         return ()
     try:

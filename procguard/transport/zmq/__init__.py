@@ -1,8 +1,8 @@
-"""The transport over ZeroMQ, with CURVE keys.
+"""The ZeroMQ transport, with optional CURVE authentication.
 
-``endpoints`` has the lighthouse's ROUTER and XPUB and the member's DEALER and XSUB; open it first.
-``sockets`` sets every option in one place, ``authenticator`` answers for each key, ``handshakes`` tells
-who connected and was no member.
+Start with ``endpoints``, which has the lighthouse's ROUTER and XPUB sockets and the member's DEALER and XSUB.
+``sockets`` sets all socket options, ``authenticator`` checks keys, and ``handshakes`` diagnoses failed
+connections.
 """
 
 from __future__ import annotations

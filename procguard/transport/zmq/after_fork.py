@@ -1,11 +1,10 @@
-"""A forked child lets go of the TCP sockets that libzmq has opened in its parent.
+"""Closes, in a forked child, the TCP sockets that libzmq opened in the parent.
 
-While a copy is open the other end sees no end: a lighthouse would take a killed trainer for a living one
-until its lease is over. And a port at which nobody serves any more would still accept. libzmq tells nobody
-its descriptors, and opens new ones in a thread of its own at any time. So each socket carries a mark that the
-kernel keeps for us: a send buffer of just so many bytes, which no other program asks for. libzmq sets it
-before it connects or listens, and what a marked socket accepts is marked too. The child looks through its
-descriptors and closes those that bear it.
+An inherited descriptor keeps a connection open, so the lighthouse would not notice a killed trainer until its
+lease expired, and an abandoned port would still accept connections. libzmq does not expose its descriptors,
+and opens new ones on its own thread at any time. Each socket is therefore marked with an unusual send buffer
+size. libzmq sets it before connecting or listening, and accepted sockets inherit it. The child scans its
+descriptors and closes the marked ones.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ import stat
 from contextlib import suppress
 
 MARK_BYTES = 98_746
-"""For ``zmq.SNDBUF``. More than most messages need, and less than kernels grant at most (208 KiB)."""
+"""The ``zmq.SNDBUF`` marker. Larger than most messages, and below the usual kernel limit of 208 KiB."""
 
 
 def _close_inherited() -> None:
@@ -31,9 +30,9 @@ def _is_marked(fd: int) -> bool:
         if not stat.S_ISSOCK(os.fstat(fd).st_mode):
             return False
         probe = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fileno=fd)
-    except OSError:  # the one that listed them
+    except OSError:  # for example, the descriptor that listdir used
         return False
-    try:  # Linux grants twice what is asked for, and says so
+    try:  # Linux doubles the requested size
         return probe.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF) == 2 * MARK_BYTES
     finally:
         probe.detach()

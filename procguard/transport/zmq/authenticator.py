@@ -1,11 +1,11 @@
-"""Decides which keys may connect: answers libzmq's question, in the loop that drains the sockets.
+"""Decides which keys may connect, by answering libzmq's ZAP requests (http://rfc.zeromq.org/spec/27).
 
-ZAP (http://rfc.zeromq.org/spec/27): libzmq asks at each CURVE handshake, over an inproc socket, and holds the
-connection until it is answered. A thread for that would be one more thing that can hang and must be
-forked around; the loop that serves the sockets is there anyway.
+At each CURVE handshake, libzmq sends a request over an inproc socket and holds the connection until it gets a
+reply. The loop that drains the sockets replies, which avoids another thread that could hang or complicate
+forking.
 
-Nothing is kept of those who are refused. Libzmq asks once a connection; a key that is taken off the list
-later is found out by the one who drains, from the name that a frame carries.
+Rejected peers leave no state. libzmq asks only once per connection, so the drain detects keys that are
+revoked later from each frame's user ID.
 """
 
 from __future__ import annotations
@@ -24,15 +24,15 @@ _NOBLOCK = int(zmq.NOBLOCK)
 
 
 class RefusedKey(NamedTuple):
-    """A key that was not let in."""
+    """A rejected key."""
 
     key: str
-    """What is shown of its public key."""
+    """The public key's fingerprint."""
     address: str
 
 
 class Authenticator:
-    """Must be there before a socket of its context is bound."""
+    """The ZAP handler. Create it before binding any socket of its context."""
 
     def __init__(self, context: Context, allowed: Allowed) -> None:
         self._allowed = allowed
@@ -40,10 +40,10 @@ class Authenticator:
         self.socket.set(zmq.LINGER, 0)
         self.socket.bind(ENDPOINT)
         self.news = ""
-        """What became of the list when it was last looked at; who reads it empties it."""
+        """The result of the last allow-list reload. The reader clears it."""
 
     def serve(self, count_max: int) -> list[RefusedKey]:
-        """Answer those who wait; returns whom it refused. Never blocks."""
+        """Answer pending requests, and return the rejected keys. Never blocks."""
         refused: list[RefusedKey] = []
         with suppress(zmq.Again):
             for _ in range(count_max):
@@ -61,17 +61,17 @@ class Authenticator:
         return refused
 
     def find(self, public: str) -> Listed | None:
-        """Whose key this is now."""
+        """Return the key's current allow-list entry, or None."""
         return self._allowed.find(public)
 
     def refresh(self) -> bool:
-        """Look whether the list has changed; True if it has, and then ``news`` says how."""
+        """Reload the allow-list if it has changed. If so, set ``news`` and return True."""
         news = self._allowed.refresh()
         self.news = news or self.news
         return bool(news)
 
     def _judge(self, public: str) -> Listed | None:
-        """One that is not listed may have been added just now."""
+        """Look up a key, reloading the allow-list on a miss in case the key was just added."""
         listed = self._allowed.find(public)
         if listed is None and self.refresh():
             listed = self._allowed.find(public)

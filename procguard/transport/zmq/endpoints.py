@@ -1,27 +1,25 @@
-"""The wire over ZeroMQ: ROUTER and XPUBs at the lighthouse, DEALER and XSUB at a member.
+"""The ZeroMQ endpoints: a ROUTER and XPUBs at the lighthouse, and a DEALER and an XSUB at a member.
 
-One frame a message, copied, a plain poller and a bounded drain that never blocks: the fastest of the ways
-measured (asyncio and several frames a message are slower). What a member sends is taken as libzmq's own
-frame and copied from that, for the frame knows whether more parts follow: asking the socket costs twice as
-much.
+Single-part copied messages, a plain poller and a bounded nonblocking drain measured faster than asyncio or
+multipart messages. Payloads are received as ``zmq.Frame`` objects and then copied, because reading ``more``
+from the frame costs half as much as querying the socket.
 
-What a peer can do, and what comes of it:
+A peer can misbehave in three ways. First, it can choose its own routing ID. libzmq rejects a duplicate
+(ROUTER_HANDOVER is off), and this module drops frames unless the ID looks generated: 5 bytes with a leading
+zero.
 
-- Choose its own routing id. One that another peer has is refused by libzmq (ROUTER_HANDOVER is off), and
-  frames under a chosen one are dropped here: an id that libzmq gave is 5 bytes and begins with a zero.
-- Send several parts where one is expected. They are dropped, each counting as a frame against the bound
-  of the drain, and the next message starts where it should. What libzmq holds of an unfinished one has no
-  bound; whoever can connect is trusted that far. With keys that is members only: before a handshake is over,
-  libzmq takes commands one by one, and keeps none.
-- End a topic that others hold, by unsubscribing what it never subscribed. It must know the topic, which of
-  a listener's own topic nobody else does.
+Second, it can send a multipart message. The parts are dropped, and each counts toward the drain limit. libzmq
+buffers an unfinished message without a limit, so peers that can connect are trusted that far. With keys, only
+members can do this, because libzmq buffers nothing before the handshake completes.
 
-With keys all is encrypted, and only listed keys come in (``authenticator``). That is judged once, at the
-handshake; so each frame is held against the list as it is now. What libzmq knows of its sender costs a third
-of a microsecond to ask, hence the peers known to be plain members are remembered until the list changes.
+Third, it can end another peer's subscription by unsubscribing from the topic. It must know the topic, and a
+listener's own topic is private.
 
-Not for two threads at once, ``wake`` excepted. After a fork the child may close or forget its copy, which
-does nothing, and must not use it.
+With keys, all traffic is encrypted and only listed keys can connect (see ``authenticator``). The handshake
+checks a key only once, so frames are also checked against the current list. Looking up a frame's sender costs
+a third of a microsecond, so peers with the member role are cached until the list changes.
+
+Only ``wake`` is thread-safe. A forked child must not use its copy, and closing it there has no effect.
 """
 
 from __future__ import annotations
@@ -71,19 +69,19 @@ from procguard.wire.messages import ANSWER_BYTES_MAX, FRAME_BYTES_MAX
 
 ROUTING_ID_BYTES = 5
 OPEN_FILES_MAX = 1 << 16
-"""Each trainer's process takes three: its own connection, and its listener's two. Where there are none left,
-libzmq spins on accept."""
+"""Each trainer needs three descriptors: one for itself and two for its listener. Without any, libzmq spins.
+"""
 FILES_SHARE_MAX = 0.9
-"""Of the files that this process may open: beyond that it says so, for who finds none left is not heard."""
+"""The fraction of the descriptor limit that triggers a warning. At the limit, new peers cannot connect."""
 FILES_INTERVAL_S = 1.0
-"""Between two looks at how many are open."""
+"""Interval between counts of the open descriptors."""
 LIST_INTERVAL_S = 1.0
-"""Between two looks at whether the allow-list has changed."""
+"""Interval between checks for allow-list changes."""
 PEERS_KNOWN_MAX = 100_000
 SHARED_BYTES_MIN = 1 << 14
-"""A frame so large that goes to one peer after the other is held in memory once for all of them."""
+"""A frame of at least this size that is sent to several peers in a row is stored only once."""
 
-# As plain ints: an enum argument costs each call a fifth more.
+# Plain ints, because an enum argument makes each call 20% slower.
 _NOBLOCK = int(zmq.NOBLOCK)
 _NOBLOCK_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 _EVENTS = int(zmq.EVENTS)
@@ -91,16 +89,16 @@ _POLLIN = int(zmq.POLLIN)
 
 
 heard_over_ipv6: dict[tuple[str, int], bool] = {}
-"""For each host and port that this process has ever heard: over IPv6, or over IPv4."""
+"""For each host and port that has responded to this process, whether it did so over IPv6."""
 
 
 class ZmqLighthouseTransport:
-    """The lighthouse's end: a ROUTER on ``port``, and on the next one what it publishes.
+    """The lighthouse's end: a ROUTER on ``port``, and the notification publishers on the next port.
 
     Args:
         bind: an address of this machine, ``*`` for all, or a name or an interface that stands for one.
-        port: 0 takes two free ports, neighbours where it can.
-        keys: None: whoever reaches the ports is let in.
+        port: 0 picks two free ports, adjacent if possible.
+        keys: None disables authentication.
 
     Raises:
         UsageError: a port is in use, or the address is not of this machine.
@@ -147,10 +145,10 @@ class ZmqLighthouseTransport:
             self._poller.register(self._authenticator.socket, zmq.POLLIN)
             self._sources.append((self._authenticator.socket, self._take_refused_keys))
         self._ready: dict[Socket | int, int] | None = None
-        """What the last ``wait`` saw, until it is drained; None: look again."""
+        """The poll result of the last ``wait``, until it is drained. If None, ``drain`` polls again."""
 
     def _bind_next(self, bind: str, port: int) -> int:
-        """Members try the port after the first one before they are told."""
+        """Bind the notification port. Members assume ``port + 1`` until the lighthouse names another."""
         try:
             return self._notices.listen(self._router, bind, self._port + 1)
         except UsageError:
@@ -185,11 +183,11 @@ class ZmqLighthouseTransport:
         self._look_at_files(arrived)
         ready, self._ready = self._ready, None
         if ready is None:
-            ready = self._poll(0)  # costs as much as to ask one of them
+            ready = self._poll(0)  # as cheap as querying a single socket
         for source, take in self._sources:
             if source in ready:
                 take(arrived, count_max)
-        self._sources.rotate()  # so that a flood on one does not keep the others out
+        self._sources.rotate()  # so that a flood on one source cannot starve the others
         return arrived
 
     def _take_frames(self, arrived: list[Inbound], count_max: int) -> None:
@@ -209,11 +207,11 @@ class ZmqLighthouseTransport:
                     add(Frame(peer, payload.bytes))
                 else:
                     add(self._judged(self._authenticator, peer, payload))
-        except zmq.Again:  # not ``suppress``, which a quorum would wait for
+        except zmq.Again:  # ``suppress`` would add latency to each quorum
             return
 
     def _judged(self, authenticator: Authenticator, peer: bytes, payload: zmq.Frame) -> Inbound:
-        """A frame of one who is no plain member as far as we know."""
+        """Classify a frame by its sender's key, for a peer that is not cached as a member."""
         public = str(payload.get("User-Id"))
         listed = authenticator.find(public)
         if listed is None:
@@ -236,7 +234,7 @@ class ZmqLighthouseTransport:
             self._plain_members.clear()
 
     def _look_at_files(self, arrived: list[Inbound]) -> None:
-        """Tell once when they begin to run out."""
+        """Emit ``FilesRunOut`` once each time that descriptor usage crosses the threshold."""
         now = time.monotonic()
         if now < self._files_seen_at + FILES_INTERVAL_S:
             return
@@ -282,7 +280,7 @@ class ZmqLighthouseTransport:
 
     def send(self, peer: bytes, frame: bytes) -> bool:
         if len(frame) > ANSWER_BYTES_MAX:
-            return False  # the member's end would cut the connection over it
+            return False  # the member would drop the connection
         try:
             self._router.send(peer, _NOBLOCK_MORE)
             if len(frame) < SHARED_BYTES_MIN:
@@ -296,7 +294,7 @@ class ZmqLighthouseTransport:
         return True
 
     def _shared_copy(self, frame: bytes) -> zmq.Frame:
-        """A quorum of 5,000 is told to each of them in half a megabyte: together that would be gigabytes."""
+        """Reuse one copy of a frame. For 5,000 members, copies of a 0.5 MB quorum would take gigabytes."""
         if self._shared[0] is not frame:
             self._shared = frame, zmq.Frame(frame, copy=True)
         return self._shared[1]
@@ -322,24 +320,23 @@ class ZmqLighthouseTransport:
 
 
 class ZmqMemberTransport:
-    """A member's end: a DEALER, and after ``listen`` an XSUB, which is a SUB that can also say something.
-    Connects, and resolves names, on its own time.
+    """A member's end: a DEALER and, after ``listen``, an XSUB (a SUB that can also send).
 
-    A lost connection comes back by itself, its subscriptions only while ``wait`` or ``notices`` is called.
+    Connections and name resolution are asynchronous. A lost connection is restored automatically, but its
+    subscriptions are restored only during calls to ``wait`` or ``notices``.
 
-    A name may have an IPv4 and an IPv6 address, of which libzmq tries only one, while the lighthouse may
-    listen on the other ("localhost" is the usual case). So a name means IPv4 at first, and ``reconnect`` goes
-    over to the other until something is heard. That family is kept, also by later transports of this process:
-    a lighthouse that is away for a while is not to be looked for in the wrong place when it comes back.
+    A name such as "localhost" may have both an IPv4 and an IPv6 address. libzmq tries only one, and the
+    lighthouse may listen on the other. This class starts with IPv4, and ``reconnect`` alternates until a
+    response arrives. The process then keeps that family, so an outage does not switch it to the wrong one.
 
-    While nobody listens on a port that the kernel lends to connections, one that is tried again may be lent
-    just that port, and reach itself. A member that hears its own frame gives such a connection up.
+    If the lighthouse's port is in the ephemeral range and nothing listens on it, a retry may get that port as
+    its source and connect to itself. The member detects this when it receives its own frame, and reconnects.
 
     Args:
-        keys: None: to a lighthouse that asks for none.
+        keys: None for a lighthouse without authentication.
 
     Raises:
-        UsageError: ``host`` or ``port`` cannot be one. What cannot be resolved or reached is tried again.
+        UsageError: ``host`` or ``port`` is invalid. Resolution and connection failures are retried.
     """
 
     def __init__(
@@ -353,13 +350,13 @@ class ZmqMemberTransport:
         self._keys = keys
         self._ipv6 = ":" in self._host or heard_over_ipv6.get((self._host, port), False)
         self._sent: bytes | None = None
-        """The last frame, by which a connection to ourselves is known."""
+        """The last frame sent, used to detect a self-connection."""
         self._sub: Socket | None = None
         self._notice_port = 0
         self._topics: frozenset[bytes] = frozenset()
         self._fds: tuple[int, ...] = ()
         self._seen: dict[Socket | int | None, int] = {}
-        """What the last ``wait`` saw on each socket that was not read since; 0: nothing."""
+        """The last ``wait``'s poll result for each socket that has not been read since. 0 means no input."""
         self._context: Context = zmq.Context(io_threads=1)
         try:
             self._dealer = self._connect(zmq.DEALER, port)
@@ -370,7 +367,7 @@ class ZmqMemberTransport:
 
     def send(self, frame: bytes) -> bool:
         if len(frame) > FRAME_BYTES_MAX:
-            return False  # the lighthouse would cut the connection over it
+            return False  # the lighthouse would drop the connection
         try:
             self._dealer.send(frame, _NOBLOCK)
         except zmq.Again:
@@ -406,7 +403,7 @@ class ZmqMemberTransport:
         before, self._ipv6 = self._ipv6, ipv6
         try:
             dealer = self._connect(zmq.DEALER, self._port)
-        except zmq.ZMQError:  # no descriptor is free: what there is has to do until the next time
+        except zmq.ZMQError:  # out of descriptors; keep the old socket until the next call
             self._ipv6 = before
             return
         self._dealer.close(linger=0)
@@ -437,11 +434,11 @@ class ZmqMemberTransport:
         return [] if self._sub is None else self._read(self._sub, count_max)
 
     def _read(self, source: Socket, count_max: int) -> list[bytes]:
-        """Messages of one part; others, which no lighthouse of ours sends, are dropped."""
+        """Read single-part messages. Multipart messages, which no lighthouse sends, are dropped."""
         frames: list[bytes] = []
         is_ready = self._seen.pop(source, None)
         for _ in range(count_max):
-            if is_ready is None:  # to ask costs a tenth of the exception that tells the same
+            if is_ready is None:  # querying is ten times cheaper than catching zmq.Again
                 is_ready = int(source.get(_EVENTS)) & _POLLIN
             if not is_ready:
                 break
@@ -461,7 +458,7 @@ class ZmqMemberTransport:
             return
         self._closed = True
         if self._sub is not None:
-            self._sub.close(linger=0)  # what it has to say can be lost
+            self._sub.close(linger=0)  # its pending frames may be dropped
         self._dealer.close()
         self._context.term()
 
@@ -469,7 +466,7 @@ class ZmqMemberTransport:
         if self._sub is not None:
             self._sub.close(linger=0)
             self._sub = None
-        with suppress(zmq.ZMQError):  # no descriptor is free: the next call tries again
+        with suppress(zmq.ZMQError):  # out of descriptors; the next call retries
             self._sub = self._connect(zmq.XSUB, self._notice_port)
             for topic in self._topics:
                 self._sub.send(b"\1" + topic)
@@ -486,7 +483,7 @@ class ZmqMemberTransport:
         keys = self._keys.client_options() if self._keys else None
         opened = open_socket(self._context, kind, CLIENT | {zmq.IPV6: int(self._ipv6)}, keys)
         with suppress(zmq.ZMQError):
-            if self._host and 0 < port <= PORT_MAX:  # libzmq would try a host without a name for ever
+            if self._host and 0 < port <= PORT_MAX:  # libzmq would retry an empty host indefinitely
                 opened.connect(endpoint_from_shared_port(self._host, port))
                 return opened
         opened.close(linger=0)

@@ -1,12 +1,12 @@
-"""Finds connections to the lighthouse's port that are no member's, as far as libzmq's monitor tells.
+"""Detects failed connections to the lighthouse's port from libzmq's monitor events.
 
-It names a connection (by its fd) when it is accepted and when it ends, but not when its handshake succeeds
-or fails, and of one whose first byte is already wrong it says neither. It tells no peer's address and
-nothing of what was sent. So: a connection that ends with no success since it was accepted has failed. The
-success of another in between hides it, which costs a line in a log and never blames a member.
+The monitor identifies a connection by its descriptor on accept and disconnect, but not in handshake events.
+It reports no handshake event if the first byte is invalid, and never a peer's address or data. A connection
+therefore counts as failed if no handshake succeeded between its accept and its disconnect. Another
+connection's success can hide a failure, which loses a log line but never misreports a member.
 
-A refused key is the authenticator's to tell, which knows the key. The other end is not told why it was
-turned away, but can see enough to guess: ``why_refused`` looks.
+The authenticator reports rejected keys, because it knows the key. The client is not told why it was rejected,
+so ``why_refused`` probes the server to infer the reason.
 """
 
 from __future__ import annotations
@@ -44,17 +44,17 @@ _LOOK_S = 1.0
 
 
 def watch_handshakes(context: Context, server: Socket) -> Socket:
-    """The socket on which the monitor of ``server`` speaks."""
+    """Start monitoring ``server``, and return the socket that receives the events."""
     server.monitor(_ADDRESS, _EVENTS)
     monitor = context.socket(zmq.PAIR)
-    # No bound, unlike every other queue: at one, libzmq's only I/O thread would block, and close with it.
+    # This queue is unbounded because a full one would block libzmq's only I/O thread, and thus close().
     monitor.set(zmq.RCVHWM, 0)
     monitor.connect(_ADDRESS)
     return monitor
 
 
 class Handshakes:
-    """Follows the monitor's events and finds the connections that never became a member's."""
+    """Tracks monitor events to find the connections whose handshake never succeeded."""
 
     def __init__(self, port: int, notice_port: int, *, with_keys: bool = False) -> None:
         self._port = port
@@ -64,7 +64,7 @@ class Handshakes:
         self._explained = False
 
     def failure(self, event: bytes) -> str | None:
-        """What to tell the operator, if this event is the last word on a connection that failed.
+        """Return a message for the operator if this event shows that a connection failed.
 
         Args:
             event: the monitor's first part: 16 bits of event number, 32 of a value (an fd, or an error).
@@ -173,12 +173,12 @@ def _probe_socket(address: str, keys: MemberKeys | None) -> Iterator[Socket]:
 _WITH_KEYS, _WITHOUT = b"CURVE", b"NULL"
 _GREETING_BYTES = 64
 _GREETING_BEGINS = b"\xff" + bytes(7) + b"\x01\x7f\x03\x00"
-"""Signature and version of ZMTP 3.0; on these a server says the rest of its own, the mechanism with it."""
+"""The ZMTP 3.0 signature and version. A server replies with its greeting, which includes the mechanism."""
 _MECHANISM = slice(12, 32)
 
 
 def _mechanism(host: str, port: int) -> tuple[bytes, str]:
-    """By which rules of ZMTP a server lets others in, empty when it does not say; and its IP address."""
+    """Return the server's ZMTP security mechanism (empty if unknown) and its IP address."""
     greeting, address = b"", ""
     with suppress(OSError), socket.create_connection((host, port), timeout=_LOOK_S) as probe:
         address = str(probe.getpeername()[0])
@@ -189,7 +189,7 @@ def _mechanism(host: str, port: int) -> tuple[bytes, str]:
 
 
 def _outcome(address: str, port: int, keys: MemberKeys) -> int:
-    """The first thing that comes of a handshake; 0: nothing in time."""
+    """Attempt a handshake and return its first monitor event, or 0 on timeout."""
     with _probe_socket(address, keys) as dealer:
         monitor = dealer.get_monitor_socket(_OUTCOMES)
         try:

@@ -1,17 +1,16 @@
-"""The key directory: made once, read by the lighthouse and, a file at a time, by its members.
+"""The key directory: creates and reads the key files of the lighthouse, members and operators.
 
 ::
 
     DIR/                   0700
       lighthouse.key       0600   the lighthouse's key pair
-      allowed              0600   a line for each public key that may come in: role, name, key
+      allowed              0600   a line for each public key that may connect: role, name, key
       members/NAME.key     0600   a member's key pair and the lighthouse's public key: all that it needs
-      operators/NAME.key   0600   the same for one who may end replicas
+      operators/NAME.key   0600   the same for an operator, who may evict replicas
 
-A lighthouse needs the first two, a member its one file. A secret file that others than its owner may read is
-refused, as is an allow-list that others may write: both would be locks without a door. No error shows what
-stands in a file. One exception: root may hand a secret to somebody else by the file's group, which is how
-Kubernetes gives one to a process that is not root.
+The lighthouse needs the first two files, and a member needs only its own. A secret file that other users can
+access is rejected, as is an allow-list that they can write. As an exception, a root-owned secret may be
+group-readable, which is how Kubernetes provides secrets to non-root processes. Errors never show secrets.
 """
 
 from __future__ import annotations
@@ -48,19 +47,19 @@ FOLDERS = {MEMBER: "members", OPERATOR: "operators"}
 SUFFIX = ".key"
 KEY_FILE_BYTES_MAX = 1 << 12
 ALLOWED_BYTES_MAX = 1 << 22
-"""Tens of thousands of lines."""
+"""Enough for tens of thousands of lines."""
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}", re.ASCII)
 _SHOWN_MAX = 10
 
 
-# --- making
+# --- creation
 
 
 def make_directory(directory: Path, members: Iterable[str], operators: Iterable[str]) -> None:
-    """Make all keys of a new cluster.
+    """Create a key directory with all keys for a new cluster.
 
     Raises:
-        UsageError: a name cannot be one or stands twice, or the directory holds something already.
+        UsageError: a name is invalid or duplicated, or the directory is not empty.
     """
     require_curve()
     wanted = [Listed(MEMBER, name) for name in members] + [Listed(OPERATOR, name) for name in operators]
@@ -98,11 +97,11 @@ _ALLOWED_HEAD = (
 
 
 def add_key(directory: Path, listed: Listed) -> Path:
-    """Make one more key and list it; its file.
+    """Create a key, add it to the allow-list, and return its file.
 
     Raises:
-        UsageError: the name is taken, or cannot be one.
-        ConfigError: the directory is none that ``make_directory`` made.
+        UsageError: the name is taken or invalid.
+        ConfigError: the directory was not created by ``make_directory``.
     """
     require_curve()
     _check_name(listed.name)
@@ -127,7 +126,7 @@ def add_key(directory: Path, listed: Listed) -> Path:
 
 
 def revoke_key(directory: Path, name: str) -> None:
-    """Take a key off the list, and its file away if it is here."""
+    """Remove a key from the allow-list, and delete its file if it is in the directory."""
     with _one_writer(directory):
         known = read_allowed(directory / ALLOWED_FILE)
         kept = {public: listed for public, listed in known.items() if listed.name != name}
@@ -152,7 +151,7 @@ def _new_pair() -> tuple[str, str]:
 
 
 def _write_new(path: Path, text: str) -> None:
-    """All of it or no file: half a one would keep its name from being given again."""
+    """Create a file, and remove it on error, because a partial file would block reuse of the name."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         with os.fdopen(descriptor, "w") as file:
@@ -163,14 +162,14 @@ def _write_new(path: Path, text: str) -> None:
 
 
 def _write_allowed(directory: Path, entries: dict[str, Listed]) -> None:
-    """At once or not at all, for the lighthouse may be reading it."""
+    """Replace the allow-list atomically, because the lighthouse may be reading it."""
     lines = [f"{listed.role} {listed.name} {public}\n" for public, listed in entries.items()]
     replace_file(directory / ALLOWED_FILE, (_ALLOWED_HEAD + "".join(lines)).encode(), sync=True)
 
 
 @contextmanager
 def _in_words(path: Path) -> Iterator[None]:
-    """Turns what the file system says into one message."""
+    """Convert an ``OSError`` to a one-line ``ConfigError``."""
     try:
         yield
     except OSError as error:
@@ -179,7 +178,7 @@ def _in_words(path: Path) -> Iterator[None]:
 
 @contextmanager
 def _one_writer(directory: Path) -> Iterator[None]:
-    """Two who change the list at once take turns, or one of their changes would be lost."""
+    """Lock the directory so that concurrent allow-list updates are not lost."""
     with _in_words(directory), locked_folder(directory):
         yield
 
@@ -188,7 +187,7 @@ def _one_writer(directory: Path) -> Iterator[None]:
 
 
 def read_server(directory: Path) -> ServerKeys:
-    """What a lighthouse needs. Raises ``ConfigError``."""
+    """Read the lighthouse's key pair and allow-list. Raises ``ConfigError``."""
     require_curve()
     words = _read_lighthouse(directory)
     _check_pair(words["public"], words["secret"], directory / LIGHTHOUSE_FILE)
@@ -197,7 +196,7 @@ def read_server(directory: Path) -> ServerKeys:
 
 
 def read_member(path: Path) -> MemberKeys:
-    """A member's or an operator's key file. Raises ``ConfigError``."""
+    """Read a member's or an operator's key file. Raises ``ConfigError``."""
     require_curve()
     text = _read_secret(path)
     keys = MemberKeys.from_text(text, str(path))
@@ -206,7 +205,7 @@ def read_member(path: Path) -> MemberKeys:
 
 
 def find_member(path: Path, name: str) -> Path:
-    """The file that ``path`` means to the member called so: itself, or in a key directory the member's."""
+    """Return the named member's key file if ``path`` is a key directory, or else ``path`` itself."""
     found = path / FOLDERS[MEMBER] / f"{name}{SUFFIX}"
     with _in_words(path):
         if not path.is_dir():
@@ -222,9 +221,11 @@ def find_member(path: Path, name: str) -> Path:
 
 
 def find_person(path: Path) -> Path:
-    """The file that ``path`` means to somebody at a keyboard: itself, or a directory's only operator's
-    key, or where there is no operator any member's."""
-    if not os.path.isdir(path):  # nor where we may not look: whoever reads it says why
+    """Return the key file for an interactive command.
+
+    A file is returned as is. In a directory, use the only operator key, or any member key if there is none.
+    """
+    if not os.path.isdir(path):  # also if inaccessible; reading it reports the error
         return path
     for role, folder in ((OPERATOR, FOLDERS[OPERATOR]), (MEMBER, FOLDERS[MEMBER])):
         names = _names_in(path / folder)
@@ -271,7 +272,7 @@ def _read_secret(path: Path) -> str:
 
 
 class _Unreadable(ConfigError):
-    """The file itself may be in order: there was no free descriptor, or its server was away."""
+    """A possibly transient read error, such as no free descriptors or an unreachable file server."""
 
 
 def _read(path: Path, bytes_max: int, forbidden: int, why: str) -> str:
@@ -301,7 +302,7 @@ def _read(path: Path, bytes_max: int, forbidden: int, why: str) -> str:
 
 
 def read_allowed(path: Path) -> dict[str, Listed]:
-    """Who may come in, by public key. Raises ``ConfigError``."""
+    """Return the allow-list entries by public key. Raises ``ConfigError``."""
     why = "other users must not be able to modify the allow-list. Run: chmod 600"
     text = _read(path, ALLOWED_BYTES_MAX, 0o022, why)
     found: dict[str, Listed] = {}
@@ -326,14 +327,14 @@ def read_allowed(path: Path) -> dict[str, Listed]:
 
 
 class AllowList:
-    """The file ``allowed``, read again when it has changed; a broken one leaves what was known in force."""
+    """The ``allowed`` file, reloaded when it changes. If it is invalid, the previous list stays in effect."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         self._seen = self._look()
         self._entries = read_allowed(path)
         self._told = ""
-        """Why it could not be read the last time: said once."""
+        """The last read error, kept so that it is reported only once."""
 
     def find(self, public: str) -> Listed | None:
         return self._entries.get(public)
@@ -348,7 +349,7 @@ class AllowList:
             entries = read_allowed(self._path)
         except ConfigError as error:
             if isinstance(error, _Unreadable):
-                self._seen, self._told = (), str(error)  # look again, changed or not
+                self._seen, self._told = (), str(error)  # retry even if the file is unchanged
                 if self._told == told:
                     return ""
             return f"Failed to reload the allow-list; keeping the previous one: {error}"
@@ -373,7 +374,7 @@ def _beyond(entries: dict[str, Listed], others: dict[str, Listed]) -> list[str]:
 
 
 def listed_keys(directory: Path) -> Iterator[tuple[Listed, str]]:
-    """All that a directory lists, with their public keys; the lighthouse's own first."""
+    """Yield each entry of a directory with its public key, starting with the lighthouse."""
     yield Listed(LIGHTHOUSE, ""), _read_lighthouse(directory)["public"]
     for public, listed in read_allowed(directory / ALLOWED_FILE).items():
         yield listed, public

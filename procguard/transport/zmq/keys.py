@@ -1,11 +1,11 @@
-"""Keys of CURVE sockets: who proves what to whom. http://rfc.zeromq.org/spec/26 (CurveZMQ), /27 (ZAP).
+"""Keys for CURVE sockets. See http://rfc.zeromq.org/spec/26 (CurveZMQ) and /27 (ZAP).
 
-The lighthouse has a key pair, and so has each member and each operator. A member knows the lighthouse's
-public key beforehand, so nobody can pose as it; the lighthouse lets in only public keys of its allow-list,
-so nobody can pose as a member. All that is said is encrypted on the way.
+The lighthouse, each member and each operator have a key pair. Members know the lighthouse's public key in
+advance, and the lighthouse accepts only public keys on its allow-list, so neither side can be impersonated.
+All traffic is encrypted.
 
-Keys are 32 bytes, in files and in memory as 64 hexadecimal digits. Secrets are in no ``repr``. Reading files
-is ``key_files``'s affair: a listener gets its key through an inherited pipe and needs no path.
+Keys are 32 bytes, stored as 64 hexadecimal digits in files and in memory. No ``repr`` includes a secret. File
+access is in ``key_files``, because a listener receives its key through an inherited pipe.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ KEY_DIGITS = 64
 FINGERPRINT_DIGITS = 16
 MEMBER, OPERATOR, LIGHTHOUSE = "member", "operator", "lighthouse"
 MEMBER_WORDS = ("role", "name", "public", "secret", "lighthouse")
-"""Of the key file of a member or an operator."""
+"""The fields of a member's or an operator's key file."""
 
 
 class Listed(NamedTuple):
@@ -36,20 +36,20 @@ class Allowed(Protocol):
     """An allow-list."""
 
     def find(self, public: str) -> Listed | None:
-        """Whose key this is; None: nobody's who may come in."""
+        """Return the key's entry, or None if the key is not allowed."""
         ...
 
     def refresh(self) -> str:
-        """Look whether the list has changed, and if so say in words what became of it."""
+        """Reload the list if it has changed, and return a description of the result, or else ""."""
         ...
 
 
 class MemberKeys:
-    """What a member or an operator proves itself with.
+    """The credentials of a member or an operator.
 
     Args:
         origin: the file it was read from, as errors name it.
-        server: the public key of the one it talks to.
+        server: the server's public key.
     """
 
     __slots__ = ("_secret", "name", "origin", "public", "role", "server")
@@ -65,7 +65,7 @@ class MemberKeys:
         return f"MemberKeys({self.role} {self.name}, {fingerprint(self.public)}, {self.origin})"
 
     def client_options(self) -> Options:
-        """For a socket that connects."""
+        """Return the CURVE options for a connecting socket."""
         return {
             zmq.CURVE_SERVERKEY: bytes.fromhex(self.server),
             zmq.CURVE_PUBLICKEY: bytes.fromhex(self.public),
@@ -73,17 +73,17 @@ class MemberKeys:
         }
 
     def within_group(self) -> MemberKeys:
-        """For the ranks of one replica group, which all hold this key: rank 0 serves under it."""
+        """Return the keys for connecting to the group's rank 0, which serves with this same key."""
         listed = Listed(self.role, self.name)
         return MemberKeys(self.origin, listed, self.public, self._secret, self.public)
 
     def as_server(self) -> ServerKeys:
-        """For rank 0's place: only who holds this very key comes in."""
+        """Return the keys for rank 0's server, which accepts only this same key."""
         own = OneKey(self.public, Listed(self.role, self.name))
         return ServerKeys(self.origin, self.public, self._secret, own)
 
     def to_text(self) -> str:
-        """As a file, and as a listener inherits it. Secret."""
+        """Serialize the keys for a file or for a listener. The result contains the secret key."""
         return (
             f"# ProcGuard: the secret key of {self.role} {self.name}. Whoever reads it can pose as it.\n"
             f"role {self.role}\nname {self.name}\npublic {self.public}\nsecret {self._secret}\n"
@@ -92,7 +92,7 @@ class MemberKeys:
 
     @classmethod
     def from_text(cls, text: str, origin: str) -> MemberKeys:
-        """Raises ``ConfigError``, which names ``origin`` and never shows what stands in it."""
+        """Parse a key file. Raises ``ConfigError``, which names ``origin`` but never shows the contents."""
         words = read_words(text, origin, MEMBER_WORDS)
         if words["role"] not in (MEMBER, OPERATOR):
             raise ConfigError(f"{origin}: expected a member or operator key, but got a {LIGHTHOUSE} key")
@@ -101,7 +101,7 @@ class MemberKeys:
 
 
 class ServerKeys:
-    """What a lighthouse, or rank 0 of a group, proves itself with, and who may come to it."""
+    """The credentials and the allow-list of a lighthouse or of a group's rank 0."""
 
     __slots__ = ("_secret", "allowed", "origin", "public")
 
@@ -115,7 +115,7 @@ class ServerKeys:
         return f"ServerKeys({fingerprint(self.public)}, {self.origin})"
 
     def server_options(self) -> Options:
-        """For a socket that binds. Without anybody who answers for the list nobody comes in."""
+        """Return the CURVE options for a binding socket. Without an authenticator, no peer can connect."""
         return {
             zmq.CURVE_SERVER: 1,
             zmq.CURVE_SECRETKEY: bytes.fromhex(self._secret),
@@ -124,7 +124,7 @@ class ServerKeys:
 
 
 class OneKey:
-    """An allow-list of one."""
+    """An allow-list with a single key."""
 
     def __init__(self, public: str, listed: Listed) -> None:
         self._public = public
@@ -138,7 +138,7 @@ class OneKey:
 
 
 def require_curve() -> None:
-    """Raises ``ConfigError`` where libzmq was built without CURVE."""
+    """Raise ``ConfigError`` if libzmq was built without CURVE."""
     if not zmq.has("curve"):
         raise ConfigError(
             "authentication requires CURVE, but libzmq was built without CURVE support; install the pyzmq "
@@ -147,12 +147,12 @@ def require_curve() -> None:
 
 
 def fingerprint(public: str) -> str:
-    """What people compare instead of a key."""
+    """Return a short prefix of a public key, for display."""
     return public[:FINGERPRINT_DIGITS]
 
 
 def read_words(text: str, origin: str, wanted: tuple[str, ...]) -> dict[str, str]:
-    """The lines ``word value`` of a key file. Raises ``ConfigError`` that shows no value."""
+    """Parse the ``word value`` lines of a key file. Raises ``ConfigError`` without showing any value."""
     lines = [line.split() for line in text.splitlines() if line.strip() and not line.startswith("#")]
     words = {line[0]: line[1] for line in lines if len(line) == 2}
     missing = [word for word in wanted if word not in words]

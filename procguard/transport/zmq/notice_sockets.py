@@ -1,12 +1,11 @@
-"""``NoticeSockets``: what the lighthouse publishes on, several XPUBs that share one port.
+"""``NoticeSockets``: the lighthouse's publishers, several XPUB sockets that share one port.
 
-libzmq looks through all topics of an XPUB when one of its connections ends, and each listener has a topic of
-its own. With one XPUB, the end of a job of 3,000 trainers kept the lighthouse busy for 9 s (measured), and
-with that all other jobs. The kernel shares the connections out among the sockets that listen on a port, so
-that each has few of them.
+libzmq scans all topics of an XPUB whenever one of its connections closes, and each listener has its own
+topic. With a single XPUB, the end of a 3,000-trainer job blocks the lighthouse, and so all other jobs, for 9
+s. The kernel distributes connections among the sockets on a port, so each socket has few topics.
 
-To poll so many sockets costs more than a turn of the lighthouse's loop, so they are watched by one
-descriptor. It signals changes only: wait on it after ``has_input`` has said False.
+Polling that many sockets costs more than an iteration of the lighthouse's loop, so one epoll descriptor
+watches them all. It is edge-triggered: wait on it only after ``has_input`` has returned False.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ from procguard.transport.zmq.sockets import XPUB, Context, Options, Socket, list
 
 SOCKETS_COUNT = 16
 SILENT_SHARE_MAX = 4
-"""So many frames are read for each that is told of."""
+"""The maximum number of frames to read per frame requested, since duplicate subscriptions are skipped."""
 
-# As plain ints: an enum argument costs each call a fifth more.
+# Plain ints, because an enum argument makes each call 20% slower.
 _NOBLOCK = int(zmq.NOBLOCK)
 _EVENTS = int(zmq.EVENTS)
 _POLLIN = int(zmq.POLLIN)
@@ -31,7 +30,7 @@ _SUBSCRIBES, _UNSUBSCRIBES = b"\1", b"\0"
 
 
 class NoticeSockets:
-    """They publish once they listen."""
+    """The XPUB sockets. Call ``listen`` before publishing."""
 
     def __init__(self, context: Context, locks: Options | None) -> None:
         self._sockets = [open_socket(context, zmq.XPUB, XPUB, locks) for _ in range(SOCKETS_COUNT)]
@@ -40,14 +39,14 @@ class NoticeSockets:
         for fd in self._by_fd:
             self._epoll.register(fd, select.EPOLLIN)
         self._unread = dict(self._by_fd)
-        """Those that may have something to read of which their descriptor says nothing any more."""
+        """Sockets that may have input that their edge-triggered descriptor no longer signals."""
         self._in_parts: dict[Socket, bool] = {}
         """Whether the last frame read from a socket is continued by the next one."""
         self._holders: Counter[bytes] = Counter()
-        """By topic, how many of the sockets have a subscriber."""
+        """The number of sockets with a subscriber, by topic."""
 
     def listen(self, beside: Socket, bind: str, port: int) -> int:
-        """Listen at the address at which ``beside`` does; 0 takes a free port. Returns the port.
+        """Listen on the same address as ``beside``, and return the port. Port 0 picks a free one.
 
         Raises:
             UsageError: the port is in use or not allowed; it names ``bind``.
@@ -55,7 +54,7 @@ class NoticeSockets:
         return listen_together(self._sockets, beside, bind, port)
 
     def fileno(self) -> int:
-        """To poll for reading, after ``has_input`` has said False."""
+        """Return the descriptor to poll after ``has_input`` has returned False."""
         return self._epoll.fileno()
 
     def has_input(self) -> bool:
@@ -68,16 +67,16 @@ class NoticeSockets:
         return False
 
     def publish(self, frame: bytes) -> None:
-        """Hand a frame to all whose subscription is a prefix of it."""
+        """Send a frame to every subscriber whose topic is a prefix of it."""
         for one in self._sockets:
             one.send(frame, _NOBLOCK)
-        self._unread |= self._by_fd  # libzmq may have taken note of input meanwhile
+        self._unread |= self._by_fd  # sending may consume a descriptor's input signal
 
     def receive(self, count_max: int) -> Iterator[tuple[zmq.Frame, bool]]:
-        """What listeners said, at most so many frames, and whether each is a part of something longer.
+        """Yield up to ``count_max`` frames from listeners, and whether each is part of a multipart message.
 
-        Of a topic only the first subscription and the end of the last one are told. Fewer than so many frames
-        mean that there was no more, unless most were of topics that others hold.
+        Only a topic's first subscription and last unsubscription are yielded. A short result means that the
+        input is drained, unless most frames were skipped for that reason.
         """
         for fd, _ in self._epoll.poll(0):
             self._unread[fd] = self._by_fd[fd]
@@ -92,13 +91,13 @@ class NoticeSockets:
                     if self._is_news(frame.bytes):
                         count_max -= 1
                         yield frame, in_parts or frame.more
-                self._unread[fd] = self._unread.pop(fd)  # the others come first the next time
+                self._unread[fd] = self._unread.pop(fd)  # read the other sockets first next time
                 return
             except zmq.Again:
                 del self._unread[fd]
 
     def _is_news(self, text: bytes) -> bool:
-        """Not so where another socket has a subscriber of the same topic, such as a connection made anew."""
+        """Count subscriptions. Returns False if another socket also has the topic, as after a reconnect."""
         kind, topic = text[:1], text[1:]
         if kind == _SUBSCRIBES:
             self._holders[topic] += 1
@@ -111,7 +110,7 @@ class NoticeSockets:
         return True
 
     def close(self) -> None:
-        """Close them; what was published gets its time to go out."""
+        """Close the sockets, allowing the linger time for pending frames."""
         self._epoll.close()
         for one in self._sockets:
             one.close()

@@ -1,7 +1,7 @@
-"""The ranks of a replica group over ZeroMQ: a ROUTER where rank 0's session runs, or another who serves them.
+"""The ZeroMQ server for the ranks of a replica group: a ROUTER, usually alongside rank 0's session.
 
-A rank reaches it as any member reaches a lighthouse, with ``ZmqMemberTransport``. With keys all ranks of a
-group hold the key of their replica: rank 0's place serves under it, and lets in nobody else.
+Ranks connect with ``ZmqMemberTransport``, as they would to a lighthouse. With authentication, all ranks hold
+their replica's key. The server uses that key and accepts no other.
 """
 
 from __future__ import annotations
@@ -42,10 +42,10 @@ class ZmqRankServer:
     """A ROUTER on a free port.
 
     Args:
-        host: what the ranks know this machine as. Listens there alone if it is an address of this machine,
-            and everywhere if it is not, as behind a translated address.
-        keys: of the group, all of whose ranks hold them; None: whoever reaches the port is let in.
-        bind: the address to listen on, whatever the ranks know; None: as ``host`` says.
+        host: the address that the ranks connect to. The server binds it if it is local, and otherwise
+            binds all interfaces, as is needed behind NAT.
+        keys: the keys that all ranks of the group share. None disables authentication.
+        bind: the address to listen on. If None, it is derived from ``host``.
         port: 0 takes a free one.
 
     Raises:

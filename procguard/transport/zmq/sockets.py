@@ -1,7 +1,7 @@
-"""How our ZeroMQ sockets are opened and bound: every option and limit, in one place.
+"""Opens and binds ZeroMQ sockets, and defines all of their options and limits.
 
-libzmq's defaults lose silently, grow without a bound or hang at exit, so each that matters is set on
-purpose. Nothing here knows what the sockets are used for.
+libzmq's defaults can drop messages silently, use unbounded memory or hang at exit, so every relevant option
+is set explicitly.
 """
 
 from __future__ import annotations
@@ -20,23 +20,25 @@ from procguard.transport.zmq.after_fork import MARK_BYTES
 from procguard.wire.messages import ANSWER_BYTES_MAX, FRAME_BYTES_MAX
 
 LINGER_MS = 1000
-"""How long a close may take to get the last messages out."""
+"""How long a close may wait to flush pending messages."""
 HANDSHAKE_MS = 5000
 CONNECT_TIMEOUT_MS = 2000
 RECONNECT_MS = 20
 RECONNECT_MS_MAX = 250
 BACKLOG_COUNT = 4096
-"""Connections waiting to be accepted: a whole fleet comes back at once after a restart."""
+"""The listen backlog. It is large because all members reconnect simultaneously after a restart."""
 PEER_QUEUE_COUNT_MAX = 128
-"""Frames held at the lighthouse of, and for, each member. Few, as each may be FRAME_BYTES_MAX long."""
+"""Frames queued at the lighthouse per member and direction. Small, as each may be FRAME_BYTES_MAX long."""
 MEMBER_QUEUE_COUNT_MAX = 1000
 NOTICE_QUEUE_COUNT_MAX = 250
-"""Notices held for each listener that does not read; it loses what comes beyond, and asks for a resync. So
-many fit the first piece of memory that libzmq takes for a queue: a thousand who never read cost 16 MiB."""
+"""Notifications queued per listener. A listener that falls further behind loses some and requests a resync.
+
+This many fit in libzmq's first queue allocation, so 1,000 listeners that never read cost 16 MiB.
+"""
 SUBSCRIPTION_BYTES_MAX = ONE_WAY_BYTES_MAX = 2048
-"""What a listener can say on the connection on which it hears notices."""
+"""The largest frame that a listener can send on its notification connection."""
 CURVE_BYTES = 33
-"""What encryption adds to each frame."""
+"""Encryption overhead per frame."""
 WAIT_S_MAX = 3600.0
 PORT_MAX = (1 << 16) - 1
 LENT_PORTS_FILE = "/proc/sys/net/ipv4/ip_local_port_range"
@@ -50,7 +52,7 @@ Options = dict[int, int | bytes]
 EVERY_SOCKET: Options = {
     zmq.LINGER: LINGER_MS,
     zmq.HANDSHAKE_IVL: HANDSHAKE_MS,
-    # A machine that vanished is noticed within 25 s, also while data for it is unacknowledged (MAXRT).
+    # Detect a vanished machine within 25 s, even with unacknowledged data (MAXRT).
     zmq.TCP_KEEPALIVE: 1,
     zmq.TCP_KEEPALIVE_IDLE: 10,
     zmq.TCP_KEEPALIVE_INTVL: 5,
@@ -60,8 +62,8 @@ EVERY_SOCKET: Options = {
 }
 SERVER: Options = {
     zmq.BACKLOG: BACKLOG_COUNT,
-    # A domain that nobody serves changes nothing for our peers. It keeps out those older than ZMTP 3,
-    # which libzmq lets in without a handshake, and with them HTTP, whose first letters look like one.
+    # A ZAP domain without a handler does not affect ProcGuard peers. It rejects protocols older than ZMTP 3,
+    # which libzmq accepts without a handshake, and thus HTTP requests, which resemble them.
     zmq.ZAP_DOMAIN: b"procguard",
 }
 ROUTER: Options = SERVER | {
@@ -89,22 +91,21 @@ CLIENT: Options = {
 
 
 def server_context() -> Context:
-    """For those who hold frames of many peers.
+    """Return a context with zero-copy receive disabled, for servers that queue frames from many peers.
 
-    libzmq by default leaves a frame in the buffer of 8 KiB that it was received into, which lives for as long
-    as any frame in it: a heartbeat of 60 bytes that waits to be read then takes 8 KiB. Measured with 1,000
-    members, after a burst: 173 MiB, and 96 when frames are copied out, at the same speed.
+    By default, a queued frame pins the 8 KiB buffer that it was received into, even if it is a 60-byte
+    heartbeat. After a burst from 1,000 members, copying reduces memory from 173 to 96 MiB at the same speed.
     """
     context: Context = zmq.Context(io_threads=1)
-    with suppress(zmq.ZMQError):  # a libzmq that does not know it is merely larger
+    with suppress(zmq.ZMQError):  # an older libzmq just uses more memory
         context.set(_ZERO_COPY_RECV, 0)
     return context
 
 
 def open_socket(context: Context, kind: int, options: Options, keys: Options | None = None) -> Socket:
-    """A socket with these options, those that every one has, and the keys for what it says and hears."""
+    """Create a socket with the common options, these options, and optional CURVE keys."""
     chosen = EVERY_SOCKET | options | (keys or {})
-    if keys:  # libzmq measures what comes over the wire
+    if keys:  # the size limit applies to the encrypted frame
         chosen[zmq.MAXMSGSIZE] = int(chosen.get(zmq.MAXMSGSIZE, -1)) + CURVE_BYTES
     opened = context.socket(kind)
     for option, value in chosen.items():
@@ -113,7 +114,7 @@ def open_socket(context: Context, kind: int, options: Options, keys: Options | N
 
 
 class Advice(NamedTuple):
-    """What to do about a place that cannot be listened at, in the words of whoever chose it."""
+    """Suggested fixes for bind errors, worded for the option that set the address."""
 
     in_use: str
     port: str
@@ -131,7 +132,7 @@ LIGHTHOUSES_ADVICE = Advice(
 
 
 def bind_socket(server: Socket, bind: str, port: int, advice: Advice = LIGHTHOUSES_ADVICE) -> int:
-    """Listen; 0 takes a free port. Returns the port.
+    """Bind a socket and return its port. Port 0 picks a free one.
 
     Raises:
         UsageError: the address is not of this machine, or the port is in use or not allowed.
@@ -147,8 +148,9 @@ def bind_socket(server: Socket, bind: str, port: int, advice: Advice = LIGHTHOUS
 
 
 def listen_together(servers: Sequence[Socket], beside: Socket, bind: str, port: int) -> int:
-    """Have all of them listen on one port, at the address at which ``beside`` listens. The kernel shares the
-    connections out. 0 takes a free port. Returns the port.
+    """Bind all sockets to one port on the address of ``beside``, and return the port.
+
+    The kernel distributes connections among them. Port 0 picks a free one.
 
     Raises:
         UsageError: the port is in use or not allowed; it names ``bind``, which led to the address.
@@ -177,7 +179,7 @@ def _check_port(port: int, advice: Advice) -> None:
 
 
 def _listen_shared(host: str, port: int) -> socket.socket:
-    """As libzmq listens; others of this user may listen on the same port."""
+    """Create a listening socket as libzmq does, but with ``SO_REUSEPORT``."""
     family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
     listening = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -196,7 +198,7 @@ def _listen_shared(host: str, port: int) -> socket.socket:
 
 
 def _last_endpoint(server: Socket) -> tuple[str, int]:
-    """The host and the port at which it listens."""
+    """Return the host and port that the socket is bound to."""
     host, _, port = server.get_string(zmq.LAST_ENDPOINT).rstrip("\0").removeprefix("tcp://").rpartition(":")
     return host.strip("[]"), int(port)
 
@@ -206,24 +208,24 @@ def endpoint(host: str, port: int | str) -> str:
 
 
 def endpoint_from_shared_port(host: str, port: int) -> str:
-    """An endpoint to connect to, from a local port that a server may bind all the same.
+    """Return a connect endpoint whose local port does not prevent a server from binding that port.
 
-    Else a connection that was lent the port of a lighthouse that is away would keep it from the next one, and
-    for a minute after its end. libzmq shares local ports where an origin is given; port 0 is any.
+    Otherwise, a connection that got a stopped lighthouse's port as its ephemeral port would block the next
+    lighthouse, until a minute after it closed. libzmq makes the local port reusable if a source is given.
 
-    For an origin other than ``*`` libzmq lists all interfaces at each attempt, and where no descriptor is
-    left for that, it aborts the process. In brackets, for it takes no endpoint that begins with a ``*``.
+    The source is ``*`` because for any other, libzmq lists all interfaces on each attempt and aborts the
+    process if no descriptor is free. It is in brackets because an endpoint cannot begin with ``*``.
     """
     return endpoint(host, port).replace("//", "//[*]:0;")
 
 
 def milliseconds(timeout_s: float) -> int:
-    """For a poll. Rounded up: rounding down to 0 would spin until the time is over."""
+    """Convert a poll timeout, rounding up so that a short wait does not become a busy loop."""
     return math.ceil(min(max(timeout_s, 0.0), WAIT_S_MAX) * 1000)
 
 
 def _address(bind: str) -> str:
-    """What ``bind`` stands for, IPv4 first, as members try it. libzmq knows interfaces, but no host names."""
+    """Resolve ``bind``, preferring IPv4 as members do. libzmq accepts interfaces but not host names."""
     if bind == "*":
         return bind
     try:
@@ -242,7 +244,7 @@ def _why_not_bound(error: zmq.ZMQError | OSError, bind: str, port: int, advice: 
 
 
 def _if_lent(port: int) -> str:
-    """While a lighthouse is away, an outgoing connection of any program may get its port."""
+    """Return a hint if the port is ephemeral, because any outgoing connection may have taken it."""
     with suppress(OSError, ValueError), open(LENT_PORTS_FILE, encoding="ascii") as file:
         first, last = map(int, file.read().split())
         if first <= port <= last:
