@@ -1,8 +1,7 @@
 """ProcGuard keeps distributed training alive.
 
-Importing the package imports nothing else, neither its own modules nor third parties: the listener that
-watches a trainer pays for each import in start-up time and memory, and so does every command's ``--help``.
-What the package offers is therefore loaded when it is first asked for, in ``__getattr__``.
+Importing this package loads no submodules or third-party packages, because every import adds startup time and
+memory to each trainer's listener and to ``--help``. ``__getattr__`` loads the exports on first use.
 """
 
 from __future__ import annotations

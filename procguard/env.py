@@ -1,16 +1,13 @@
-"""The environment variables: the only module that reads ``PROCGUARD_*`` and ``TORCHFT_*``.
+"""Declares and parses ProcGuard's ``PROCGUARD_*`` and ``TORCHFT_*`` environment variables.
 
-One table, the fields of ``TrainerSettings`` and ``WorkerSettings``, says which variable gives which setting
-and how its text is read. So all variables have the same manners: surrounding blanks are dropped, empty counts
-as unset, ``TORCHFT_X`` is read when ``PROCGUARD_X`` is unset, and what cannot be read is a ``ConfigError``
-that names the variable in which it stood, its value and what would have been accepted. All that is wrong is
-reported at once.
+The fields of ``TrainerSettings`` and ``WorkerSettings`` map each variable to a setting and a parser. For all
+of them, whitespace is stripped, empty counts as unset, and ``TORCHFT_X`` is the fallback for ``PROCGUARD_X``.
+Invalid values raise one ``ConfigError`` that lists each variable, its value, and the accepted form.
 
-A setting is None when its variable is unset: the defaults, and whether a variable or an argument wins,
-are the caller's. The ``parse_*`` functions are public, so that an argument obeys the rules of its variable.
+An unset variable gives None. Callers decide the defaults, and whether an argument takes precedence. The
+``parse_*`` functions are public so that arguments can follow the same rules.
 
-Runs inside the trainer, whose imports are the user's time: must import nothing but ``procguard.errors``
-and the standard library.
+Trainers import this module at startup, so it may import only ``procguard.errors`` and the standard library.
 """
 
 from __future__ import annotations
@@ -30,11 +27,11 @@ T = TypeVar("T")
 
 LIGHTHOUSE_PORT = 29510
 PORT_MAX = 65_535
-SERVICE_PREFIX = "tcp://"  # of a Kubernetes service, as in PROCGUARD_MANAGER_PORT=tcp://10.0.0.1:5000
+SERVICE_PREFIX = "tcp://"  # Kubernetes sets values such as PROCGUARD_MANAGER_PORT=tcp://10.0.0.1:5000
 HOST_CHARS_MAX = 253  # RFC 1035
 NAME_BYTES_MAX = 255
 SHOWN_CHARS_MAX = 80
-TIMEOUT_S_MIN = 0.001  # finer than poll() can wait
+TIMEOUT_S_MIN = 0.001  # the resolution of poll()
 TIMEOUT_S_MAX = 1_000_000_000  # thirty years, and well inside a timedelta
 
 ADDRESS_FORMS = (
@@ -72,12 +69,12 @@ class Address:
 
 
 def _shown(text: str) -> str:
-    """A value as an error shows it, on one line whatever it holds."""
+    """Format a value for an error message, on one line and truncated."""
     return repr(text if len(text) <= SHOWN_CHARS_MAX else text[:SHOWN_CHARS_MAX] + "...")
 
 
 def parse_address(text: str) -> Address:
-    """The address in ``text``, in any of ``ADDRESS_FORMS``; ``UsageError`` if it is none."""
+    """Parse an address in any of ``ADDRESS_FORMS``. Raises ``UsageError``."""
     if match := _ADDRESS.fullmatch(text):
         address = Address(match["v6"] or match["host"], int(match["port"] or LIGHTHOUSE_PORT))
         if 1 <= address.port <= PORT_MAX and _is_host(address.host):
@@ -86,7 +83,7 @@ def parse_address(text: str) -> Address:
 
 
 def _is_host(host: str) -> bool:
-    """Digits and dots must be an IPv4 address: a lone ``29510`` is a port whose host was forgotten."""
+    """Validate a host. Digits and dots must form an IPv4 address, which rejects a bare port number."""
     if ":" not in host and host.strip("0123456789."):
         return len(host) <= HOST_CHARS_MAX
     try:
@@ -97,7 +94,7 @@ def _is_host(host: str) -> bool:
 
 
 def parse_flag(text: str) -> bool:
-    """On or off, in the four spellings of each; ``UsageError`` if it is neither."""
+    """Parse a boolean. Raises ``UsageError``."""
     try:
         return _FLAGS[text.lower()]
     except KeyError:
@@ -107,8 +104,7 @@ def parse_flag(text: str) -> bool:
 
 
 def parse_name(text: str) -> str:
-    """The id of a job or a replica: 1 to ``NAME_BYTES_MAX`` bytes of UTF-8 without NUL, which ends the job
-    id in a notice's frame."""
+    """Validate a job or replica ID. NUL is rejected because it ends the job ID in a notification frame."""
     try:
         bytes_count = len(text.encode())
     except UnicodeEncodeError:
@@ -122,14 +118,14 @@ def parse_name(text: str) -> str:
 
 
 def parse_path(text: str) -> Path:
-    """A file or a directory; a leading ``~`` is the home directory."""
+    """Parse a path, expanding a leading ``~``."""
     if "\0" in text:
         raise UsageError(f"{_shown(text)} is not a path")
     return Path(os.path.expanduser(text))
 
 
 def parse_seconds(text: str) -> timedelta:
-    """A time span in seconds, such as ``60`` or ``0.5``."""
+    """Parse a duration in seconds, such as ``60`` or ``0.5``."""
     try:
         seconds = float(text)
     except ValueError:
@@ -143,7 +139,7 @@ def parse_seconds(text: str) -> timedelta:
 
 
 def parse_seconds_or_auto(text: str) -> timedelta | Literal["auto", "off"]:
-    """A time span in seconds, ``auto`` for one that is learned, or ``off``."""
+    """Parse a duration in seconds, ``auto`` for a learned one, or ``off``."""
     return cast(Literal["auto", "off"], text) if text in ("auto", "off") else parse_seconds(text)
 
 
@@ -158,7 +154,7 @@ def parse_on_nonfinite(text: str) -> OnNonfinite:
 
 
 def integer_parser(minimum: int, maximum: int | None = None) -> Callable[[str], int]:
-    """A parser of whole numbers from ``minimum`` to ``maximum`` (None: without end)."""
+    """Return a parser for integers from ``minimum`` to ``maximum``, which may be None for no limit."""
 
     def parse(text: str) -> int:
         try:
@@ -174,19 +170,19 @@ def integer_parser(minimum: int, maximum: int | None = None) -> Callable[[str], 
 
 
 def parse_port(text: str) -> int | None:
-    """A TCP port; None for what Kubernetes writes into ``NAME_PORT`` for a service called so."""
+    """Parse a TCP port. Return None for the URL that Kubernetes puts in a service's ``NAME_PORT``."""
     return None if text.startswith(SERVICE_PREFIX) else integer_parser(0, PORT_MAX)(text)
 
 
 class Found(NamedTuple):
-    """A variable that is set: the name under which it was found, and its text."""
+    """An environment variable that is set: the name that it was found under, and its value."""
 
     name: str
     text: str
 
 
 def _find(name: str, environ: Mapping[str, str] = os.environ) -> Found | None:
-    """The variable ``name``, or else its ``TORCHFT_`` twin (a name without our prefix is its own twin)."""
+    """Look up ``name``, falling back to the ``TORCHFT_`` equivalent of a ``PROCGUARD_`` name."""
     for candidate in (name, name.replace("PROCGUARD_", "TORCHFT_", 1)):
         if text := environ.get(candidate, "").strip():
             return Found(candidate, text)
@@ -194,14 +190,14 @@ def _find(name: str, environ: Mapping[str, str] = os.environ) -> Found | None:
 
 
 def found_in(name: str, environ: Mapping[str, str] = os.environ) -> str:
-    """The variable that says what ``name`` is to say: itself or, where only that is set, its twin."""
+    """Return ``name``, or its ``TORCHFT_`` equivalent if only that is set."""
     found = _find(name, environ)
     return found.name if found else name
 
 
 @dataclass(frozen=True, slots=True)
 class Variable:
-    """A variable and the reading of its text; ``parse`` raises ``UsageError`` on what it cannot read."""
+    """An environment variable and its parser, which raises ``UsageError`` for an invalid value."""
 
     name: str
     parse: Callable[[str], object]
@@ -217,23 +213,23 @@ class Variable:
 
 
 def _variable(name: str, parse: Callable[[str], T]) -> T | None:
-    """A field and the variable that gives it; typed as ``parse``'s result, so that mypy compares the two."""
+    """Declare a field that is read from an environment variable, typed so that mypy checks ``parse``."""
     return cast("T | None", field(default=None, metadata={"variable": Variable(name, parse)}))
 
 
 GUARD_SOCKET = Variable("PROCGUARD_GUARD_SOCKET", parse_path)
-"""The socket of the guard that `procguard` verbs ask, a `pathlib.Path`."""
+"""The path of the guard socket that ``procguard`` subcommands connect to."""
 HEAL_IFNAME = Variable("PROCGUARD_HEAL_IFNAME", str)
 """The network interfaces over which replicas heal, in the syntax of ``NCCL_SOCKET_IFNAME``."""
 RUNTIME_DIR = Variable("PROCGUARD_RUNTIME_DIR", parse_path)
-"""The one folder where running guards are registered and looked for."""
+"""If set, the only directory in which running guards register and are looked up."""
 
 
 def guard_folders(environ: Mapping[str, str] = os.environ, uid: int | None = None) -> tuple[Path, ...]:
-    """Where a guard of this user registers (the first that is usable) and is looked for (all of them).
+    """Return this user's registry directories. A guard registers in the first usable one.
 
-    A guard that a system service runs has no ``XDG_RUNTIME_DIR``, and whoever asks for it often has one; so
-    each looks where the other may have been.
+    Clients search all of them, because a guard that runs as a system service has no ``XDG_RUNTIME_DIR`` but
+    its clients often do.
     """
     named = RUNTIME_DIR.read(environ)
     if isinstance(named, Path):
@@ -248,7 +244,7 @@ def guard_folders(environ: Mapping[str, str] = os.environ, uid: int | None = Non
 
 @dataclass(frozen=True, slots=True)
 class TrainerSettings:
-    """What the variables say to a trainer; None where they say nothing."""
+    """A trainer's settings from the environment. Unset values are None."""
 
     lighthouse: Address | None = _variable("PROCGUARD_LIGHTHOUSE", parse_address)
     job_id: str | None = _variable("PROCGUARD_JOB_ID", parse_name)
@@ -262,7 +258,7 @@ class TrainerSettings:
     quorum_retries: int | None = _variable("PROCGUARD_QUORUM_RETRIES", integer_parser(0))
     check_state_every: int | None = _variable("PROCGUARD_CHECK_STATE_EVERY", integer_parser(0))
     stop_at: int | None = _variable("PROCGUARD_STOP_AT", integer_parser(0))
-    """Seconds since 1970."""
+    """Unix seconds."""
     keys: Path | None = _variable("PROCGUARD_KEYS", parse_path)
     manager_port: int | None = _variable("PROCGUARD_MANAGER_PORT", parse_port)
 
@@ -270,7 +266,7 @@ class TrainerSettings:
     replica_group_id: int | None = _variable("REPLICA_GROUP_ID", integer_parser(0))
     num_replica_groups: int | None = _variable("NUM_REPLICA_GROUPS", integer_parser(1))
 
-    # torchrun's: it runs one replica group, so its rank is the rank within the group.
+    # Set by torchrun, which runs one replica group, so RANK is the rank within the group.
     group_rank: int | None = _variable("RANK", integer_parser(0))
     group_world_size: int | None = _variable("WORLD_SIZE", integer_parser(1))
     master_addr: str | None = _variable("MASTER_ADDR", str)
@@ -289,20 +285,20 @@ class TrainerSettings:
 
     @classmethod
     def read(cls, environ: Mapping[str, str] = os.environ) -> TrainerSettings:
-        """The settings in ``environ``; one ``ConfigError``, a line each, for all that cannot be read."""
+        """Read the settings. Raises one ``ConfigError`` with a line per invalid value."""
         return cls(**_read_fields(cls, environ))  # each value comes from its own field's parse
 
 
 @dataclass(frozen=True, slots=True)
 class WorkerSettings:
-    """What a guard says to a worker that it has started; None where there is no guard."""
+    """The settings that a guard passes to its workers. They are None without a guard."""
 
     guard: Address | None = _variable("PROCGUARD_GUARD", parse_address)
     worker_id: str | None = _variable("PROCGUARD_WORKER_ID", parse_name)
 
     @classmethod
     def read(cls, environ: Mapping[str, str] = os.environ) -> WorkerSettings:
-        """The settings in ``environ``; one ``ConfigError``, a line each, for all that cannot be read."""
+        """Read the settings. Raises one ``ConfigError`` with a line per invalid value."""
         return cls(**_read_fields(cls, environ))
 
 
@@ -323,10 +319,10 @@ def _read_fields(settings: type, environ: Mapping[str, str]) -> dict[str, Any]:
 def find_lighthouse_variables(
     keys: Iterable[str], environ: Mapping[str, str] = os.environ
 ) -> dict[str, Found]:
-    """The variable ``PROCGUARD_LIGHTHOUSE_<KEY>`` of each configuration key that has one.
+    """Return the ``PROCGUARD_LIGHTHOUSE_<KEY>`` environment variables that are set, by key.
 
-    Kubernetes sets ``PROCGUARD_LIGHTHOUSE_PORT=tcp://10.0.0.1:29510`` and others of that prefix for a
-    service called procguard-lighthouse. So a port that is a URL is not ours, and unknown names are no error.
+    For a service named procguard-lighthouse, Kubernetes sets variables with this prefix, such as
+    ``PROCGUARD_LIGHTHOUSE_PORT=tcp://10.0.0.1:29510``. Such URLs and unknown names are therefore ignored.
     """
     found = {key: _find(f"PROCGUARD_LIGHTHOUSE_{key.upper()}", environ) for key in keys}
     return {key: entry for key, entry in found.items() if entry and not entry.text.startswith(SERVICE_PREFIX)}

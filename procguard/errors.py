@@ -184,7 +184,7 @@ class ReplicaGroupLost(ProcGuardError):
 
 
 class Origin(Exception):
-    """The cause of an error that was kept: its traceback, as text."""
+    """Holds a stored exception's traceback as text, and serves as its ``__cause__``."""
 
     def __str__(self) -> str:
         return f"\n{self.args[0]}"
@@ -195,7 +195,7 @@ def without_frames(error: E) -> E:
 
     A stored traceback would keep local variables, such as gradients, alive in a reference cycle.
     """
-    is_plain = isinstance(error, ProcGuardError) and error.__cause__ is None  # says all there is to say
+    is_plain = isinstance(error, ProcGuardError) and error.__cause__ is None  # the message is sufficient
     if error.__traceback__ is not None and not is_plain:
         error.__cause__ = Origin("".join(traceback.format_exception(type(error), error, error.__traceback__)))
     error.__traceback__ = error.__context__ = None

@@ -1,8 +1,8 @@
-"""What the exit status of a ProcGuard program means: one table for people, schedulers and manifests.
+"""The exit codes of ProcGuard programs, for users, schedulers, and manifests.
 
-Below 128 the same command would end the same way again; from 128 on it may end otherwise, as Kubeflow's
-``restartPolicy: ExitCode`` has it. 128 + N stands for signal N, as in a shell: 143 is a SIGTERM, such as a
-preemption. Linux knows 64 signals, so that numbers above 192 are free for what is no signal.
+As with Kubeflow's ``restartPolicy: ExitCode``, codes below 128 are permanent failures, and codes from 128 are
+retryable. As in a shell, 128 + N means signal N, so 143 is a SIGTERM such as a preemption. Linux has 64
+signals, which leaves the codes above 192 for other retryable failures.
 """
 
 from __future__ import annotations
@@ -21,19 +21,19 @@ from procguard.errors import (
 
 DONE = 0
 FAILED = 1
-"""Anything else: what was asked for could not be done."""
+"""A failure that has no more specific code."""
 USAGE = 2
-"""A mistake in the command line, a variable or a file; the message names it."""
+"""An error in the command line, an environment variable, or a file."""
 DO_NOT_RETRY = 93
-"""A worker says that it would fail again, wherever it is started."""
+"""The worker would fail again on any node."""
 UNFIT_NODE = 94
-"""A worker, or the check of a node, says that this node cannot run it. Another one may."""
+"""A worker or a node check found this node unfit. Another node may work."""
 SIGNAL_BASE = 128
-"""128 + N: ended by signal N."""
+"""128 + N means termination by signal N."""
 STOPPED = SIGNAL_BASE + 15
 """The job stopped on request before it finished. The same code as after SIGTERM."""
 LOST_PEERS = 200
-"""The lighthouse, other nodes or another rank of the group did not come, or were lost. Start again."""
+"""The lighthouse, other nodes, or another rank of the group were unreachable or failed. Retry."""
 
 _PEERS_LOST = (LighthouseUnreachable, QuorumTimeout, RendezvousTimeout, ReplicaGroupLost)
 

@@ -1,10 +1,9 @@
-"""The ``procguard`` command: a door for each subcommand, opened only when it is used.
+"""The ``procguard`` command, which imports each subcommand only when it is used.
 
-``procguard status`` is asked in a hurry, on machines that have no numpy; so neither it nor ``--help`` imports
-what another subcommand needs. The table below therefore holds each one's line in the help, too.
+``procguard status`` and ``--help`` must start quickly and work without NumPy, so ``DOORS`` also holds each
+subcommand's help summary.
 
-A ``ProcGuardError`` of any subcommand is one message on stderr: exit code 2 if the user must change what was
-asked for, 1 otherwise.
+A ``ProcGuardError`` is printed as one message on stderr, with exit code 2 for a usage error and 1 otherwise.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from procguard.exit_codes import USAGE
 
 
 class Door(NamedTuple):
-    """Where a subcommand is found, and what it does in a few words."""
+    """A subcommand's location and help summary."""
 
     module: str
     command: str
@@ -70,7 +69,7 @@ class _Misuse(click.ClickException):
 
 
 class _Doors(click.Group):
-    """A group whose subcommands are imported one by one, on use."""
+    """A group that imports its subcommands lazily."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         return list(DOORS)
@@ -127,13 +126,15 @@ def main(ctx: click.Context, config: str | None, web: bool = False) -> None:
 
 
 def _hold_standard_streams() -> None:
-    """Have something at descriptors 0, 1 and 2. Where they are closed (``2>&-``) the next file that is opened
-    becomes stderr, and what the guard says of itself would be written into its own state."""
+    """Open /dev/null on any closed standard descriptor.
+
+    Otherwise, after ``2>&-``, the next file opened would become stderr, and logs could corrupt the state.
+    """
     for descriptor in (0, 1, 2):
         try:
             os.fstat(descriptor)
         except OSError:
-            os.open(os.devnull, os.O_RDWR)  # the lowest number that is free, which is this one
+            os.open(os.devnull, os.O_RDWR)  # takes the lowest free number, which is this one
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""``python -m procguard.worker_launcher``: the command ``procguard-worker``, by the name of its module."""
+"""Runs ``procguard-worker`` as ``python -m procguard.worker_launcher``."""
 
 from __future__ import annotations
 

@@ -1,22 +1,21 @@
-"""Finds the orphans of a worker, wherever they hid, and reaps those that became our children.
+"""Finds a worker's orphaned processes, and reaps those that were reparented to this process.
 
-A process can leave its group, its session and its parent, but not its ancestry: this process is made a
-*subreaper*, so whatever loses its parent below us becomes our child. Of what is found there (or in all of
-/proc, where a worker is adopted and thus no descendant of ours), a worker's own is
+This process becomes a child *subreaper*, so any descendant that loses its parent becomes its child, even
+after changing its group or session. The search covers these descendants, or all of /proc for an adopted
+worker. A process belongs to a worker if it:
 
-- what carries a start token of this worker in its environment,
-- what is in the session of its main process,
-- and what descends from either.
+- has one of the worker's start tokens in its environment,
+- is in the session of the worker's main process, or
+- descends from such a process.
 
-A trainer's listener process is left alone, though it carries the token: it is about to tell the lighthouse of
-the death, and ends by itself. So is ``torch_shm_manager``, which removes shared memory.
-What shows none of the three (its own session, its environment overwritten, its
-ancestors gone) is left alone too: it may as well be the program's own child.
+A trainer's listener is spared despite its token, because it must report the exit to the lighthouse and then
+exits on its own. So is ``torch_shm_manager``, which removes shared memory. A process that matches none of the
+rules is also spared, because it may belong to the host program.
 
-The program has children of its own, whose exit status belongs to it: nothing here waits for "any child".
-A zombie is reaped when it was seen alive as a worker's, or when its session proves that it was not born our
-child: that is either in our own session or the leader of its own. So an orphan that leads its own session and
-is gone between two looks stays a zombie until we end, as does one of the program's other children's.
+The host program needs its own children's exit statuses, so nothing here waits for "any child". A zombie is
+reaped only if it was seen alive as a worker's process, or if its session shows that it was reparented: a
+direct child either shares this process's session or leads its own. An orphan that leads its own session and
+exits between two scans therefore remains a zombie until this process exits.
 """
 
 from __future__ import annotations
@@ -38,25 +37,26 @@ _log = logging.getLogger(__name__)
 
 EXEC_ATTEMPTS_MAX = 6
 LISTINGS_MAX = 10
-"""In one search. A worker that forks without end is caught by the next one, as it is found in any case."""
+"""The limit on listings per search. A worker that keeps forking is caught by the next search."""
 EXEC_PAUSE_S = 0.0005
-"""One that shows no environment at all may be in exec: it is looked at again, for three milliseconds."""
+"""A process with an empty environment may be in exec, so it is rechecked for three milliseconds."""
 WITHOUT_ENVIRONMENT_MAX = 10_000
 LISTENERS_PAUSE_S = 0.01
 
 _KTHREADD = 2
-"""The process whose children are the kernel's threads."""
+"""The PID of the parent of all kernel threads."""
 _PR_SET_CHILD_SUBREAPER, _PR_GET_CHILD_SUBREAPER = 36, 37
 _VARIABLE = START_VARIABLE.encode() + b"="
 
 
 @dataclass(frozen=True, slots=True)
 class OrphanSearch:
-    """What is known of a worker whose orphans are looked for.
+    """Identifies a worker's processes.
 
-    ``key`` is what its tokens begin with, those of all of its starts: none of an older one is to live either.
-    ``pid`` and ``start_ticks`` are its main process's. ``adopted``: that was no child of ours, so neither are
-    its orphans.
+    Attributes:
+        key: The token prefix of all its starts, so that leftovers of earlier starts are found too.
+        pid, start_ticks: Those of the main process.
+        adopted: The main process was not a child of this process, so neither are its orphans.
     """
 
     key: str
@@ -67,7 +67,7 @@ class OrphanSearch:
 
 @dataclass(frozen=True, slots=True)
 class ProcessId:
-    """A living process; it is this one as long as its start time is the same."""
+    """Identifies a process by its PID and start time, which guards against PID reuse."""
 
     pid: int
     start_ticks: int
@@ -77,10 +77,10 @@ class ProcessId:
 
 
 def tokens_of(pid: int) -> tuple[str, ...] | None:
-    """The start tokens in the environment a process was started with; none when it has none, or hides it.
+    """Return the start tokens in a process's initial environment, or () if absent or unreadable.
 
-    None where there is no environment at all: it was started without one, or is this moment in exec, which
-    shows the new one a little after the descriptors of the old program are closed.
+    Returns None if the environment is empty. The process then either has none or is in exec, which shows the
+    new environment shortly after it closes the old program's descriptors.
     """
     content = read_entry(f"{pid}/environ")
     if not content:
@@ -92,16 +92,16 @@ def tokens_of(pid: int) -> tuple[str, ...] | None:
 
 
 def is_listener(tokens: tuple[str, ...] | None) -> bool:
-    """Whether they are those of a trainer's listener process, which is not to be ended."""
+    """Whether the tokens identify a trainer's listener process, which must not be killed."""
     return tokens is not None and tokens[-1:] == (LISTENER,)
 
 
 TokenCarriers = dict[str, list[tuple[str, ProcessId]]]
-"""By key, oldest first, what lives and carries a token that begins with it: the token and the process."""
+"""The live processes with their tokens, by token prefix, oldest first."""
 
 
 def find_by_token(keys: Collection[str]) -> TokenCarriers:
-    """Whatever lives on this machine and carries a token that begins with one of these keys."""
+    """Find all live processes on this machine whose token starts with one of ``keys``."""
     for _ in range(EXEC_ATTEMPTS_MAX):
         carriers: TokenCarriers = {}
         in_exec = False
@@ -118,8 +118,10 @@ def find_by_token(keys: Collection[str]) -> TokenCarriers:
 
 
 def wait_for_listeners(keys: Collection[str], timeout_s: float) -> None:
-    """Let the listeners of our trainers tell the lighthouse: where we are a container's first process, our
-    end is theirs. ``keys``: what the workers' tokens begin with."""
+    """Wait for the listeners of the workers in ``keys`` to notify the lighthouse and exit.
+
+    If this process is a container's PID 1, its exit would kill them.
+    """
     deadline = time.monotonic() + timeout_s
     while time.monotonic() < deadline:
         carried = [tokens_of(pid) or () for pid in children_of(os.getpid()) or ()]
@@ -132,7 +134,7 @@ def wait_for_listeners(keys: Collection[str], timeout_s: float) -> None:
 
 
 class OrphanFinder:
-    """One for all workers of a process. For one thread."""
+    """Finds and reaps the orphans of all workers. Use one per process, from a single thread."""
 
     def __init__(self) -> None:
         self._was_subreaper = _is_subreaper()
@@ -140,21 +142,21 @@ class OrphanFinder:
         if not self.subreaper:
             _log.warning("Child subreapers are unavailable; scanning /proc for orphaned processes instead")
         self._orphans: dict[int, int] = {}
-        """Start time by pid, of children of ours that were seen alive as a worker's."""
+        """Start times by PID, for reparented children that were seen alive with a worker's token."""
         self._without_environment: set[ProcessId] = set()
 
     def close(self) -> None:
-        """Be a subreaper no longer, unless we were one before."""
+        """Stop being a subreaper, unless this process already was one."""
         if self.subreaper and not self._was_subreaper:
             _set_subreaper(False)
 
     def find(
         self, searches: Collection[OrphanSearch], excluded: Collection[int]
     ) -> dict[str, list[ProcessId]]:
-        """The living processes of these workers, by key.
+        """Return the live processes of these workers, by key.
 
         Args:
-            excluded: pids not to be looked at, nor below: main processes, and whatever else we have started.
+            excluded: PIDs to skip along with their descendants: main processes and other direct children.
         """
         for _ in range(EXEC_ATTEMPTS_MAX):
             owners = _Owners(searches, self._without_environment)
@@ -181,7 +183,7 @@ class OrphanFinder:
         return found
 
     def reap(self, excluded: Collection[int]) -> None:
-        """Take note of the orphans that became our children, and reap those of them that have ended."""
+        """Record the orphans that were reparented to this process, and reap those that have exited."""
         if not self.subreaper:
             return
         children = set(children_of(os.getpid()) or ())
@@ -192,27 +194,26 @@ class OrphanFinder:
                 self._note_or_reap(pid, stat)
 
     def _note_or_reap(self, pid: int, stat: ProcStat) -> None:
-        """``stat`` is of a child of ours that no start of ours has made."""
+        """Record or reap a child that ProcGuard did not start directly."""
         known = self._orphans.get(pid) == stat.start_ticks
         if stat.ended:
             if known or stat.session not in (pid, os.getsid(0)):
                 self._orphans.pop(pid, None)
-                with contextlib.suppress(ChildProcessError):  # another thread was faster
+                with contextlib.suppress(ChildProcessError):  # already reaped by another thread
                     os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG)
         elif not known and stat.session != os.getsid(0) and tokens_of(pid):
             self._orphans[pid] = stat.start_ticks
 
     def _descendants(self, excluded: set[int]) -> Iterable[tuple[int, ProcStat]] | None:
-        """Ours, parents first; None where the kernel does not list children."""
+        """Return this process's descendants, parents first, or None if they cannot be listed."""
         if not self.subreaper or children_of(os.getpid()) is None:
             return None
         return self._walk(excluded)
 
     def _walk(self, seen: set[int]) -> Iterator[tuple[int, ProcStat]]:
-        """All below us but ``seen``.
+        """Yield all descendants except those in ``seen``.
 
-        One whose parent ends meanwhile becomes our child behind our back. So our own children are listed
-        until there is no new one.
+        A process can be reparented during the walk, so direct children are listed until no new one appears.
         """
         me = os.getpid()
         for _ in range(LISTINGS_MAX):
@@ -220,7 +221,7 @@ class OrphanFinder:
             if not pids:
                 break
             seen.update(pids)
-            for pid in pids:  # which grows
+            for pid in pids:  # the list grows during iteration
                 stat = find_stat(pid)
                 if stat is None:
                     continue
@@ -233,17 +234,17 @@ class OrphanFinder:
 
 
 class _Owners:
-    """Tells to which worker each process belongs; to be asked of parents first."""
+    """Maps processes to workers. Parents must be queried before their children."""
 
     def __init__(
         self, searches: Collection[OrphanSearch], without_environment: Collection[ProcessId]
     ) -> None:
         self.in_exec: set[ProcessId] = set()
-        """They show no environment, and are not known to have none."""
+        """Processes with an empty environment that may be in exec."""
         self._without_environment = without_environment
         self._keys = {search.key for search in searches}
-        # A session's number is not given again while anything of the session lives. So if another process
-        # has it, nothing of the session is left.
+        # A session ID is not reused while the session has members. If another process now has that PID, the
+        # session is empty.
         self._sessions = {
             search.pid: search.key
             for search in searches
@@ -252,7 +253,7 @@ class _Owners:
         self._known: dict[int, str] = {}
 
     def key_of(self, pid: int, stat: ProcStat) -> str:
-        """The key of the worker to which the process belongs; empty: to none."""
+        """Return the key of the worker that owns the process, or an empty string."""
         if key := self._find_key(pid, stat):
             self._known[pid] = key
         return key
@@ -274,10 +275,10 @@ class _Owners:
 
 
 def _all_processes(excluded: set[int]) -> Iterable[tuple[int, ProcStat]]:
-    """Of this machine, but for us and the kernel's threads; parents first."""
+    """Return all processes except this one, ``excluded``, and kernel threads, parents first."""
     seen = {*excluded, os.getpid()}
     known = []
-    for _ in range(LISTINGS_MAX):  # some are forked meanwhile, by others that end
+    for _ in range(LISTINGS_MAX):  # processes may fork and exit during the scan
         pids = [pid for pid in all_pids() if pid not in seen]
         if not pids:
             break

@@ -1,7 +1,7 @@
-"""The operating system, for everything above it: processes, forks, threads, files, signals, logs, text.
+"""Operating system utilities: processes, forks, threads, files, signals, logs, and text.
 
-Nothing here knows of lighthouse, client or guard. ``proc`` reads ``/proc``, ``files`` replaces and locks
-files, ``threads`` runs jobs in order, ``wakeup`` ends another thread's wait; open what you need.
+These modules are independent of the lighthouse, client, and guard. For example, ``proc`` reads ``/proc``,
+``files`` replaces and locks files, ``threads`` runs jobs in order, and ``wakeup`` interrupts a poll.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""What a forked child lets go of: the descriptors that its parent opened for itself.
+"""Closes registered descriptors in forked children.
 
-A fork copies every descriptor, whatever ``O_CLOEXEC`` says, and a data loader lives for hours. What it holds
-stays open when its parent closes it, or dies: whoever waits for the end of such a socket waits for the child.
-So the child closes its copies first thing. A fork may come between the making of a descriptor and ``own``;
-therefore nobody waits for an end that only a close would bring: a process ends with its pidfd, a socket is
-shut down.
+A fork copies every descriptor regardless of ``O_CLOEXEC``, and a DataLoader worker can live for hours. Its
+copy would keep a socket open after the parent closes it or exits, so the peer would never see end of file.
+
+A fork can still happen between creating a descriptor and calling ``own``. Code must therefore not rely on a
+close alone: use a pidfd to detect an exit, and shut sockets down explicitly.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 
 
 class Closable(Protocol):
-    """Its ``close`` gives up descriptors, and does nothing that others who hold the same could notice."""
+    """An object whose ``close`` releases descriptors without affecting other processes' copies."""
 
     def close(self) -> None: ...
 
@@ -27,7 +27,7 @@ _owned: weakref.WeakSet[Closable] = weakref.WeakSet()
 
 
 def own(thing: C) -> C:
-    """Have forked children close their copy. A thing that is closed, or collected, need not be taken back."""
+    """Have forked children close their copy of ``thing``. It never needs to be unregistered."""
     _owned.add(thing)
     return thing
 

@@ -1,11 +1,10 @@
-"""Ctrl-C before a command has begun its work: it ends without a word, with exit status 130.
+"""Makes Ctrl-C during startup exit silently with status 130.
 
-Python answers SIGINT with a traceback of whatever it is importing at that moment, or loses it there. So the
-console scripts import their command under a handler that ends the process at once. A module
-that is run by ``python -m`` calls ``quiet_start`` before its other imports.
+By default, a SIGINT during an import prints a traceback or gets lost. The console scripts therefore import
+their command under a handler that exits immediately. A module that runs with ``python -m`` calls
+``quiet_start`` before its other imports.
 
-The interpreter's own start comes before all this, and still shows a traceback: nothing of ours runs yet. For
-the same reason this imports next to nothing.
+Ctrl-C before the handler is installed still prints a traceback, so this module imports almost nothing.
 """
 
 from __future__ import annotations
@@ -13,17 +12,17 @@ from __future__ import annotations
 import os
 import signal
 
-TYPE_CHECKING = False  # typing itself takes milliseconds
+TYPE_CHECKING = False  # importing typing takes milliseconds
 if TYPE_CHECKING:
     from types import FrameType
 
 EXIT_STATUS = 130
-"""As a shell tells of a program that SIGINT has ended."""
+"""The status that a shell reports for a program terminated by SIGINT."""
 _IMPORT = "<frozen importlib._bootstrap>"
 
 
 def quiet_start() -> None:
-    """From now on Ctrl-C ends this process, unless it was started to ignore that (``&`` in a script)."""
+    """Make Ctrl-C exit immediately, unless SIGINT is ignored, as with ``&`` in a script."""
     _replace(signal.default_int_handler, _end)
 
 
@@ -33,10 +32,10 @@ def as_ever() -> None:
 
 
 class Working:
-    """``with Working():`` Ctrl-C is a KeyboardInterrupt, so that a command can tidy up; uncaught it is exit
-    status 130.
+    """A context in which Ctrl-C raises KeyboardInterrupt, so that a command can clean up.
 
-    During an import it goes on ending the process, for an exception might never come out of there.
+    If uncaught, it becomes exit status 130. During an import, Ctrl-C still exits immediately, because the
+    exception could be swallowed there.
     """
 
     def __enter__(self) -> None:

@@ -1,8 +1,8 @@
-"""Deadlines by key, for those that move far more often than they pass. Pure: the caller says what time it is.
+"""Keyed deadlines that are postponed far more often than they expire. The caller supplies the time.
 
-A heartbeat moves a deadline ten times a second, and it passes once, if ever. So moving one later must cost no
-heap operation: each key has one entry in a heap, and only when that entry comes up is it asked whether the
-deadline has moved meanwhile. ``next()`` may therefore be early, never late.
+Heartbeats postpone a deadline ten times per second, so that must not cost a heap operation. Each key has one
+heap entry, which is compared with the current deadline only when it comes due. ``next()`` may therefore be
+early, but is never late.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Generic, TypeVar
 K = TypeVar("K", bound=Hashable)
 
 STALE_MAX = 1_000
-"""Heap entries that no deadline needs any more, beyond as many as there are deadlines."""
+"""How many stale heap entries are tolerated, in addition to one per live deadline."""
 
 
 class Deadlines(Generic[K]):
@@ -32,25 +32,25 @@ class Deadlines(Generic[K]):
         return key in self._ends
 
     def set(self, key: K, ends_at: float) -> None:
-        """Set the deadline of ``key``, in place of the one it had."""
+        """Set or replace the deadline of ``key``."""
         self._ends[key] = ends_at
         if self._queued.get(key, inf) > ends_at:
             self._push(key, ends_at)
 
     def remove(self, key: K) -> None:
-        """Remove the deadline, if there is one. Its heap entry goes when it comes up, or with many others."""
+        """Remove the deadline, if any. Its heap entry is dropped lazily."""
         self._ends.pop(key, None)
         if len(self._heap) > 2 * len(self._ends) + STALE_MAX:
             self._drop_stale()
 
     def next(self) -> float:
-        """When to ask ``due`` again; ``inf`` when there is no deadline."""
+        """Return when to call ``due`` next, or ``inf`` if there is no deadline."""
         return self._heap[0][0] if self._heap else inf
 
     def due(self, now: float) -> Iterator[K]:
-        """Remove and yield the keys whose deadline has passed, one by one in the order of their deadlines.
+        """Remove and yield the expired keys one at a time, in deadline order.
 
-        The caller acts on each before it asks for the next: one that it removes meanwhile does not come up.
+        A key that the caller removes during iteration is not yielded.
         """
         while self._heap and self._heap[0][0] <= now:
             when, _, key = heapq.heappop(self._heap)
@@ -80,26 +80,25 @@ class Deadlines(Generic[K]):
 
 
 class Timeouts(Deadlines[K]):
-    """Deadlines that know their length, so that they can be renewed."""
+    """Deadlines that remember their duration, so that they can be renewed."""
 
     def __init__(self) -> None:
         super().__init__()
         self._lengths: dict[K, float] = {}
 
     def start(self, key: K, now: float, length_s: float) -> None:
-        """Let the timeout of ``key`` run from now, in place of the one that ran."""
+        """Start or restart the timeout of ``key``."""
         self._lengths[key] = length_s
         self.set(key, now + length_s)
 
     def renew(self, key: K, now: float) -> None:
-        """Let a running timeout run its full length from now."""
+        """Reset a running timeout to its full duration."""
         self._ends[key] = now + self._lengths[key]
 
     def prolong_all(self, now: float, lost_s: float) -> None:
-        """Give every running timeout back what was lost just now, and as much again to make up for it, but no
-        more than its full length from now.
+        """Extend every timeout by twice ``lost_s``, up to its full duration from now.
 
-        Not always its full length: many small losses would keep a long timeout from ever passing.
+        A full reset would let many short stalls keep a long timeout from ever expiring.
         """
         for key, ends_at in self._ends.items():
             self._ends[key] = min(ends_at + 2 * lost_s, now + self._lengths[key])
@@ -112,7 +111,7 @@ class Timeouts(Deadlines[K]):
 
 
 class Suspensions:
-    """Finds the time in which a polling loop did not run, so that it can extend its deadline by that much."""
+    """Detects periods in which a polling loop did not run, so that it can extend its deadline."""
 
     def __init__(self, now: float, turn_s_max: float = 5.0) -> None:
         self._turned_at, self.turn_s_max = now, turn_s_max

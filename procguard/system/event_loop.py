@@ -1,12 +1,10 @@
-"""One thread that waits for descriptors, for deadlines and for calls from other threads.
+"""A single-threaded event loop for descriptors, deadlines, and calls from other threads.
 
-Whatever runs on it needs no lock. What has happened goes before calls from others, and both before what is
-due: whoever asks for a stop of a process that has just crashed must not be told that the crash was his. The
-end of a turn is for what is dearer and can be shared by all that happened in it, such as one look through
-/proc.
+Code on the loop needs no locks. Each turn handles ready descriptors first, then calls, then deadlines, so
+that a crash is seen before a concurrent stop request. ``end_of_turn`` runs last, for expensive work that the
+turn's events can share, such as a scan of /proc.
 
-Callbacks must never block: no join, no read of a pipe, no wait for a process. It takes no part in signals:
-the main thread is the program's own, with handlers of its own.
+Callbacks must never block. The loop does not handle signals, which belong to the host program's main thread.
 """
 
 from __future__ import annotations
@@ -31,12 +29,12 @@ Call = Callable[[], None]
 
 
 class EventLoop:
-    """Starts its thread at once; ``close`` ends it.
+    """Starts its thread immediately. Call ``close`` to stop it.
 
     Args:
-        name: of the thread.
-        end_of_turn: called after each turn in which something happened.
-        clock: monotonic seconds.
+        name: The thread's name.
+        end_of_turn: Called after each turn.
+        clock: Returns monotonic time in seconds.
     """
 
     def __init__(self, name: str, end_of_turn: Call, clock: Callable[[], float] = time.monotonic) -> None:
@@ -56,7 +54,7 @@ class EventLoop:
     # --- from any thread ---
 
     def call_soon(self, call: Call) -> bool:
-        """Have ``call`` run on the loop's thread, soon; False once the loop is closed."""
+        """Schedule ``call`` on the loop's thread. Return False if the loop is closed."""
         with self._lock:
             if self._closing:
                 return False
@@ -65,8 +63,10 @@ class EventLoop:
         return True
 
     def submit(self, call: Callable[[Future[bool]], None]) -> Future[bool]:
-        """``call_soon`` for a call that sets the result of its future. A call that raises sets that
-        exception; on a closed loop the result is False."""
+        """Schedule a call that receives a future and sets its result.
+
+        If the call raises, the future gets the exception. If the loop is closed, the result is False.
+        """
         future: Future[bool] = Future()
 
         def run() -> None:
@@ -92,14 +92,16 @@ class EventLoop:
         self._poll.register(fd, select.EPOLLIN)
 
     def remove_reader(self, fd: int) -> None:
-        """To be called before ``fd`` is closed: its number may be another's in no time, and the kernel goes
-        on to report it as long as a fork holds a copy."""
+        """Stop watching ``fd``. Call this before closing it.
+
+        Its number may be reused immediately, and epoll keeps reporting it while a fork holds a copy.
+        """
         if self._readers.pop(fd, None) is not None:
-            with contextlib.suppress(OSError, ValueError):  # it is closed, or we are
+            with contextlib.suppress(OSError, ValueError):  # the descriptor or the loop is closed
                 self._poll.unregister(fd)
 
     def close(self) -> None:
-        """End the thread, after the calls that wait."""
+        """Stop the thread after running the pending calls."""
         with self._lock:
             if self._closing:
                 return
@@ -111,7 +113,7 @@ class EventLoop:
     # --- from the loop's thread ---
 
     def call_at(self, key: Hashable, deadline: float, call: Call) -> None:
-        """Call once at ``deadline`` (monotonic seconds); there is one deadline a key, the latest one told."""
+        """Call once at ``deadline`` (monotonic seconds), replacing the key's last one. ``inf`` cancels."""
         if deadline < inf:
             self._due[key] = (deadline, call)
         else:
@@ -137,7 +139,7 @@ class EventLoop:
             self._run_one(call)
         now = self._clock()
         for key, due in list(self._due.items()):
-            if due[0] <= now and self._due.get(key) is due:  # not moved by one before it
+            if due[0] <= now and self._due.get(key) is due:  # not rescheduled by an earlier callback
                 del self._due[key]
                 self._run_one(due[1])
         self._run_one(self._end_of_turn)
@@ -153,5 +155,5 @@ class EventLoop:
     def _run_one(self, call: Call) -> None:
         try:
             call()
-        except Exception:  # noqa: BLE001 - a bug of ours: logged, and the loop goes on
+        except Exception:  # noqa: BLE001 - log the bug and keep the loop running
             _log.exception("Internal error in an event loop callback; please report this bug")

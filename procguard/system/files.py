@@ -19,7 +19,7 @@ _DESCRIPTOR_PATH = re.compile(r"/(?:dev|proc/(?P<pid>self|\d+))/fd/(?P<fd>\d+)")
 
 
 class Locked(Exception):
-    """Another process holds the lock; ``pid`` says which, as a text, or ``unknown``."""
+    """Another process holds the lock. ``pid`` is its PID as a string, or ``unknown``."""
 
     def __init__(self, pid: str) -> None:
         super().__init__(f"locked by process {pid}")
@@ -29,17 +29,15 @@ class Locked(Exception):
 def replace_file(
     path: str | Path, content: bytes, *, mode: int = 0o600, sync: bool = False, sync_folder: bool = False
 ) -> None:
-    """Write a temporary file beside ``path`` and rename it: whoever reads finds the old or the new content.
-
-    Not for two writers at once.
+    """Replace a file atomically, through a temporary file. Not safe for concurrent writers.
 
     Args:
-        mode: of a file that is made.
-        sync: the content is on the disk before the rename, so a power failure leaves the old or the new.
-        sync_folder: the rename is on the disk on return, so a power failure leaves the new.
+        mode: The permissions of the new file.
+        sync: Flush the content before renaming, so that a power failure leaves the old or the new content.
+        sync_folder: Also flush the rename, so that a power failure leaves the new content.
 
     Raises:
-        OSError: it could not be written; the old content is still there.
+        OSError: The write failed. Unless only the final directory flush failed, the old content remains.
     """
     temporary = f"{path}.tmp"
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
@@ -125,13 +123,13 @@ def is_disk_full(path: Path) -> bool:
 
 
 def lock_file(path: Path, mode: int = 0o600) -> int:
-    """Lock ``path``, made if need be, and write our pid into it; closing the descriptor unlocks it.
+    """Create and lock ``path``, and write this process's PID to it. Closing the descriptor unlocks it.
 
     Raises:
-        Locked: another process has locked it.
-        OSError: it cannot be opened or locked.
+        Locked: Another process holds the lock.
+        OSError: The file cannot be opened or locked.
     """
-    # A FIFO of this name must not make us wait for a reader, nor a link have us empty the file that it names.
+    # Do not block on a FIFO at this path, or truncate the target of a symlink.
     lock = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NONBLOCK | os.O_NOFOLLOW, mode)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -142,7 +140,7 @@ def lock_file(path: Path, mode: int = 0o600) -> int:
     except OSError:
         os.close(lock)
         raise
-    with suppress(OSError):  # a full disk: we hold the lock, only our pid is not told
+    with suppress(OSError):  # on a full disk, the lock is still held without the PID
         os.ftruncate(lock, 0)
         os.pwrite(lock, f"{os.getpid()}\n".encode(), 0)
     return lock
@@ -150,10 +148,10 @@ def lock_file(path: Path, mode: int = 0o600) -> int:
 
 @contextmanager
 def locked_folder(folder: Path, timeout_s: float | None = None) -> Iterator[None]:
-    """Take turns with all who lock this folder; after ``timeout_s`` go on without the lock.
+    """Hold an exclusive lock on a directory. After ``timeout_s``, continue without the lock.
 
     Raises:
-        OSError: the folder cannot be opened, or not be locked.
+        OSError: The directory cannot be opened or locked.
     """
     with opened(folder, os.O_RDONLY | os.O_DIRECTORY) as descriptor:
         if timeout_s is None:

@@ -1,13 +1,12 @@
-"""``with fork_lock:`` no other thread of this process forks within it.
+"""``with fork_lock:`` keeps other threads from forking.
 
-``subprocess.Popen`` waits for the end of a pipe, by which it learns whether its program could be started. A
-child that another thread forks meanwhile holds a copy of that pipe, and the wait lasts as long as that child
-lives: hours, with a data loader. A guard may run inside a user's program that has one. So a fork waits until
-``Popen`` has returned, which takes milliseconds. The same holds for a descriptor that a worker sends us and
-waits for us to close.
+``subprocess.Popen`` waits for end of file on a pipe to learn whether exec succeeded. If another thread forks
+meanwhile, that child holds the pipe open and blocks ``Popen`` until it exits, which can take hours for a
+DataLoader worker in the guard's host program. With this lock, the fork instead waits a few milliseconds for
+``Popen``. The same applies to a descriptor that a worker sends and then waits to see closed.
 
-Hold it for no longer than that, and take no other lock within: who forks may have that one. A fork that a C
-library makes by itself does not wait.
+Hold the lock briefly and take no other lock inside it, because the forking thread may hold that one. Forks
+made directly by C libraries do not wait.
 """
 
 from __future__ import annotations
@@ -17,9 +16,9 @@ import os
 import threading
 
 fork_lock = threading.RLock()
-"""Of the process. Its holder may fork: ``before`` takes it once more."""
+"""Process-wide and reentrant, so that its holder can fork."""
 
-assert logging  # has registered its own lock by now, so a fork takes that one after ours
+assert logging  # it has registered its lock by now, so a fork takes fork_lock first
 os.register_at_fork(
     before=fork_lock.acquire, after_in_parent=fork_lock.release, after_in_child=fork_lock.release
 )

@@ -1,8 +1,8 @@
-"""Calls of the kernel that Python has only where the machine on which it was built knew them.
+"""System calls that Python exposes only if its build machine supported them.
 
-uv's and conda's Pythons are built for old systems and run on new ones: the kernel can do it, ``os`` cannot.
-There libc makes the call. If the kernel lacks pidfds or a sandbox blocks them, the ``pidfd_`` functions fall
-back to ``polled_pidfd``. Always use them instead of the equivalents in ``os`` and ``signal``.
+The Pythons of uv and conda are built on old systems, so ``os`` may lack calls that the running kernel has.
+This module then calls libc. If the kernel lacks pidfds or a sandbox blocks them, the ``pidfd_`` functions
+fall back to ``polled_pidfd``. Always use them instead of the equivalents in ``os`` and ``signal``.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ _FALLOC_FL_COLLAPSE_RANGE = 0x08
 _OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
-"""Newer calls have the same number on all processors."""
+"""Newer system calls have the same number on all architectures."""
 
 
 def memfd_create(name: str) -> int:
-    """Memory to share with whoever is given the descriptor."""
+    """Create an anonymous memory file that can be shared by passing its descriptor."""
     if hasattr(os, "memfd_create"):
         return os.memfd_create(name)
     return _call("memfd_create", name.encode(), _MFD_CLOEXEC)
@@ -45,7 +45,7 @@ def collapse_range(descriptor: int, start: int, size: int) -> bool:
 
 
 def pidfd_open(pid: int) -> int:
-    """A descriptor that is readable once the process has ended."""
+    """Return a descriptor that becomes readable when the process exits."""
     if (reason := _pidfd_unavailable()) is None:
         return _native_pidfd_open(pid)
     _poller().log_fallback(reason)
@@ -128,7 +128,7 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
 
 
 def _call(function: str, *arguments: int | bytes) -> int:
-    import ctypes  # which those who do not come here need not pay for
+    import ctypes  # imported lazily, because most systems never need it
 
     libc = ctypes.CDLL(None, use_errno=True)
     if not hasattr(libc, function):

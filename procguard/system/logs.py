@@ -1,11 +1,9 @@
-"""A server's log on stderr: a line an event, as text for people or as a JSON object for machines.
+"""Logging for servers: one line per event, as text or JSON.
 
-A thread of its own writes the lines. A terminal stopped with Ctrl-S, or a pipe that nobody reads, blocks
-whoever writes to it, and a lighthouse that is blocked is no lighthouse. What does not fit the bounded queue
-is lost, and the next line that fits says how many were.
+A background thread writes the lines, so that a terminal paused with Ctrl-S or an unread pipe cannot block the
+server. If the bounded queue is full, lines are dropped, and their count is logged later.
 
-Texts hold what peers chose, a replica's name for example: a line never breaks or steers the terminal because
-of it.
+Messages can quote untrusted text, such as replica names, so control characters are escaped.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ from procguard.system.log_escaping import printable as printable  # noqa: PLC041
 LINES_WAITING_MAX = 10_000
 LOG_FILE_MODE = 0o600
 LAST_LINES_S = 1.0
-"""How long the process stays for the lines that are not written yet."""
+"""How long ``close`` waits for unwritten lines."""
 
 
 class TextLines(logging.Formatter):
@@ -41,7 +39,7 @@ class TextLines(logging.Formatter):
 
 
 class JsonLines(logging.Formatter):
-    """One object a line: ``ts`` (UTC), ``level``, ``event``, and those of the event's fields that it has."""
+    """One JSON object per line, with ``ts`` (UTC), ``level``, ``event``, and any nonempty extra fields."""
 
     def format(self, record: logging.LogRecord) -> str:
         when = datetime.fromtimestamp(record.created, timezone.utc).replace(tzinfo=None)
@@ -58,7 +56,7 @@ class JsonLines(logging.Formatter):
 
 
 class LineWriter(logging.Handler):
-    """Queues lines without ever waiting; its thread writes them to a file descriptor."""
+    """Queues lines without blocking, and writes them to a descriptor from a background thread."""
 
     def __init__(self, fd: int, path: str | None = None) -> None:
         super().__init__()
@@ -89,7 +87,7 @@ class LineWriter(logging.Handler):
         return True
 
     def close(self) -> None:
-        """Give the lines that wait a bounded time to get out."""
+        """Wait a bounded time for the queued lines to be written."""
         with contextlib.suppress(Full):
             self._lines.put(None, timeout=LAST_LINES_S)
             self._thread.join(LAST_LINES_S)
@@ -99,7 +97,7 @@ class LineWriter(logging.Handler):
         while (line := self._lines.get()) is not None:
             with contextlib.suppress(OSError):
                 self._reopen_if_rotated()
-            with contextlib.suppress(OSError):  # the disk is full, the reader gone: the log ends, not we
+            with contextlib.suppress(OSError):  # a full disk or closed pipe must not stop the server
                 self._write(line)
         self._reopened.close()
 
@@ -113,17 +111,17 @@ class LineWriter(logging.Handler):
         while line:
             try:
                 line = line[os.write(self._fd, line) :]
-            except BlockingIOError:  # whoever shares the descriptor made it non-blocking
+            except BlockingIOError:  # another process made the shared descriptor non-blocking
                 select.select((), (self._fd,), ())
 
 
 @contextlib.contextmanager
 def written_log(style: str, level: str, fd: int = 2, path: str | None = None) -> Iterator[None]:
-    """While it lasts, ProcGuard's log goes to ``fd``, from ``level`` upward.
+    """Within this context, write ProcGuard's log to ``fd`` at ``level`` and above.
 
     Args:
-        style: ``text``, ``json``, or a format of Python's ``logging``.
-        path: the file behind ``fd``. It is reopened if it gets deleted or renamed.
+        style: ``text``, ``json``, or a Python ``logging`` format string.
+        path: The file behind ``fd``. It is reopened if it gets deleted or renamed.
     """
     writer = LineWriter(fd, path)
     own = {"text": TextLines, "json": JsonLines}
@@ -142,12 +140,12 @@ def written_log(style: str, level: str, fd: int = 2, path: str | None = None) ->
 
 @contextlib.contextmanager
 def log_file(path: str | None) -> Iterator[int]:
-    """A descriptor to write a log to: of that file, made if need be, or of stderr.
+    """Yield a descriptor for the log file at ``path``, or for stderr if it is None.
 
-    Its user alone reads a file that is made: a guard's log may hold the token for its HTTP API.
+    A new file is readable only by its owner, because a guard's log may contain the API token.
 
     Raises:
-        StateError: it cannot be written.
+        StateError: The file cannot be written.
     """
     if path is None:
         yield 2

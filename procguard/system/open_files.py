@@ -1,4 +1,4 @@
-"""How many files a server may have open: more than what it inherited, and its children what it inherited."""
+"""Raises a server's open file limit, and restores the original limit for its children."""
 
 from __future__ import annotations
 
@@ -7,22 +7,20 @@ import resource
 from contextlib import suppress
 
 _inherited: list[int] = []
-"""The soft limit before it was raised first; empty until then."""
+"""The soft limit before it was first raised. Empty until then."""
 
 
 def raise_limit(wanted: int) -> int:
-    """Let this process have so many files open, or as many as the hard limit allows. Returns the new limit,
-    which may be greater.
+    """Raise the soft limit to ``wanted`` or the hard limit. Return the new limit, which may be higher.
 
-    Programs that use ``select`` break where there are more than 1,024, so children should get the old one:
-    ``restore_limit``.
+    Programs that use ``select`` break above 1,024 descriptors, so call ``restore_limit`` for each child.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return wanted
     wanted = wanted if hard == resource.RLIM_INFINITY else min(hard, wanted)
     if soft < wanted:
-        with suppress(ValueError, OSError):  # macOS calls some limits endless that are not
+        with suppress(ValueError, OSError):  # macOS reports some finite limits as unlimited
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
             _inherited[:] = _inherited or [soft]
             return wanted
@@ -30,13 +28,13 @@ def raise_limit(wanted: int) -> int:
 
 
 def count_open(fd: int) -> int:
-    """How many files this process has open, at least nearly: the kernel gives out the lowest free number.
+    """Estimate the number of open files from the lowest free descriptor number.
 
     Args:
-        fd: any open file; a copy of it shows which number is free.
+        fd: Any open descriptor, which is duplicated to find that number.
 
     Raises:
-        OSError: none is free.
+        OSError: No descriptor is free.
     """
     free = os.dup(fd)
     os.close(free)
@@ -44,8 +42,8 @@ def count_open(fd: int) -> int:
 
 
 def restore_limit(pid: int) -> None:
-    """Give a child that has just been started the limit that this process had before."""
+    """Give a newly started child the limit that this process had originally."""
     if _inherited:
-        with suppress(OSError):  # it has ended, or changed its user
+        with suppress(OSError):  # it has exited, or changed its user
             _, hard = resource.prlimit(pid, resource.RLIMIT_NOFILE)
             resource.prlimit(pid, resource.RLIMIT_NOFILE, (_inherited[0], hard))

@@ -1,11 +1,11 @@
-"""What the Linux kernel says of processes, by /proc and by pidfds. Standard library only; nothing here waits.
+"""Reads process information from /proc and pidfds, without blocking, using only the standard library.
 
-A pid alone names no process, as it is given again; ``(pid, start_ticks)`` does, until the next boot. Whoever
-signals a process that is not its own unreaped child does it through ``open_pidfd``, which makes sure of that.
+PIDs are reused, but ``(pid, start_ticks)`` is unique until the next boot. To signal a process that is not an
+unreaped child, use ``open_pidfd``, which verifies both.
 
-Who has no descriptor or memory left must not conclude that nothing lives: ``find_stat`` and all that return
-None or nothing for a process that is gone raise ``OSError`` then. Numbers in ``/proc/PID/stat`` are those of
-``man 5 proc_pid_stat``.
+Running out of descriptors or memory must not look like an exit. Functions that return None or an empty result
+for a missing process, such as ``find_stat``, raise ``OSError`` in that case. Field numbers follow ``man 5
+proc_pid_stat``.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ from procguard.system.kernel_calls import pidfd_open, pidfd_send_signal, polled_
 PF_EXITING = 0x4
 """Flag of a task that has begun to exit (linux/sched.h); set before its robust mutexes are released."""
 
-_FIRST_FIELD = 3  # the first one after the command name, which may itself hold blanks and brackets
+_FIRST_FIELD = 3  # the first field after the command name, which may contain spaces and parentheses
 _PARENT, _SESSION, _FLAGS, _THREADS, _START_TIME, _RSS, _START_CODE, _EXIT_STATUS = (
     number - _FIRST_FIELD for number in (4, 6, 9, 20, 22, 24, 26, 52)
 )
-_CPU_TIMES = slice(14 - _FIRST_FIELD, 18 - _FIRST_FIELD)  # its own, and those of children it has waited for
+_CPU_TIMES = slice(14 - _FIRST_FIELD, 18 - _FIRST_FIELD)  # its own, and those of its reaped children
 _START_CODE_HIDDEN = b"1"
 _STAT_BYTES_MAX = 1024
 _STATUS_BYTES_MAX = 8192
@@ -53,9 +53,9 @@ _NAMESPACES = 1 << 28
 
 @dataclass(frozen=True, slots=True)
 class ProcStat:
-    """One reading of ``/proc/PID/stat``: letter and flags are those of the thread group's leader.
+    """One reading of ``/proc/PID/stat``. ``letter`` and ``flags`` describe the thread group leader.
 
-    ``start_ticks`` is since boot, in clock ticks: with pid and boot id it names a process for ever.
+    ``start_ticks`` is in clock ticks since boot. With the PID and boot ID, it identifies a process uniquely.
     """
 
     letter: str
@@ -65,22 +65,21 @@ class ProcStat:
     threads: int
     start_ticks: int
     exit_status: int | None
-    """A wait status, meaningful once ``exiting``; None when the kernel hides it from this reader, for
-    example because the process changed its user id."""
+    """The wait status, valid once ``exiting``. None if hidden, such as after a change of user ID."""
 
     @property
     def exiting(self) -> bool:
-        """The leader has begun to exit: nothing brings it back."""
+        """Whether the leader has irreversibly begun to exit."""
         return bool(self.flags & PF_EXITING) or self.letter in "ZX"
 
     @property
     def ended(self) -> bool:
-        """It is a zombie, or less, with all of its threads: it holds nothing any longer."""
+        """Whether all threads have exited, so that the process no longer holds resources."""
         return self.letter in "ZX" and self.threads <= 1
 
 
 def parse_stat(content: bytes) -> ProcStat:
-    """Parse what ``/proc/PID/stat`` holds."""
+    """Parse the content of ``/proc/PID/stat``."""
     fields = _fields(content)
     # gVisor reports 0 for both the start time and the exit status, which must not pass for a clean exit.
     hidden = fields[_START_CODE] == _START_CODE_HIDDEN or fields[_START_TIME] == b"0"
@@ -96,7 +95,7 @@ def parse_stat(content: bytes) -> ProcStat:
 
 
 def parse_usage(content: bytes) -> tuple[float, int]:
-    """CPU seconds and resident bytes, from what ``/proc/PID/stat`` holds."""
+    """Return the CPU seconds and resident bytes from the content of ``/proc/PID/stat``."""
     fields = _fields(content)
     return sum(map(int, fields[_CPU_TIMES])) / _TICKS_PER_S, int(fields[_RSS]) * _PAGE_BYTES
 
@@ -106,13 +105,13 @@ def _fields(content: bytes) -> list[bytes]:
 
 
 def read_stat(pid: int) -> ProcStat:
-    """Read the entry of a living or unreaped process; raises ``OSError`` when there is none."""
+    """Read the stat of a live or unreaped process. Raises ``OSError`` if there is none."""
     with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
         return parse_stat(file.readall())
 
 
 def find_stat(pid: int) -> ProcStat | None:
-    """The entry of a living or unreaped process; None when there is none."""
+    """Return the stat of a live or unreaped process, or None if there is none."""
     content = read_entry(f"{pid}/stat")
     return parse_stat(content) if content else None
 
@@ -124,12 +123,11 @@ def state_of(pid: int) -> str:
 
 
 class ProcEntry:
-    """The /proc entry of a pidfd's process, held open: to read it again is cheap (measured: 6 us for
-    ``stat``, 8 us for ``status``), and it never shows a later process with the same pid.
+    """Holds open the /proc files of a pidfd's process, which guards against PID reuse.
 
-    The pid is asked of the pidfd, because it must be the one that *this* /proc uses (pid namespaces). Raises
-    ``ProcessLookupError`` when the process has been reaped, another ``OSError`` when /proc is not there or
-    does not show it.
+    Rereading is cheap: 6 us for ``stat`` and 8 us for ``status``. The PID comes from the pidfd, so that it is
+    valid in the PID namespace of this /proc. Raises ``ProcessLookupError`` if the process was reaped, or
+    another ``OSError`` if /proc does not show it.
     """
 
     def __init__(self, pidfd: int) -> None:
@@ -148,8 +146,10 @@ class ProcEntry:
         return parse_core_dumping(os.pread(self._status_fd, _STATUS_BYTES_MAX, 0))
 
     def may_leave_core(self) -> bool:
-        """Whether its limit lets a core file be written: the kernel says "dumping" also for the moment in
-        which it finds that out. True where nobody tells."""
+        """Whether the process's limit allows a core file. True if unknown.
+
+        The kernel briefly reports "dumping" even when the limit is zero.
+        """
         try:
             return resource.prlimit(self.pid, resource.RLIMIT_CORE)[0] != 0
         except (AttributeError, OSError):  # not Linux, or the process changed its user id
@@ -174,23 +174,23 @@ def catches(pid: int, signal_number: int, mask: bytes = b"SigCgt") -> bool:
 
 
 def all_pids() -> Iterator[int]:
-    """Of every process that this /proc shows."""
+    """Return the PIDs of all processes in /proc."""
     return (int(name) for name in os.listdir("/proc") if name.isdigit())
 
 
 def children_of(pid: int) -> list[int] | None:
-    """The living and unreaped children of a process; None where this kernel does not tell."""
+    """Return a process's live and unreaped children, or None if this kernel does not list them."""
     children: list[int] = []
-    for thread in threads_of(pid):  # each has a list of its own of the children that it has made
+    for thread in threads_of(pid):  # each thread lists only the children that it created
         content = read_entry(f"{pid}/task/{thread}/children")
         if content is None and os.path.exists(f"/proc/{pid}/task/{thread}/stat"):
-            return None  # the kernel is without CONFIG_PROC_CHILDREN
+            return None  # the kernel lacks CONFIG_PROC_CHILDREN
         children += map(int, (content or b"").split())
     return children
 
 
 def threads_of(pid: int) -> list[int]:
-    """The ids of a process's threads; none when it is gone."""
+    """Return a process's thread IDs, or an empty list if it is gone."""
     try:
         return [int(name) for name in os.listdir(f"/proc/{pid}/task")]
     except OSError as error:
@@ -199,7 +199,7 @@ def threads_of(pid: int) -> list[int]:
 
 
 def read_entry(path: str) -> bytes | None:
-    """The content of a file below /proc; None when it is gone, or not for us."""
+    """Return the content of a file under /proc, or None if it is missing or unreadable."""
     try:
         with open(f"/proc/{path}", "rb", buffering=0) as file:
             return file.readall()
@@ -214,7 +214,7 @@ def _raise_if_out_of_resources(error: OSError) -> None:
 
 
 def boot_id() -> str:
-    """The random id of this boot of the machine; empty where there is no /proc."""
+    """Return the random ID of this boot, or an empty string without /proc."""
     try:
         with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
             return file.read().strip()
@@ -223,7 +223,7 @@ def boot_id() -> str:
 
 
 def pid_namespace() -> int:
-    """The inode of the PID namespace in which our pids count; 0 where nobody tells."""
+    """Return the inode of this process's PID namespace, or 0 if unknown."""
     try:
         return os.stat("/proc/self/ns/pid").st_ino
     except OSError:
@@ -231,9 +231,9 @@ def pid_namespace() -> int:
 
 
 def process_name(pid: int) -> str:
-    """A name that no other living process has.
+    """Return a name that no other live process has.
 
-    In containers pids begin anew, and some share their host's name: so there it holds the PID namespace, too.
+    Containers can share both a host name and PIDs, so inside one the name includes the PID namespace.
     """
     namespace = pid_namespace()
     inside = f"{namespace % _NAMESPACES}-" if namespace not in (0, _FIRST_PID_NAMESPACE) else ""
@@ -244,7 +244,7 @@ def process_name(pid: int) -> str:
 
 
 def open_pidfd(pid: int, start_ticks: int) -> int | None:
-    """A pidfd of exactly this process; None when it is gone (also if the pid is another's by now)."""
+    """Return a pidfd for exactly this process, or None if it is gone or its PID was reused."""
     try:
         pidfd = pidfd_open(pid)
     except ProcessLookupError:
@@ -257,9 +257,9 @@ def open_pidfd(pid: int, start_ticks: int) -> int | None:
 
 
 def pid_of(pidfd: int) -> int:
-    """The pid, as this /proc counts, of a pidfd's process.
+    """Return the PID of a pidfd's process, in the namespace of this /proc.
 
-    Raises ``ProcessLookupError`` when it has been reaped, another ``OSError`` when /proc cannot tell.
+    Raises ``ProcessLookupError`` if it was reaped, or another ``OSError`` if /proc does not show it.
     """
     if (process := polled_process(pidfd)) is not None:
         if not process.exists():
@@ -277,7 +277,7 @@ def pid_of(pidfd: int) -> int:
 
 
 def has_ended(pidfd: int) -> bool:
-    """Whether the process has, with all of its threads."""
+    """Whether all threads of the process have exited."""
     if (process := polled_process(pidfd)) is not None:
         return process.has_exited()
     poll = select.poll()
@@ -286,20 +286,20 @@ def has_ended(pidfd: int) -> bool:
 
 
 def send_signal(pidfd: int, number: int) -> None:
-    """Send a signal; a process that has ended, or that has become another user's, is left alone."""
+    """Send a signal, ignoring a process that has exited or now belongs to another user."""
     with contextlib.suppress(OSError):
         pidfd_send_signal(pidfd, number)
 
 
 def wait_status(found: os.waitid_result) -> int:
-    """The wait status that ``os.waitid`` tells in two fields."""
+    """Convert the result of ``os.waitid`` to a wait status."""
     if found.si_code == os.CLD_EXITED:
         return int(found.si_status) << 8
     return int(found.si_status) | (0x80 if found.si_code == os.CLD_DUMPED else 0)
 
 
 def reaped_exit_status(pidfd: int) -> int | None:
-    """The wait status of a process that is already reaped; None where the kernel does not keep it."""
+    """Return the wait status of an already reaped process, or None if the kernel does not keep it."""
     request = bytearray(_PIDFD_INFO.size)
     _PIDFD_INFO.pack_into(request, 0, _PIDFD_INFO_EXIT, *[0] * 13)
     try:

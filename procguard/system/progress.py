@@ -1,7 +1,7 @@
-"""The progress model of the lighthouse, ``procguard-run`` and the guard. Pure; times are monotonic seconds.
+"""Hang detection shared by the lighthouse, ``procguard-run`` and the guard. Times are monotonic seconds.
 
 A ``Watchdog`` measures how long a *world* has been idle: the ranks of a replica, the workers of a node, or
-the processes of a guard's worker. A ``Pace`` learns how long is too long.
+the processes of a guard's worker. A ``Pace`` learns a suitable timeout. Neither performs I/O.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ STEP_TIMES, GAP_TIMES = 10.0, 2.0
 """A learned limit is at least this many usual steps, and this many times the longest regular gap."""
 LONG_GAP_S, LONG_GAPS_MAX = 5.0, 32
 PERIODS_MISSED_MAX = 3
-"""A long gap is regular from its second occurrence until it has stayed away for this many periods."""
+"""A long gap counts as regular from its second occurrence until it is absent for this many periods."""
 SAMPLE_S, SAMPLES_MAX = 1.0, 31
 
 
@@ -51,7 +51,7 @@ class Watchdog:
         self._idle_since = self._waiting_since = now
 
     def step(self, signal: Signal, now: float, rank: Hashable = None) -> None:
-        """Take in one event."""
+        """Process one event."""
         if signal is Signal.PROGRESS or signal is Signal.ARM:
             self._idle_since = max(self._idle_since, now)
             self.is_armed |= signal is Signal.ARM
@@ -73,7 +73,7 @@ class Watchdog:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether all ranks are waiting, so that the delay is another world's."""
+        """Whether all ranks are waiting, which means that another world is causing the delay."""
         return 0 < len(self._waiting) == len(self._ranks)
 
     @property

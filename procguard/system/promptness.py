@@ -1,15 +1,14 @@
-"""For the few processes that sleep for hours and must then act at once: a CPU soon, and their memory.
+"""Lowers the wake-up latency of processes that sleep for hours and must then react immediately.
 
-``run_promptly``: on a busy machine a thread that wakes waits for the slice of the one that runs, about 3 ms;
-a death is told over three such wakes. Linux 6.12 and later let a thread ask for shorter slices of its own
-(``sched_setattr(2)``, the runtime of a SCHED_OTHER thread): it gets no more of the CPU than before, but
-sooner, and interrupts those with longer slices. It needs no privilege.
+``run_promptly``: on a busy machine, a waking thread waits about 3 ms for the running thread's time slice, and
+a failure notification takes three wake-ups. Linux 6.12 and later let an unprivileged SCHED_OTHER thread
+request a shorter slice (``sched_setattr(2)``). It then preempts other threads, without getting more CPU time.
 
-``stay_in_memory``: the kernel takes back pages that nobody uses, program text first, when others want memory:
-a data loader that reads a file system's worth of images does. They are read again when they are needed, from
-a disk or from the file server that may be what is failing.
+``stay_in_memory``: under memory pressure, such as from a data loader, the kernel evicts unused pages,
+starting with program text. Reading them back needs a disk, or a file server that may be the cause of the
+failure.
 
-Elsewhere than on Linux both do nothing.
+Both do nothing on other operating systems.
 """
 
 from __future__ import annotations
@@ -20,8 +19,10 @@ import platform
 import struct
 
 SLICE_NS = 500_000
-"""Shorter than others', and long enough to tell a death without being interrupted: of 0.1, 0.5, 1 and 2 ms
-the one with which survivors were told soonest."""
+"""Shorter than the default, but long enough to report a failure without preemption.
+
+Of 0.1, 0.5, 1 and 2 ms, this value notified survivors fastest.
+"""
 
 _MCL_CURRENT, _MCL_ONFAULT = 1, 4
 _SYSCALLS = {"x86_64": 314, "aarch64": 274}
@@ -30,7 +31,7 @@ _ATTRIBUTES = struct.Struct("=IIQiIQQQ")
 
 
 def run_promptly() -> bool:
-    """Ask for the calling thread, and for those that it starts from now on; whether the kernel agreed."""
+    """Request a short time slice for this thread and those it starts later. Return whether it worked."""
     number = _SYSCALLS.get(platform.machine())
     if number is None or platform.system() != "Linux":
         return False
@@ -38,17 +39,17 @@ def run_promptly() -> bool:
         nice = os.getpriority(os.PRIO_PROCESS, 0)
         attributes = _ATTRIBUTES.pack(_ATTRIBUTES.size, os.SCHED_OTHER, 0, nice, 0, SLICE_NS, 0, 0)
         if os.sched_getscheduler(0) != os.SCHED_OTHER:
-            return False  # an operator chose otherwise
+            return False  # keep the policy that an operator chose
         return bool(ctypes.CDLL(None, use_errno=True).syscall(number, 0, attributes, 0) == 0)
     except (OSError, AttributeError):  # a sandbox forbids it
         return False
 
 
 def stay_in_memory() -> bool:
-    """Keep what this process has in memory now, and what it touches of its present mappings later.
+    """Lock this process's current mappings in memory as they are touched, and return whether it worked.
 
-    Returns whether the kernel agreed: it does with ``ulimit -l unlimited``, as for RDMA, or CAP_IPC_LOCK.
-    What is mapped after this call is not kept, so that no later allocation can fail by the limit.
+    This needs ``ulimit -l unlimited``, as RDMA does, or CAP_IPC_LOCK. Later mappings are not locked, so the
+    limit cannot make an allocation fail.
     """
     if platform.system() != "Linux":
         return False

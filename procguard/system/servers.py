@@ -1,6 +1,6 @@
-"""What our HTTP servers have in common: where they listen, and how long a peer may take to say what it wants.
+"""Helpers for ProcGuard's HTTP servers: listening sockets, reserved ports, and request timeouts.
 
-``http.server`` has a timeout for each read alone: who sends a byte now and then keeps a thread for hours.
+``http.server`` applies its timeout per read, so a client that trickles bytes could hold a thread for hours.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ LOOK_INTERVAL_S = 0.05
 def listening_socket(
     host: str, port: int, backlog: int, *, host_key: str, port_key: str, wait_s: float = 0.0
 ) -> socket.socket:
-    """Listen at the first address of ``host``.
+    """Listen on the first address of ``host``.
 
     Args:
-        port: 0 for any that is free.
-        host_key, port_key: what the two settings are called, for errors.
-        wait_s: so long a program that is about to end may still have the port.
+        port: The port, or 0 for any free one.
+        host_key, port_key: The names of the two settings, for error messages.
+        wait_s: How long to wait for an exiting process to release the port.
 
     Raises:
-        ConfigError: that cannot be; names the setting, its value and the remedy.
+        ConfigError: The address cannot be bound.
     """
     remedy = "use an address of this machine, or 0.0.0.0 for all interfaces"
     try:
@@ -64,10 +64,10 @@ def _bind(listener: socket.socket, address: Any, until: float) -> None:
 
 
 class HeldPort:
-    """A free port of this machine that nobody gets by chance, for a program of ours that will ask for it.
+    """Reserves a free port for a process that will bind it later.
 
-    It is bound, without listening. The kernel then hands it to nobody who asks for just any port, and lets
-    whoever names it, and sets SO_REUSEADDR as servers do, bind it beside us.
+    The port is bound but not listening. The kernel then never assigns it automatically, but a server that
+    sets SO_REUSEADDR can still bind it explicitly.
     """
 
     def __init__(self) -> None:
@@ -82,12 +82,12 @@ class HeldPort:
         self.port: int = self._socket.getsockname()[1]
 
     def close(self) -> None:
-        """It may be anybody's again."""
+        """Release the reservation."""
         self._socket.close()
 
 
 class PromptRequests(BaseHTTPRequestHandler):
-    """A server's side of a connection; ``timeout`` is that of the whole request, from the connection on."""
+    """A request handler whose ``timeout`` covers the whole request, measured from the connection."""
 
     timeout: ClassVar[float]
 
@@ -99,7 +99,7 @@ class PromptRequests(BaseHTTPRequestHandler):
 
 
 class _Until(io.RawIOBase):
-    """What a socket receives until then. Raises ``TimeoutError``, upon which ``http.server`` hangs up."""
+    """Reads a socket until a deadline, then raises ``TimeoutError``, so that ``http.server`` hangs up."""
 
     def __init__(self, connection: socket.socket, deadline: float) -> None:
         self._connection, self._deadline = connection, deadline

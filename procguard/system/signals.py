@@ -1,4 +1,4 @@
-"""Signals by name and by number. Pure."""
+"""Converts between signal names and numbers."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from procguard.errors import UsageError
 _DIGITS_MAX = 3
 
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-"""What a terminal, or a scheduler such as Slurm, sends to every process of a job. A process that serves
-another one ignores them, and ends with it."""
+"""The signals that a terminal or a scheduler such as Slurm sends to every process of a job.
+
+A helper process ignores them, and exits with the process that it serves.
+"""
 
 
 def signal_name(number: int) -> str:
-    """``SIGKILL`` of 9; ``signal 40`` of a number without a name."""
+    """Return a name such as ``SIGKILL``, or ``signal 40`` for a signal without one."""
     try:
         return signal.Signals(number).name
     except ValueError:  # most real-time signals have none
@@ -22,7 +24,7 @@ def signal_name(number: int) -> str:
 
 
 def signal_number(name: str | int, setting: str) -> int:
-    """The number of ``SIGTERM``, ``term``, ``15`` or 15. ``UsageError``: ``setting`` names no signal."""
+    """Parse ``SIGTERM``, ``term``, ``"15"`` or 15. If invalid, raise ``UsageError`` naming ``setting``."""
     text = str(name).strip().upper()
     if text.isdecimal() and len(text) <= _DIGITS_MAX and int(text) in signal.valid_signals():
         return int(text)

@@ -1,4 +1,4 @@
-"""Spans of time, amounts of memory, names and tables, as people read them in a terminal."""
+"""Formats durations, byte counts, lists, and tables for a terminal."""
 
 from __future__ import annotations
 
@@ -11,17 +11,17 @@ _STEP = 1024.0
 
 
 LISTED_MAX = 50
-"""Names in one line."""
+"""The maximum number of names in one line."""
 
 
 def listed(names: Collection[str]) -> str:
-    """``a, b, c``; of thousands, some."""
+    """Join names with commas, truncating a long list."""
     left_out = len(names) - LISTED_MAX
     return ", ".join(islice(names, LISTED_MAX)) + (f" and {left_out} more" if left_out > 0 else "")
 
 
 def span(seconds: float) -> str:
-    """A time span in its two greatest units."""
+    """Format a duration in at most two units."""
     if seconds < 1:
         return f"{seconds * 1000:.0f} ms"
     if seconds < 60:
@@ -33,7 +33,7 @@ def span(seconds: float) -> str:
 
 
 def amount(count: float) -> str:
-    """Bytes in the unit that leaves at most four digits: ``1.2 GiB``, ``312 MiB``."""
+    """Format a byte count with at most four digits, such as ``1.2 GiB`` or ``312 MiB``."""
     for unit in _UNITS[:-1]:
         if count < _STEP:
             return f"{count:.1f} {unit}" if count < 10 and unit != "B" else f"{count:.0f} {unit}"
@@ -42,7 +42,7 @@ def amount(count: float) -> str:
 
 
 def table(rows: Sequence[Sequence[str]], right: Container[int] = ()) -> Iterator[str]:
-    """Aligned columns, indented; those in ``right`` to the right."""
+    """Yield indented, aligned rows. Columns in ``right`` are right-aligned."""
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         cells = enumerate(zip(row, widths, strict=True))

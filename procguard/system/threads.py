@@ -1,7 +1,7 @@
 """``JobThread``: a daemon thread that runs jobs in order.
 
-No executor of ``concurrent.futures``: Python joins an executor's threads when the interpreter exits, so a
-trainer that ends by an exception would first wait for a quorum that nobody will form.
+Python joins ``concurrent.futures`` threads at exit, so with an executor, a trainer that raised an exception
+would first wait for a quorum that never forms.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ _log = logging.getLogger(__name__)
 
 
 class RunsJobs(Protocol):
-    """What a simulation puts in the place of a ``JobThread``."""
+    """The ``JobThread`` interface, which simulations also implement."""
 
     def submit(self, job: Callable[[], None]) -> Future[None]:
-        """Run this after all jobs before it; the future fails as the job fails. Never blocks."""
+        """Queue a job without blocking. The future receives any exception that it raises."""
         ...
 
     def close(self, timeout_s: float) -> None:
-        """End after the jobs already submitted; waits for at most ``timeout_s``."""
+        """Stop after the queued jobs, waiting at most ``timeout_s``."""
         ...
 
 
 class JobThread:
-    """Runs jobs one after another; takes them from any thread, and from a signal handler."""
+    """Runs jobs sequentially. Jobs may be queued from any thread or from a signal handler."""
 
     def __init__(self, name: str) -> None:
         self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
@@ -40,20 +40,20 @@ class JobThread:
         self._thread.start()
 
     def submit(self, job: Callable[[], None]) -> Future[None]:
-        """Run this after all jobs before it; the future fails as the job fails. Never blocks."""
+        """Queue a job without blocking. The future receives any exception that it raises."""
         future: Future[None] = Future()
         self._jobs.put(lambda: _run_for(future, job))
         return future
 
     def call(self, job: Callable[[], object]) -> None:
-        """Run this after all jobs before it, for nobody who waits: an error of it is logged."""
+        """Queue a job without a future. Any exception is logged."""
         self._jobs.put(job)
 
     def close(self, timeout_s: float, *, cancel: bool = False) -> None:
-        """End after the jobs already taken; waits for at most ``timeout_s``.
+        """Stop after the queued jobs, waiting at most ``timeout_s``.
 
         Args:
-            cancel: end after the job that runs now.
+            cancel: Stop after the current job instead.
         """
         self._is_cancelled = cancel
         self._jobs.put(None)
@@ -64,15 +64,15 @@ class JobThread:
         while (job := self._jobs.get()) is not None and not self._is_cancelled:
             try:
                 job()
-            except Exception:  # noqa: BLE001  # a bug of ours: told in full, and the rest goes on
+            except Exception:  # noqa: BLE001 - log the bug and run the next job
                 _log.exception("Internal error; please report this bug")
-            del job  # or it would be held until the next one
+            del job  # do not keep it alive while waiting for the next one
 
 
 def _run_for(future: Future[None], job: Callable[[], None]) -> None:
     try:
         job()
-    except BaseException as error:  # noqa: BLE001  # whatever it is belongs to the one who waits for the future
+    except BaseException as error:  # noqa: BLE001 - every exception goes to the future
         future.set_exception(without_frames(error))
     else:
         future.set_result(None)

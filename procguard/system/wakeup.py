@@ -1,4 +1,4 @@
-"""``Wakeup``: ends another thread's wait in ``select`` or ``poll``."""
+"""``Wakeup``: interrupts another thread's ``select`` or ``poll``."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ _CALLS_MAX = 4096
 
 
 class Wakeup:
-    """Is readable from a ``wake`` until the next ``clear``.
+    """A descriptor that is readable from a ``wake`` until the next ``clear``.
 
-    A pair of sockets and no ``eventfd``: a thread that is late may call ``wake`` after ``close``, when the
-    number of a plain descriptor may already be another file's.
+    It uses a socket pair instead of an ``eventfd``, because a late ``wake`` after ``close`` could otherwise
+    write to a reused descriptor number.
     """
 
     def __init__(self) -> None:
@@ -23,16 +23,16 @@ class Wakeup:
         self._writer.setblocking(False)
 
     def fileno(self) -> int:
-        """What to wait for."""
+        """Return the descriptor to poll."""
         return self._reader.fileno()
 
     def wake(self) -> None:
-        """From any thread, and from a signal handler; never blocks. Does nothing once closed."""
-        with suppress(OSError):  # full: the other thread is being woken already
+        """Wake the waiter without blocking. Safe in any thread or signal handler, and after ``close``."""
+        with suppress(OSError):  # if the buffer is full, a wake-up is already pending
             self._writer.send(b"\0")
 
     def clear(self) -> None:
-        """Wait anew: call it before looking for what there is to do."""
+        """Reset the descriptor. Call this before checking for work."""
         with suppress(BlockingIOError):
             self._reader.recv(_CALLS_MAX)
 

@@ -1,8 +1,8 @@
-"""When a worker is healthy, and when it has failed.
+"""Decides whether a worker is healthy or has failed.
 
-``rules`` decides, without I/O; open it first. ``monitor`` looks (heartbeats, CPU, health URLs, ``READY=1``),
-asks the rules, and tells of all that failed in one call; ``failure_delivery`` takes that to whoever recovers
-the workers, ``reports`` writes down why.
+Start with ``rules``, which decides without I/O. ``monitor`` collects heartbeats, CPU usage, health URL
+results, and ``READY=1`` messages, applies the rules, and reports failures in batches. ``failure_delivery``
+passes them to the recovery callback, and ``reports`` saves the evidence.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The two active checks of a worker: whether it is idle, and what its health URL answers. Pure.
+"""State for a worker's two active checks, idle detection and the health URL. Performs no I/O.
 
-To look at a whole process tree and its output costs seven times as much as to look at its root. So the root
-is sampled all the time, and the rest only at the beginning and at the end of the root's idle time. A shell
-that waits for the trainer it has started is therefore not taken for a hung worker.
+Sampling a whole process tree and its output costs seven times as much as sampling its root. The root is
+therefore sampled regularly, and the tree only at the start and end of the root's idle period. The tree check
+keeps a shell that is waiting for its trainer from looking hung.
 """
 
 from __future__ import annotations
@@ -13,23 +13,23 @@ from procguard.process.health.events import Rules, UrlCheckDone, UrlCheckRule, U
 
 
 class IdleCheck:
-    """Whether CPU and memory have been below both thresholds, without output, and since when."""
+    """Tracks how long a worker has been below the CPU and memory thresholds without producing output."""
 
     def __init__(self, rules: Rules) -> None:
         self._rules = rules
         self._previous: tuple[float, Usage] | None = None
         self._tree: tuple[float, Usage] | None = None
-        """The tree at the beginning of the idle time that is running."""
+        """The sample of the tree from the start of the current idle period."""
         self._not_before = -math.inf
         self.busy = False
-        """The last sample of the root shows work."""
+        """Whether the last sample of the root showed activity."""
 
     def restart(self) -> None:
-        """Start anew: there was a sign of life."""
+        """Reset the idle period."""
         self._previous = self._tree = None
 
     def sample_root(self, usage: Usage | None, now: float) -> bool:
-        """Take a sample of the root process; returns whether the tree must be looked at."""
+        """Record a sample of the root process, and return whether the whole tree must be sampled."""
         previous, self._previous = self._previous, (now, usage) if usage else None
         self.busy = bool(usage and previous and not self._is_idle(previous, usage, now))
         if usage is None or previous is None or self.busy:
@@ -40,7 +40,7 @@ class IdleCheck:
         return now >= self._tree[0] + self._rules.heartbeat_timeout_s
 
     def sample_tree(self, usage: Usage | None, now: float) -> float | None:
-        """Take a sample of the whole tree; returns for how many seconds it has been idle, if too long."""
+        """Record a sample of the whole tree. Return the idle seconds if they reached the timeout."""
         before, self._tree = self._tree, None
         if usage is None:
             return None
@@ -63,7 +63,7 @@ class IdleCheck:
 
 
 class UrlCheck:
-    """One request at a time; a request that is not answered in time counts as failed, once."""
+    """Schedules health URL requests one at a time, and counts consecutive failures, including timeouts."""
 
     def __init__(self, rule: UrlCheckRule, now: float, number: int = 0) -> None:
         self.rule = rule
@@ -72,23 +72,22 @@ class UrlCheck:
         self.ever_succeeded = False
         self._next_at = now
         self.number = number
-        """Of the last request. It grows over all processes of a worker: a late answer is never taken for
-        another."""
+        """The last request's number. It spans restarts, so a late response never matches a new request."""
         self._requested = False
         self.stuck = False
-        """A request was given up, and its thread has not returned yet."""
+        """Whether a request timed out and its thread has not returned yet."""
         self._deadline: float | None = None
 
     def due(self) -> float:
-        """When ``overdue`` or ``next`` is to be asked."""
+        """Return when ``overdue`` or ``next`` must next be called."""
         return self._next_at if self._deadline is None else min(self._next_at, self._deadline)
 
     def overdue(self, now: float) -> bool:
-        """Whether the answer has not come in time."""
+        """Whether the current request has timed out."""
         return self._deadline is not None and now >= self._deadline
 
     def next(self, now: float) -> int | None:
-        """The number of the next request; None while the last one still waits for its turn or its answer."""
+        """Return the next request's number, or None if the previous one is still queued or running."""
         self.skip(now)
         if self._requested:
             return None
@@ -97,17 +96,17 @@ class UrlCheck:
         return self.number
 
     def skip(self, now: float) -> None:
-        """Leave out the request that is due."""
+        """Advance the schedule past the request that is due."""
         if self._next_at <= now:
             self._next_at = max(self._next_at, now - self.rule.interval_s / 2) + self.rule.interval_s
 
     def started(self, number: int, now: float) -> None:
-        """The request is sent: from here on its time counts."""
+        """Start the timeout of a request that was just sent."""
         if number == self.number and self._requested:
             self._deadline = now + self.rule.timeout_s
 
     def done(self, event: UrlCheckDone, *, counts: bool) -> bool | None:
-        """Whether it succeeded; None for one that nobody waits for any more."""
+        """Record a result and return whether it succeeded, or None if the result is stale."""
         if event.number != self.number or not self._requested:
             return None
         counted = self._deadline is not None
@@ -115,12 +114,12 @@ class UrlCheck:
         return self._count(event.ok, event.text, counts=counts) if counted else None
 
     def give_up(self, *, counts: bool) -> bool:
-        """Count a request as failed that takes too long. There is no other until its thread returns."""
+        """Count a timed-out request as failed. No new request starts until its thread returns."""
         self._deadline, self.stuck = None, True
         return self._count(False, f"no response within {self.rule.timeout_s:g} s", counts=counts)
 
     def restart(self, now: float) -> None:
-        """The monitor was held up: the time of the request begins anew."""
+        """Restart the current request's timeout after the monitor stalled."""
         if self._deadline is not None:
             self._deadline = now + self.rule.timeout_s
         self._next_at = max(self._next_at, now)

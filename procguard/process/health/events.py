@@ -1,4 +1,4 @@
-"""Health statuses of a worker, and the events and effects of the rules of health."""
+"""Worker health statuses, and the events and effects of the health rules."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class HealthStatus(str, Enum):
 
 
 class Cause(str, Enum):
-    """Why a worker is failed."""
+    """Why a worker was marked as failed."""
 
     DIED = "died"
     DEFUNCT = "defunct"
@@ -42,17 +42,17 @@ class Cause(str, Enum):
 
 @dataclass(frozen=True, slots=True)
 class UrlCheckRule:
-    """A health URL is requested every ``interval_s``, and has ``timeout_s`` to answer."""
+    """Request the health URL every ``interval_s``, with a timeout of ``timeout_s``."""
 
     interval_s: float = 5.0
     timeout_s: float = 2.0
     failures_max: int = 3
-    """So many in a row are a failure of the worker."""
+    """The number of consecutive failed requests that fails the worker."""
 
 
 @dataclass(frozen=True, slots=True)
 class Rules:
-    """What is asked of one worker."""
+    """The health requirements of one worker."""
 
     heartbeat_timeout_s: float = 10.0
     start_period_s: float = 30.0
@@ -60,29 +60,34 @@ class Rules:
     ready_expected: bool = False
     idle_fails: bool = True
     cpu_threshold_percent: float = 1.0
-    """Of one CPU."""
+    """Percent of one CPU."""
     memory_threshold_bytes: float = 0.0
-    """Resident."""
+    """Resident memory."""
     sample_interval_s: float = 1.0
     url: UrlCheckRule | None = None
 
 
-# --- what can happen ---
+# --- events ---
 
 
 @dataclass(frozen=True, slots=True)
 class Started:
-    """A process of the worker runs; ``pid`` None for one that is not on this machine."""
+    """The worker's process started. ``pid`` is None for a remote worker."""
 
     pid: int | None = None
     adopted: bool = False
-    """It was started by an earlier guard, which has heard what a worker says at its start."""
+    """Whether a previous guard started it, and therefore already received its startup messages."""
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """The process has ended. ``failed``: by its own fault; ``defunct``: nobody has reaped it yet;
-    ``never_started``: there was none, as a start failed."""
+    """The process exited.
+
+    Attributes:
+        failed: The exit was a failure of the worker itself.
+        defunct: The process has not been reaped yet.
+        never_started: There was no process, because the start failed.
+    """
 
     failed: bool
     text: str
@@ -97,7 +102,7 @@ class Heartbeat:
 
 @dataclass(frozen=True, slots=True)
 class Reported:
-    """A progress report. It feeds the heartbeat timeout, but only a heartbeat starts that."""
+    """A progress report. It resets the heartbeat timeout, but only a heartbeat arms that timeout."""
 
     pid: int
     report: Report
@@ -110,12 +115,12 @@ class Ready:
 
 @dataclass(frozen=True, slots=True)
 class Notified:
-    """Anything else on ``NOTIFY_SOCKET`` (``STATUS=...``): a sign of life, not a heartbeat."""
+    """Any other ``NOTIFY_SOCKET`` message, such as ``STATUS=``. It is activity but not a heartbeat."""
 
 
 @dataclass(frozen=True, slots=True)
 class Stopping:
-    """``STOPPING=1``: it is shutting down."""
+    """``STOPPING=1``: the worker is shutting down."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,21 +130,21 @@ class WatchdogTriggered:
 
 @dataclass(frozen=True, slots=True)
 class HeartbeatTimeoutSet:
-    """``WATCHDOG_USEC=...``: from now on another heartbeat timeout."""
+    """``WATCHDOG_USEC=...``: changes the heartbeat timeout."""
 
     timeout_s: float
 
 
 @dataclass(frozen=True, slots=True)
 class TimeoutExtended:
-    """``EXTEND_TIMEOUT_USEC=...``: no deadline of this worker ends before ``now + extra_s``."""
+    """``EXTEND_TIMEOUT_USEC=...``: none of this worker's deadlines expires before ``now + extra_s``."""
 
     extra_s: float
 
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """What a process, or a tree of processes, has used so far; ``output`` changes with what it writes."""
+    """The resource usage of a process or tree. ``output`` changes whenever it writes output."""
 
     cpu_s: float
     memory_bytes: int
@@ -148,7 +153,7 @@ class Usage:
 
 @dataclass(frozen=True, slots=True)
 class Sampled:
-    """The answer to ``Sample``; ``usage`` None where it cannot be seen."""
+    """The result of ``Sample``. ``usage`` is None if it could not be read."""
 
     usage: Usage | None
     whole_tree: bool = False
@@ -156,14 +161,14 @@ class Sampled:
 
 @dataclass(frozen=True, slots=True)
 class UrlCheckStarted:
-    """The request of this number is sent, after it has waited for its turn."""
+    """The request with this number left the queue and is being sent."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class UrlCheckDone:
-    """It is answered, or failed; ``text`` says how."""
+    """The request succeeded or failed. ``text`` describes the result."""
 
     number: int
     ok: bool
@@ -177,7 +182,7 @@ class Tick:
 
 @dataclass(frozen=True, slots=True)
 class MonitorStalled:
-    """The monitor itself was held up, and knows nothing of the time between."""
+    """The monitor itself stalled, and made no observations during that time."""
 
 
 Event: TypeAlias = (
@@ -199,26 +204,26 @@ Event: TypeAlias = (
 )
 
 
-# --- what should be done ---
+# --- effects ---
 
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """Measure the worker's root process, or all of its tree, and tell by ``Sampled``."""
+    """Measure the worker's root process or its whole tree, and answer with ``Sampled``."""
 
     whole_tree: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class CheckUrl:
-    """Request the health URL, and tell by ``UrlCheckStarted`` and ``UrlCheckDone`` with this number."""
+    """Request the health URL, and answer with ``UrlCheckStarted`` and ``UrlCheckDone``."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """The worker is failed, for this reason; ``text`` is for people."""
+    """The worker has failed. ``text`` is the human-readable reason."""
 
     status: HealthStatus
     cause: Cause
@@ -226,13 +231,13 @@ class Failed:
 
     @property
     def hung(self) -> bool:
-        """It lives: its stacks may say where it hangs."""
+        """Whether the process is still running, so that its stacks may show where it is stuck."""
         return self.status in (HealthStatus.UNRESPONSIVE, HealthStatus.UNHEALTHY)
 
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """A failed worker is healthy again, by itself."""
+    """A failed worker became healthy again without a restart."""
 
 
 Effect: TypeAlias = Sample | CheckUrl | Failed | Recovered

@@ -1,11 +1,10 @@
-"""Delivers failures: calls whoever recovers the workers, and has the reports written. On threads of its own.
+"""Calls the failure callback and writes failure reports, each on its own thread.
 
-So a recovery that takes minutes never stops the watching. What fails meanwhile is kept for the next call.
-What failed in one wake of the monitor is one call.
+A recovery that takes minutes therefore never blocks monitoring. Failures from one monitor turn are delivered
+in one call, and those that occur during a call are batched into the next.
 
-What a report needs is taken before the call, because the call kills what hangs and starts what died, and
-then neither the stacks nor the end of stderr are what they were. It is written a moment after the call has
-begun: to write takes 1.5 ms, for which a worker would otherwise wait before it is started again.
+Stacks and stderr are collected before the callback, because it kills hung workers and restarts failed ones.
+Reports are written shortly after the callback starts, so that the 1.5 ms write does not delay a restart.
 """
 
 from __future__ import annotations
@@ -28,16 +27,16 @@ _log = logging.getLogger(__name__)
 STACKS_AT_ONCE_MAX = 8
 WRITE_DELAY_S = 0.05
 REPORTS_WAITING_MAX = 200
-"""Reports that wait for a disk that hangs; beyond that the oldest are lost."""
+"""The limit on reports queued for a hung disk. Beyond it, the oldest are dropped."""
 JOIN_TIMEOUT_S = 1.0
-"""A call that runs is not waited for longer when the monitor stops."""
+"""How long ``close`` waits for each thread."""
 
 StderrTail: TypeAlias = Callable[[str, int], str]
 
 
 @dataclass(frozen=True, slots=True)
 class FailureDetails:
-    """One failure, with what was known at its moment. Times in Unix seconds."""
+    """One failure and the worker's state at that moment. Times are Unix seconds."""
 
     worker_id: str
     reason: Failed
@@ -48,13 +47,13 @@ class FailureDetails:
     history: Sequence[dict[str, Any]]
     stack_signals: Sequence[tuple[int, int]] = ()
     status_text: str | None = None
-    """What it last said of itself."""
+    """The worker's last ``STATUS=`` text."""
     report: Mapping[str, Any] | None = None
-    """All that a report says, for those who ask for it."""
+    """The full report, if the callback requested it."""
 
     @property
     def text(self) -> str:
-        """The reason in words, with what the worker said."""
+        """The human-readable reason, including the worker's status text."""
         return f"{self.reason.text}; says: {self.status_text}" if self.status_text else self.reason.text
 
 
@@ -62,13 +61,13 @@ FailureDetailsCallback: TypeAlias = Callable[[list[FailureDetails]], object]
 
 
 class FailureDelivery:
-    """Failures in, one report for each and one call for all that wait.
+    """Writes one report per failure, and passes all pending failures to the callback in one call.
 
     Args:
-        reports: where the reports go.
-        stderr_tail: the last so many bytes of a worker's stderr, as text.
-        still_failed: asked right before the call, for a failure may have waited for a recovery that has
-            started its worker anew: then there is nothing to recover, only to report.
+        reports: Where to store the reports.
+        stderr_tail: Returns the given number of bytes from the end of a worker's stderr, as text.
+        still_failed: Checked just before the callback. If an earlier recovery has already restarted the
+            worker, the failure is reported but not delivered.
     """
 
     def __init__(
@@ -76,7 +75,7 @@ class FailureDelivery:
     ) -> None:
         self.callback: FailureDetailsCallback | None = None
         self.with_reports = False
-        """The callback gets each failure's report, too."""
+        """Whether the callback also receives each failure's report."""
         self._reports = reports
         self._stderr_tail = stderr_tail
         self._still_failed = still_failed
@@ -92,14 +91,16 @@ class FailureDelivery:
             thread.start()
 
     def deliver(self, failures: Sequence[FailureDetails]) -> None:
-        """Pass them to the callback, in one call, as soon as the one that may be running is over."""
+        """Queue failures for the next callback, which starts after any running one returns."""
         with self._changed:
             self._waiting.update((failure.worker_id, failure) for failure in failures)
             self._changed.notify_all()
 
     def close(self) -> None:
-        """No further call begins. Waits a moment for a call that runs, unless it is the one that closes us,
-        and for the reports that are not written yet."""
+        """Stop starting callbacks, and wait briefly for a running one and for unwritten reports.
+
+        Safe to call from the callback.
+        """
         with self._changed:
             self._closed = True
             self._changed.notify_all()
@@ -118,7 +119,7 @@ class FailureDelivery:
                 with self._changed:
                     self._unwritten.extend(contents)
                     self._changed.notify_all()
-            except Exception:  # noqa: BLE001  # it is not the cure: the log hears of it, the recovery goes on
+            except Exception:  # noqa: BLE001 - a missing report must not block recovery
                 _log.exception(
                     "Could not create the failure report for %s",
                     ", ".join(failure.worker_id for failure in failures),
@@ -127,7 +128,7 @@ class FailureDelivery:
                 failed = [failure for failure in failures if self._still_failed(failure)]
                 if failed and self.callback is not None:
                     self.callback(failed)
-            except Exception:  # noqa: BLE001  # theirs: the watching goes on, and the log hears of it
+            except Exception:  # noqa: BLE001 - a callback error must not stop monitoring
                 _log.exception("The failure callback raised an exception")
 
     def _wait_for_failures(self) -> list[FailureDetails] | None:
@@ -171,7 +172,7 @@ class FailureDelivery:
         failure = contents.failure
         try:
             path = self._reports.add(failure.worker_id, failure.at, contents.report())
-        except Exception:  # noqa: BLE001  # a bug of ours: the log hears of it, the next report is written
+        except Exception:  # noqa: BLE001 - log the bug and write the next report
             _log.exception("Could not write the failure report for %s", failure.worker_id)
             return
         if path is not None:
@@ -180,7 +181,7 @@ class FailureDelivery:
 
 @dataclass(frozen=True, slots=True)
 class _ReportContent:
-    """All that goes into a report."""
+    """The evidence collected for one report."""
 
     failure: FailureDetails
     inside: dict[str, Any]

@@ -1,16 +1,14 @@
-"""``ProcessMonitor``: watches the workers and tells, in one call, which of them have failed.
+"""``ProcessMonitor``: watches workers and reports their failures in batches.
 
-One thread. It wakes for a datagram on ``NOTIFY_SOCKET``, for the exit of a process, for an answer of a health
-URL, and when a deadline of the rules (``rules``) has passed, and a few times per timeout.
-``monitored_workers`` holds the state and applies the rules. Exits come from the process manager's own
-pidfds at once; of a process registered by its pid alone the monitor holds a pidfd itself.
+One thread wakes for ``NOTIFY_SOCKET`` datagrams, process exits, health URL results, and rule deadlines, and
+also a few times per timeout. ``monitored_workers`` holds the state and applies the rules. Exits arrive
+immediately from the process manager. Without one, the monitor opens its own pidfds.
 
-Its own stall fails nobody. When it wakes much later than it meant to (the guard was stopped, the machine
-was suspended or hopelessly crowded), it takes in first what has come meanwhile, and then every deadline
-starts anew.
+A stall of the monitor never fails a worker. If it wakes much later than planned, because the guard or the
+machine was suspended or overloaded, it processes pending messages first and then resets every deadline.
 
-What may take long is done elsewhere: health URLs in ``url_checks``, reports and the failure callback in
-``failure_delivery``. A heartbeat costs a dict write.
+Slow work runs elsewhere: health URLs in ``url_checks``, and reports and the failure callback in
+``failure_delivery``. A heartbeat costs one dict write.
 """
 
 from __future__ import annotations
@@ -52,7 +50,7 @@ _log = logging.getLogger(__name__)
 
 STALL_S_MIN = 0.5
 STALL_PART_OF_TIMEOUT = 0.25
-"""The monitor is stalled when it wakes so late, as a part of the heartbeat timeout."""
+"""Waking later than this fraction of the heartbeat timeout counts as a stall."""
 PAUSE_AFTER_BUG_S = 1.0
 
 FailureCallback: TypeAlias = Callable[[list[str]], object]
@@ -60,20 +58,20 @@ StatusCallback: TypeAlias = Callable[[str, HealthStatus, "tuple[str, ...]"], obj
 
 
 class Processes(Protocol):
-    """What the monitor needs of a process manager."""
+    """The ``ProcessManager`` methods that the monitor uses."""
 
     def subscribe(self, callback: Callable[[WorkerEvent], None], /) -> object:
-        """Call back for each event from now on."""
+        """Register a callback for worker events."""
 
     def statuses(self) -> Mapping[str, WorkerStatus]:
-        """Of each worker."""
+        """Return the status of every worker."""
 
     def tail(self, worker_id: str, bytes_max: int = ..., stream: str = ...) -> bytes:
-        """The end of its output."""
+        """Return the end of a worker's output."""
 
 
 class _Running(NamedTuple):
-    """What there is between ``start`` and ``stop``."""
+    """The resources that exist between ``start`` and ``stop``."""
 
     loop: EventLoop
     notify: NotifySocket
@@ -82,7 +80,7 @@ class _Running(NamedTuple):
     temporary_dir: Path | None
 
     def close(self) -> None:
-        """End all threads; the descriptors are closed by the loop, which may be busy with a callback."""
+        """Stop all threads. The loop closes the socket itself, because it may be in a callback."""
         self.url_checks.close()
         self.delivery.close()
         self.loop.call_soon(self._close_socket)
@@ -149,9 +147,9 @@ class ProcessMonitor:
         )
         self._running: _Running | None = None
         self._next_turn_at = math.inf
-        """When the monitor means to wake by itself; later by much, it was stalled."""
+        """The planned wake-up time. Waking much later indicates a stall."""
         self._poll_at = -math.inf
-        """It wakes regularly to notice its own stalls, a deleted socket, and paused processes that exit."""
+        """The next periodic check for stalls, a deleted socket, and paused processes that have exited."""
         self._starting = threading.Lock()
         self._subscribed = False
         if isinstance(worker_configs, Mapping):
@@ -285,7 +283,7 @@ class ProcessMonitor:
         """Return the worker's latest failure report, including from a previous guard, or None."""
         return self.reports.newest(worker_id)
 
-    # --- events from others, on their threads ---
+    # --- events from other threads ---
 
     def _follow_processes(self) -> None:
         if self._processes is None:
@@ -322,7 +320,7 @@ class ProcessMonitor:
         stalled_s = now - self._next_turn_at
         try:
             self._process(running, now, stalled_s)
-        except Exception:  # noqa: BLE001  # a bug of ours: the log hears of it, the watching goes on
+        except Exception:  # noqa: BLE001 - log the bug and keep monitoring
             _log.exception("Internal error in the monitor; please report this bug")
             time.sleep(PAUSE_AFTER_BUG_S)
         due = self._workers.due()
@@ -330,7 +328,7 @@ class ProcessMonitor:
         running.loop.call_at("deadline", self._next_turn_at, _nothing)
 
     def _process(self, running: _Running, now: float, stalled_s: float) -> None:
-        """Take in what has come, let time pass, publish what has changed."""
+        """Process pending messages and deadlines, and publish the changes."""
         is_stalled = stalled_s > self._stall_s
         if is_stalled:
             _log.warning("The monitor stalled for %.1f s; resetting all health deadlines", stalled_s)
@@ -349,11 +347,11 @@ class ProcessMonitor:
         for change in changes:
             try:
                 callback(*change)
-            except Exception:  # noqa: BLE001  # theirs: the log hears of it, the watching goes on
+            except Exception:  # noqa: BLE001 - a callback error must not stop monitoring
                 _log.exception("The status callback raised an exception")
 
     def _is_stopping(self, worker_id: str) -> bool:
-        """We are stopping it: that it neither beats nor answers meanwhile is no failure."""
+        """Whether the worker is being stopped, in which case silence is not a failure."""
         if self._processes is None:
             return False
         status = self._processes.statuses().get(worker_id)
@@ -376,4 +374,4 @@ def _worker_id(config: WorkerConfig | Mapping[str, Any]) -> str:
 
 
 def _nothing() -> None:
-    """What is called only to wake the loop, which then ends its turn."""
+    """A no-op callback that wakes the loop, so that it runs its end-of-turn work."""

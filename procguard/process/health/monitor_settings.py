@@ -1,4 +1,4 @@
-"""The monitor's settings and a worker's own, checked, and the rules that follow from them."""
+"""Validates monitor and worker settings, and derives the health rules from them."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from procguard.process.health.events import Rules, UrlCheckRule
 from procguard.process.health.url_checks import checked_url
 
 MEMORY_BYTES = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
-"""What this machine has."""
+"""The machine's physical memory."""
 NOTIFYING = "notify"
-"""The ``worker_type`` that promises ``READY=1``, as ``Type=notify`` does to systemd."""
+"""The ``worker_type`` that must send ``READY=1``, like systemd's ``Type=notify``."""
 
 
 @dataclass(frozen=True, slots=True)
 class MonitorSettings:
-    """Seconds and percent; raises ``UsageError`` for what cannot work."""
+    """Monitor settings, in seconds and percent. Raises ``UsageError`` for invalid values."""
 
     monitoring_interval: float
     heartbeat_timeout: float
@@ -43,7 +43,7 @@ class MonitorSettings:
                 raise UsageError(f"{each.name}: {value!r} is invalid; use a positive number of {wanted}")
 
     def rules(self, config: WorkerConfig) -> Rules:
-        """What is asked of this worker; raises ``UsageError`` for a URL that cannot be asked."""
+        """Return a worker's health rules. Raises ``UsageError`` for an invalid health check URL."""
         url = None
         if config.health_check_url is not None:
             checked_url(config.health_check_url)
@@ -64,9 +64,9 @@ class MonitorSettings:
 
 
 def checked_config(worker_id: str, given: WorkerConfig | Mapping[str, Any] | None) -> WorkerConfig:
-    """The settings of a worker that may have been registered by name alone.
+    """Validate a worker's settings, which may be absent. Raises ``UsageError``.
 
-    A command is not asked for: the worker may run already, or on another machine. Raises ``UsageError``.
+    No command is required, because the worker may be remote or already running.
     """
     if isinstance(given, WorkerConfig):
         return given

@@ -194,10 +194,10 @@ class MonitoredWorkers:
                 if worker_id is not None:
                     self._notified(worker_id, datagram, now)
                 elif any(isinstance(event, Reported) for event in datagram.events):
-                    continue  # it is repeated
+                    continue  # progress reports are resent, so there is no need to keep it
                 elif all(worker.pid != datagram.pid for worker in self._workers.values()):
                     self._unclaimed.add(datagram, ancestors(datagram.pid), now)
-                # else it is the last datagram of one that has ended
+                # Otherwise it is a late datagram from a process that has exited.
 
     def _notified(self, worker_id: str, datagram: Datagram, now: float) -> None:
         if self._workers[worker_id].notified(datagram):
@@ -213,7 +213,7 @@ class MonitoredWorkers:
     def _started(self, worker_id: str, start: ProcessStart, now: float) -> None:
         worker, pid = self._workers[worker_id], start.pid
         if pid == worker.running_pid:
-            return  # heard twice
+            return  # duplicate event
         self._release(worker)
         worker.process_started(pid, self._wall_clock() if start.at is None else start.at)
         self.has_deadline.discard(worker_id)
@@ -230,17 +230,17 @@ class MonitoredWorkers:
         self._step(worker_id, exit_.event, now)
 
     def _attach(self, worker: WatchedWorker, pid: int | None) -> None:
-        """Hold on to a living process, so that its death is heard and no later one is taken for it."""
+        """Open handles to a running process, to detect its exit and guard against PID reuse."""
         if pid is None or worker.tree is not None or (loop := self._loop) is None:
             return
         worker.tree = ProcessTree(pid)
-        worker.usage(self._clock())  # whoever asks first wants a figure, too
+        worker.usage(self._clock())  # take a baseline for the first CPU query
         if not self._watches_exits:
             return
         try:
             worker.pidfd = pidfd_open(pid)
             loop.add_reader(worker.pidfd, partial(self._pidfd_ended, worker.pidfd))
-        except ProcessLookupError:  # it has ended before we came
+        except ProcessLookupError:  # it has already exited
             self._post(worker.config.worker_id, from_pid(pid))
         except OSError as error:  # too many open files, or a kernel without pidfds
             _log.warning("Cannot detect the exit of %s: %s", worker.config.worker_id, error.strerror)
@@ -248,7 +248,7 @@ class MonitoredWorkers:
     def _pidfd_ended(self, pidfd: int) -> None:
         with self._lock:
             if not proc.has_ended(pidfd):
-                return  # it was ready when it was another process's, which has been released since
+                return  # a stale event for a descriptor number that was reused
             for worker_id, worker in self._workers.items():
                 if worker.pidfd == pidfd and worker.running_pid is not None:
                     self._ended(worker_id, from_pid(worker.running_pid, pidfd), self._clock())

@@ -1,15 +1,15 @@
-"""``NOTIFY_SOCKET``: workers send ``READY=1`` and ``WATCHDOG=1`` to it, as services do to systemd.
+"""Receives ``sd_notify`` messages such as ``READY=1`` and ``WATCHDOG=1`` on ``NOTIFY_SOCKET``.
 
-It also receives progress reports, both in a guard and in ``procguard-run``.
+The socket also receives progress reports, both in a guard and in ``procguard-run``. See ``man 3 sd_notify``
+for the protocol.
 
-One datagram socket for all workers. It is a file, not an abstract name: its path stays the same over a
-restart of the guard, so that adopted workers, who have it in their environment, are heard again; it can be
-seen from another network namespace; and its mode lets nobody else write. Who has sent a datagram is said by
-the kernel (``SCM_CREDENTIALS``); to which worker that process belongs is for the monitor to find out, and a
-datagram of another process is dropped. Protocol: ``man 3 sd_notify``.
+All workers share one datagram socket. It is a file instead of an abstract name, because a file is visible
+from other network namespaces and its mode keeps other users out. The path is stable across guard restarts, so
+adopted workers can still reach it. The kernel identifies each sender (``SCM_CREDENTIALS``), and the monitor
+maps the sender to a worker or drops the datagram.
 
-Descriptors that come with a datagram are closed at once: nothing is kept for anybody. That is also what a
-sender of ``BARRIER=1`` waits for. Must never block and never raise for what a peer has sent.
+Descriptors attached to a datagram are closed immediately, which is also what a ``BARRIER=1`` sender waits
+for. Receiving must never block, or raise because of what a peer sent.
 """
 
 from __future__ import annotations
@@ -50,17 +50,17 @@ SOCKET_NAME = "notify.sock"
 DATAGRAM_BYTES_MAX = 8192
 DATAGRAMS_PER_WAKE_MAX = 256
 DESCRIPTORS_MAX = 253
-"""SCM_MAX_FD of the kernel: so many can come with one datagram."""
+"""The kernel's SCM_MAX_FD: the maximum number of descriptors per datagram."""
 STATUS_CHARACTERS_MAX = 200
 PATH_BYTES_MAX = 107
-"""What ``sun_path`` holds, with its final NUL."""
+"""The capacity of ``sun_path``, excluding its final NUL."""
 TIMEOUT_US_MAX = 24 * 60 * 60 * 1_000_000
 UNCLAIMED_MAX = 64
 UNCLAIMED_S = 5.0
 UNCLAIMED_LOG_INTERVAL_S = 1.0
 
 STACK_SIGNAL = "X_PROCGUARD_STACK_SIGNAL"
-"""Our own variable: on this signal the sender writes its threads' stacks to its stderr (see ``stacks``)."""
+"""A ProcGuard extension: the signal that makes the sender dump its stacks to stderr (see ``stacks``)."""
 
 _CREDENTIALS = struct.Struct("3i")
 _IGNORED = ("RELOADING", "MAINPID", "MONOTONIC_USEC", "BUSERROR", "ERRNO", "FDSTORE", "FDNAME", "BARRIER")
@@ -68,18 +68,18 @@ _IGNORED = ("RELOADING", "MAINPID", "MONOTONIC_USEC", "BUSERROR", "ERRNO", "FDST
 
 @dataclass(frozen=True, slots=True)
 class Datagram:
-    """What one process has sent: events for its health, and the variables that are not supported."""
+    """A parsed datagram: its health events, and the names of any unsupported fields."""
 
     pid: int
     events: tuple[Event, ...]
     status: str | None = None
-    """``STATUS=``: one line for people; nothing in it steers a terminal."""
+    """The ``STATUS=`` text, with control characters replaced."""
     stack_signal: int | None = None
     unsupported: tuple[str, ...] = ()
 
 
 def parse(content: bytes, pid: int) -> Datagram:
-    """What a datagram says; what cannot be understood is left out."""
+    """Parse a datagram, skipping anything that is invalid."""
     if content.startswith(prefix := progress_messages.PREFIX.encode()):
         report = progress_messages.parse(content[len(prefix) :])
         return Datagram(pid, () if report is None else (Reported(pid, report),))
@@ -118,10 +118,10 @@ def _event(name: str, value: str) -> Event | None:
 
 
 def socket_path(state_dir: Path) -> Path:
-    """Where the socket of a guard with this state directory stands: in it, if the path is short enough.
+    """Return the socket path, which is inside the state directory if that is short enough.
 
-    Else in a directory of this user's own, of a name that follows from the state directory, so that the
-    next guard finds the same.
+    Otherwise it is in a per-user directory, under a name derived from the state directory, so that a
+    restarted guard uses the same path.
     """
     path = state_dir.absolute() / SOCKET_NAME
     if len(os.fsencode(path)) <= PATH_BYTES_MAX:
@@ -133,7 +133,7 @@ def socket_path(state_dir: Path) -> Path:
 
 
 class NotifySocket:
-    """Bound to ``path``, whatever an earlier guard has left there. Raises ``StateError``."""
+    """A datagram socket bound to ``path``, replacing any stale file. Raises ``StateError``."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -175,24 +175,24 @@ class NotifySocket:
         return True
 
     def fileno(self) -> int:
-        """For a selector."""
+        """Return the descriptor to poll."""
         return self._socket.fileno()
 
     def receive(self) -> list[Datagram]:
-        """What has come, at most ``DATAGRAMS_PER_WAKE_MAX``; never waits."""
+        """Return up to ``DATAGRAMS_PER_WAKE_MAX`` pending datagrams without blocking."""
         received = []
         for _ in range(DATAGRAMS_PER_WAKE_MAX):
             try:
-                with fork_lock:  # or a child could keep what a sender waits for us to close
+                with fork_lock:  # a fork could keep a barrier descriptor open
                     received += self._receive_one()
             except BlockingIOError:
                 break
-            except OSError:  # a datagram that the kernel could not hand over; the next one may be better
+            except OSError:  # skip a datagram that the kernel could not deliver
                 continue
         return received
 
     def close(self) -> None:
-        """Remove the file, so that a worker's next datagram is refused and not lost in a queue."""
+        """Close the socket and remove its file, so that later datagrams fail instead of being lost."""
         self._socket.close()
         with contextlib.suppress(OSError):
             self.path.unlink()
@@ -213,10 +213,7 @@ class NotifySocket:
 
 
 class UnclaimedDatagrams:
-    """Datagrams of processes that belong to no worker so far.
-
-    A worker may be faster than the event of its start, so they are kept for a moment.
-    """
+    """Briefly holds datagrams from unknown processes, which may arrive before the worker's start event."""
 
     def __init__(self) -> None:
         self._kept: deque[tuple[float, Datagram, Collection[int]]] = deque(maxlen=UNCLAIMED_MAX)
@@ -224,7 +221,7 @@ class UnclaimedDatagrams:
         self._logged_at = -math.inf
 
     def add(self, datagram: Datagram, ancestors: Collection[int], now: float) -> None:
-        """Keep a datagram; ``ancestors`` are the pids from which its sender descends, and its own."""
+        """Hold a datagram. ``ancestors`` are the PIDs of the sender and its ancestors."""
         self._kept.append((now, datagram, ancestors))
         self._count += 1
         if now - self._logged_at >= UNCLAIMED_LOG_INTERVAL_S:
@@ -238,7 +235,7 @@ class UnclaimedDatagrams:
             self._logged_at = now
 
     def claim(self, pid: int, now: float) -> list[tuple[float, Datagram]]:
-        """Remove and return those of this process and its descendants, with the times at which they came."""
+        """Remove and return the datagrams of ``pid`` and its descendants, with their arrival times."""
         recent = [each for each in self._kept if each[0] >= now - UNCLAIMED_S]
         self._kept = deque((each for each in recent if pid not in each[2]), maxlen=UNCLAIMED_MAX)
         return [(at, datagram) for at, datagram, ancestors in recent if pid in ancestors]
@@ -252,7 +249,7 @@ def _close_all(payload: bytes) -> None:
 
 
 def _make_own_directory(directory: Path) -> None:
-    """Also one below /tmp must be nobody else's."""
+    """Create the directory. The per-user fallback directory must not belong to another user."""
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if directory.name == f"procguard-{os.getuid()}" and directory.lstat().st_uid != os.getuid():
         raise PermissionError(f"{directory} belongs to another user")

@@ -1,7 +1,7 @@
-"""Starts and exits of a worker's process, as the rules of health need them: by its own fault or not.
+"""Converts process starts and exits to health events, and decides whether an exit is a failure.
 
-From the process manager's events, or, for a process that is known by its pid alone, from what the kernel
-still knows. Reaps nobody: that is for the parent to do.
+The source is the process manager's events or, for a process known only by PID, the kernel. This module never
+reaps a process, which is left to its parent.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from procguard.process.health.events import Ended
 from procguard.system import proc
 
 OWN_FAULTS = FAILURES - {ExitKind.WATCHDOG}
-"""Kinds of exit that are a new failure: a watchdog's kill was one already, when the worker hung."""
+"""The exit kinds that are a new failure. A watchdog kill was already reported when the worker hung."""
 
 
 @dataclass(frozen=True, slots=True)
 class ProcessStart:
-    """A process of the worker runs, since ``at`` (Unix seconds), if that is known."""
+    """A worker's process started. ``at`` is the start time in Unix seconds, if known."""
 
     pid: int
     at: float | None = None
@@ -37,7 +37,7 @@ class ProcessExit:
 
 
 def from_worker_event(event: WorkerEvent) -> ProcessStart | ProcessExit | None:
-    """What an event of the process manager says; None for one that is neither a start nor an end."""
+    """Convert a process manager event. Return None if it is neither a start nor an exit."""
     match event:
         case WorkerStarted():
             return ProcessStart(event.pid, event.at, event.adopted)
@@ -47,12 +47,12 @@ def from_worker_event(event: WorkerEvent) -> ProcessStart | ProcessExit | None:
 
 
 def from_pid(pid: int, pidfd: int | None = None) -> ProcessExit:
-    """The exit of the process of this pid, which has ended."""
+    """Determine how the process with this PID exited."""
     status, stat = None, None
-    with contextlib.suppress(OSError):  # no descriptor is left
+    with contextlib.suppress(OSError):  # out of file descriptors
         stat = proc.find_stat(pid)
     is_zombie = stat is not None and stat.letter in "ZX"
-    with contextlib.suppress(OSError):  # not our child
+    with contextlib.suppress(OSError):  # not a child of this process
         found = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT | os.WNOHANG)
         status = proc.wait_status(found) if found is not None else None
     if status is None and stat is not None and is_zombie:

@@ -1,10 +1,10 @@
-"""What a worker's process tree uses: CPU, memory, output; and to which worker a process belongs.
+"""Measures a process tree's CPU, memory, and output, and maps processes to workers.
 
-Each worker is sampled again and again, so /proc is read by hand: measured, 5 us for an open ``stat`` against
-64 us for psutil's ``oneshot``, and 20 us for a process tree against 1.8 ms for psutil's ``children`` (which
-reads every process of the machine).
+Workers are sampled often, so this reads /proc directly. An open ``stat`` takes 5 us compared with 64 us for
+psutil's ``oneshot``, and a tree takes 20 us compared with 1.8 ms for psutil's ``children``, which scans every
+process.
 
-Only looks: sends no signal, reaps nobody. What has gone or cannot be seen is None, never an error.
+This module never signals or reaps. A process that is gone or unreadable gives None instead of an error.
 """
 
 from __future__ import annotations
@@ -22,14 +22,13 @@ from procguard.system import proc
 K = TypeVar("K")
 
 PROCESSES_COUNT_MAX = 1_000
-"""Processes of one worker that are looked at."""
+"""The maximum number of processes examined per worker."""
 ANCESTORS_COUNT_MAX = 64
 _STAT_BYTES_MAX = 1024
 
 
 class ProcessTree:
-    """A process and its descendants. Holds the ``stat`` of the root open, so that it never sees a later
-    process of this pid."""
+    """A process and its descendants. The root's ``stat`` file stays open, which guards against PID reuse."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -44,7 +43,7 @@ class ProcessTree:
             self._fd = None
 
     def root_usage(self) -> Usage | None:
-        """What the root alone has used, with its children that have ended."""
+        """Return the usage of the root alone, including the CPU time of its reaped children."""
         if self._fd is None:
             return None
         try:
@@ -53,7 +52,7 @@ class ProcessTree:
             return None
 
     def usage(self) -> Usage | None:
-        """What the root and all its living descendants have used, and how far its output is."""
+        """Return the total usage and the output state of the root and its live descendants."""
         root = self.root_usage()
         if root is None:
             return None
@@ -67,9 +66,9 @@ class ProcessTree:
 
 
 def descendants(pid: int) -> list[int]:
-    """The living descendants of a process, parents first; bounded."""
+    """Return a bounded list of a process's live descendants, parents first."""
     found = [pid]
-    for parent in found:  # grows while it is read
+    for parent in found:  # the list grows during iteration
         with contextlib.suppress(OSError):
             found += [child for child in proc.children_of(parent) or () if child not in found]
         if len(found) >= PROCESSES_COUNT_MAX:
@@ -78,10 +77,10 @@ def descendants(pid: int) -> list[int]:
 
 
 def owner_of(pid: int, workers: Mapping[int, K]) -> K | None:
-    """The worker to whose process tree ``pid`` belongs: by its ancestors, its session or its start token.
+    """Return the worker that owns ``pid``, based on its ancestors, session, or start token.
 
-    A descendant that left the tree (a daemon whose parent has gone) still has the session, which is the
-    worker's own, or at least the token that its environment was born with.
+    A descendant that left the tree, such as a daemon, still has the worker's session or at least the token in
+    its initial environment.
     """
     for relative in ancestors(pid):
         if relative in workers:
@@ -91,7 +90,7 @@ def owner_of(pid: int, workers: Mapping[int, K]) -> K | None:
 
 
 def ancestors(pid: int) -> tuple[int, ...]:
-    """The process itself, its ancestors and the leader of its session, as far as they can be seen."""
+    """Return the process, its ancestors, and its session leader, as far as they are visible."""
     found: list[int] = []
     session: list[int] = []
     with contextlib.suppress(OSError):
@@ -129,7 +128,7 @@ def _output_files(pid: int) -> list[tuple[int, int, int]]:
 
 
 def _tokens(pid: int) -> tuple[str, ...]:
-    with contextlib.suppress(OSError):  # no descriptor is left: then it is not known whose it is
+    with contextlib.suppress(OSError):  # out of file descriptors, so the owner is unknown
         return tokens_of(pid) or ()
     return ()
 

@@ -1,8 +1,7 @@
-"""Failure reports: one JSON file for each failure, so that its reason is still known tomorrow.
+"""Stores failure reports, as one JSON file per failure.
 
-Written to a temporary file and renamed: whoever reads finds a whole one. Their number is bounded, the
-oldest goes first. There is no fsync: a report is evidence, and nothing hangs on it. A disk that is full
-costs the report, with a line in the log, and never the recovery.
+Files are replaced atomically, and the oldest are deleted beyond a fixed count. There is no fsync, because
+nothing depends on a report. A full disk is logged and never blocks recovery.
 """
 
 from __future__ import annotations
@@ -27,11 +26,11 @@ STDERR_BYTES_MAX = 64 << 10
 DIRECTORY_NAME = "failures"
 _SUFFIX = ".json"
 _SHOWN = ("worker_id", "at", "status", "cause", "text", "pid")
-"""What a list of failures says of each, besides its id."""
+"""The report fields that a summary includes, in addition to the ID and the exit kind."""
 
 
 def machine() -> dict[str, Any] | None:
-    """Load and memory of this machine, for a report; None where /proc does not show them."""
+    """Return this machine's load and memory for a report, or None if they are unavailable."""
     try:
         lines = Path("/proc/meminfo").read_text(encoding="ascii").splitlines()
         kib = {name: int(value.split()[0]) for name, _, value in (line.partition(":") for line in lines)}
@@ -47,21 +46,19 @@ def machine() -> dict[str, Any] | None:
 
 
 class FailureReports:
-    """The newest ``count_max`` reports in ``directory``; with None they are kept in memory, the last of
-    each worker."""
+    """The newest ``count_max`` reports in ``directory``. With None, each worker's last one, in memory."""
 
     def __init__(self, directory: Path | None, count_max: int = REPORTS_COUNT_MAX) -> None:
         self._directory = directory
         self._count_max = count_max
         self._newest: dict[str, dict[str, Any]] = {}
         self._files: deque[Path] | None = None
-        """Oldest first. Listed once: a worker that waits for its restart should not wait for that each
-        time."""
+        """The report files, oldest first. Cached, so that a directory scan does not delay each restart."""
         self._summaries: dict[str, dict[str, Any]] = {}
-        """By id, of those that were listed before: a report never changes."""
+        """Cached summaries by ID. Reports never change."""
 
     def add(self, worker_id: str, at: float, report: Mapping[str, Any]) -> Path | None:
-        """Keep a report; ``at`` is in Unix seconds. Returns where it stands, if in a file."""
+        """Store a report, and return its path if it was saved to a file. ``at`` is in Unix seconds."""
         time = datetime.fromtimestamp(at, timezone.utc)
         whole = {"version": VERSION, "worker_id": worker_id, "at": at, "time": time.isoformat(), **report}
         if self._directory is None:
@@ -72,20 +69,20 @@ class FailureReports:
             if self._files is None:
                 self._directory.mkdir(parents=True, exist_ok=True)
                 self._files = deque(self._paths())
-            replace_file(path, json.dumps(whole).encode())  # stderr may hold secrets: for this user only
+            replace_file(path, json.dumps(whole).encode())  # owner-only, because stderr may hold secrets
             self._files.append(path)
-            self._newest.pop(worker_id, None)  # what is in a file need not be kept in memory
+            self._newest.pop(worker_id, None)  # the file replaces the in-memory copy
             while len(self._files) > self._count_max:
                 self._files.popleft().unlink(missing_ok=True)
         except OSError as error:
-            self._files = None  # somebody may have cleaned up
+            self._files = None  # the directory may have been deleted
             self._newest[worker_id] = whole
             _log.warning("Could not save the failure report for %s: %s: %s", worker_id, path, error.strerror)
             return None
         return path
 
     def newest(self, worker_id: str) -> dict[str, Any] | None:
-        """The last report on this worker, also one of an earlier guard; None if there is none."""
+        """Return the worker's latest report, including from a previous guard, or None."""
         if worker_id in self._newest or self._directory is None:
             return self._newest.get(worker_id)
         for path in reversed(self._paths()):
@@ -94,8 +91,7 @@ class FailureReports:
         return None
 
     def listed(self, count: int) -> list[dict[str, Any]]:
-        """The newest failures, newest first: ``id worker_id at status cause text pid exit_kind`` of
-        each."""
+        """Return summaries of the latest ``count`` failures, newest first."""
         kept = {_id_of(report): report for report in list(self._newest.values())}
         files = {path.name.removesuffix(_SUFFIX): path for path in self._paths()}
         found: list[dict[str, Any]] = []
@@ -115,7 +111,7 @@ class FailureReports:
         return found
 
     def find(self, failure_id: str) -> dict[str, Any] | None:
-        """The whole report of a failure that ``listed`` names. The id is compared, and never made a path."""
+        """Return the full report with this ID, or None. The untrusted ID is never used as a path."""
         for report in list(self._newest.values()):
             if _id_of(report) == failure_id:
                 return {"id": failure_id, **report}
@@ -126,11 +122,11 @@ class FailureReports:
         return None
 
     def forget(self, worker_id: str) -> None:
-        """The worker is registered no longer; its files stay."""
+        """Drop an unregistered worker's in-memory report. Its files remain."""
         self._newest.pop(worker_id, None)
 
     def _paths(self) -> list[Path]:
-        """Oldest first: their names begin with the time."""
+        """Return the report files, oldest first. Their names start with a timestamp."""
         if self._directory is None:
             return []
         try:
@@ -141,13 +137,13 @@ class FailureReports:
 
 
 def _id_of(report: Mapping[str, Any]) -> str:
-    """Sorts by time; also the name of its file."""
+    """Return the report's ID, which sorts by time and is also its file name."""
     time = datetime.fromtimestamp(report["at"], timezone.utc)
     return f"{time:%Y%m%dT%H%M%S.%fZ}-{report['worker_id']}"
 
 
 def _read(path: Path) -> dict[str, Any] | None:
-    """None: gone meanwhile, or not written by us."""
+    """Return the report in a file, or None if the file is missing or is not a report."""
     with contextlib.suppress(OSError, ValueError):
         content = json.loads(path.read_bytes())
         if isinstance(content, dict) and content.keys() >= {"worker_id", "at"}:

@@ -1,27 +1,26 @@
-"""When a worker counts as healthy, and when as failed: one ``WorkerHealth`` for each worker. Pure.
+"""The health rules: one ``WorkerHealth`` state machine per worker, without I/O.
 
-``step(event, now) -> effects``. The monitor turns what it hears and measures into events, and performs the
-effects: measure, request the health URL, report a failure. ``due`` says when the next ``Tick`` is wanted. All
-times are seconds of one monotonic clock.
+The monitor passes its observations to ``step(event, now)`` and performs the effects: take a sample, request
+the health URL, or report a failure. ``due`` returns when the next ``Tick`` is needed. Times are monotonic
+seconds.
 
-=========================================  ===========================================================
-what is seen                               what it means
-=========================================  ===========================================================
-the process ended, by its own fault        DEAD, or ZOMBIE while nobody has reaped it: at once
-it ended cleanly, or because we stopped it STOPPED, no failure
-no heartbeat, after there was one          UNRESPONSIVE after ``heartbeat_timeout_s``, without pauses
-``WATCHDOG=trigger``                       UNRESPONSIVE at once: it says so itself
-the URL fails, so many times in a row      UNHEALTHY; failures of the start period do not count until
-                                           an answer was good
-CPU and memory below both thresholds, and  UNRESPONSIVE when that lasted for ``heartbeat_timeout_s``; only
-neither heartbeat, output nor good answer  with ``idle_fails``, never in the start period
-not ready at the end of the start period   UNRESPONSIVE, only for a worker that promised ``READY=1``
-``STOPPING=1``, and still there            UNRESPONSIVE after ``stop_timeout_s``
-=========================================  ===========================================================
+======================================  ============================================================
+Observation                             Result
+======================================  ============================================================
+The process failed                      DEAD immediately, or ZOMBIE until it is reaped
+It exited cleanly or was stopped        STOPPED, which is not a failure
+Heartbeats stopped                      UNRESPONSIVE after ``heartbeat_timeout_s``, excluding pauses
+``WATCHDOG=trigger``                    UNRESPONSIVE immediately
+Consecutive health URL failures         UNHEALTHY; in the start period, failures count only after
+                                        the first success
+Low CPU and memory, and no heartbeat,   UNRESPONSIVE after ``heartbeat_timeout_s``; only with
+output, or successful health check      ``idle_fails``, and never in the start period
+Not ready when the start period ends    UNRESPONSIVE, if the worker must send ``READY=1``
+Still running after ``STOPPING=1``      UNRESPONSIVE after ``stop_timeout_s``
+======================================  ============================================================
 
-A process fails once: it fails a second time only after it has recovered. A worker that has never sent a
-heartbeat is not failed for want of them. The monitor's own stall (``MonitorStalled``) fails nobody: every
-deadline starts anew.
+A process is reported as failed only once, unless it recovers in between. A worker that has never sent a
+heartbeat does not fail for missing one. ``MonitorStalled`` resets every deadline instead of failing workers.
 """
 
 from __future__ import annotations
@@ -60,7 +59,7 @@ from procguard.system.deadlines import Deadlines
 from procguard.system.progress import Signal, Watchdog
 
 SAMPLES_PER_TIMEOUT = 4
-"""An idle time is made of so many samples at most: more would cost CPU and see nothing else."""
+"""The maximum number of samples per idle timeout. More would cost CPU without detecting more."""
 
 _STATUS = {
     Cause.DIED: HealthStatus.DEAD,
@@ -91,7 +90,7 @@ class WorkerHealth:
     # --- queries ---
 
     def status(self, now: float) -> HealthStatus:
-        """Its status at this moment."""
+        """Return the worker's status at ``now``."""
         if self.failure is not None:
             return self.failure.status
         if self._stopped:
@@ -101,7 +100,7 @@ class WorkerHealth:
         return HealthStatus.STARTING if self._is_starting(now) else HealthStatus.HEALTHY
 
     def reasons(self) -> tuple[str, ...]:
-        """Why it is not, or soon will not be, healthy; for people."""
+        """Return human-readable reasons why the worker is unhealthy, or may soon be."""
         if self.failure is not None:
             return (self.failure.text,)
         if self._url is not None and self._url.failures:
@@ -109,7 +108,7 @@ class WorkerHealth:
         return ()
 
     def due(self) -> float | None:
-        """When the next ``Tick`` is wanted; None while nothing is."""
+        """Return when the next ``Tick`` is due, or None if there is no deadline."""
         if not self._alive:
             return None
         url_due = self._url.due() if self._url is not None else None
@@ -119,7 +118,7 @@ class WorkerHealth:
     # --- events ---
 
     def step(self, event: Event, now: float) -> tuple[Effect, ...]:
-        """Take in one event; returns what should be done."""
+        """Process one event and return its effects."""
         match event:
             case Started():
                 self.pid = event.pid
@@ -135,7 +134,7 @@ class WorkerHealth:
                 if not report.is_state:
                     self._watchdog.step(Signal.PROGRESS, now)
                 return self._sign_of_life()
-        return self._step_alive(event, now) if self._alive else ()  # else of a process that has ended
+        return self._step_alive(event, now) if self._alive else ()  # ignore late events after an exit
 
     def _step_alive(self, event: Event, now: float) -> tuple[Effect, ...]:
         match event:
@@ -167,7 +166,7 @@ class WorkerHealth:
         return ()
 
     def _begin(self, now: float | None) -> None:
-        """Start anew, with a new process."""
+        """Reset the state for a new process."""
         rules = self.rules
         self.started_at = now
         self.failure = None
@@ -180,7 +179,7 @@ class WorkerHealth:
         self._heartbeat_timeout_s = rules.heartbeat_timeout_s
         self._start_until = (now or 0.0) + rules.start_period_s
         self._start_over = False
-        """Nothing waits for the end of the start period any more."""
+        """Whether the end of the start period has already been handled."""
         self._extended_until = -math.inf
         self._idle = IdleCheck(rules)
         asked = self._url.number if self._url is not None else 0
@@ -189,18 +188,18 @@ class WorkerHealth:
         self._sample_due = self._next_sample(self._start_until) if samples else None
 
     def _end(self, event: Ended, now: float) -> tuple[Effect, ...]:
-        if event.never_started:  # a failure of its own, though the one before was reported
+        if event.never_started:  # a new failure, even if the previous one was reported
             self.failure = None
         elif not self._alive and self.started_at is not None:
             return ()
         self._alive = False
         if self.started_at is None:
-            self.started_at = now  # before we came
+            self.started_at = now  # it started before monitoring began
         if not event.failed:
             self._stopped, self.failure = True, None
             return ()
         cause = Cause.DEFUNCT if event.defunct else Cause.DIED
-        if self.failure is not None:  # reported already; that it hung says more than that it is dead now
+        if self.failure is not None:  # already reported; keep the more informative cause
             self.failure = replace(self.failure, status=_STATUS[cause])
             return ()
         return self._fail(cause, event.text)
@@ -208,10 +207,10 @@ class WorkerHealth:
     def _heartbeat(self, now: float) -> tuple[Effect, ...]:
         if not self._alive:
             if self.started_at is not None:
-                return ()  # sent before the process ended
-            self._begin(now)  # not on this machine
+                return ()  # sent before the process exited
+            self._begin(now)  # a remote worker, which has no start event
         self._watchdog.step(Signal.ARM, now)
-        self._sample_due = None  # from here on its heartbeats say more than its CPU time
+        self._sample_due = None  # heartbeats now replace idle detection
         return self._sign_of_life(Cause.NO_HEARTBEAT, Cause.IDLE)
 
     def _sign_of_life(self, *cures: Cause) -> tuple[Effect, ...]:
@@ -280,20 +279,20 @@ class WorkerHealth:
         return max(self._start_until, self._extended_until)
 
     def _start_due(self) -> float | None:
-        """When it counts as started, if that changes its status."""
+        """Return the end of the start period, if that can change the worker's status."""
         if self._start_over or not (self.rules.ready_expected or self._notifies or self._url is not None):
             return None
         return self._start_ends_at()
 
     def _is_starting(self, now: float) -> bool:
-        """It tells, or promised to tell, when it is ready, and has not yet."""
+        """Whether the worker is expected to signal readiness and has not done so yet."""
         if now >= self._start_ends_at() or self._ready or self._watchdog.is_armed:
             return False
         url_missing = self._url is not None and not self._url.ever_succeeded
         return url_missing or self.rules.ready_expected or self._notifies
 
     def _next_sample(self, now: float) -> float:
-        """The next time for a sample: alike for all workers, so that one wake serves them all."""
+        """Return the next sample time, aligned across workers so that one wake-up serves them all."""
         interval = max(
             self.rules.sample_interval_s, self.rules.heartbeat_timeout_s / SAMPLES_PER_TIMEOUT, 0.001
         )
@@ -353,9 +352,9 @@ class WorkerHealth:
 
 
 class HealthTable:
-    """The health of all workers by id, and whose deadline comes next.
+    """The health of all workers by ID, with their deadlines.
 
-    A heartbeat, which moves a deadline further away, costs no heap operation: see ``system.deadlines``.
+    A heartbeat only postpones a deadline, which needs no heap operation. See ``system.deadlines``.
     """
 
     def __init__(self) -> None:
@@ -369,17 +368,17 @@ class HealthTable:
         return self._workers[worker_id]
 
     def add(self, worker_id: str, rules: Rules) -> None:
-        """Add a worker of which nothing is known yet, in place of one of this id."""
+        """Add a worker with unknown health, replacing any worker with the same ID."""
         self.remove(worker_id)
         self._workers[worker_id] = WorkerHealth(rules)
 
     def remove(self, worker_id: str) -> None:
-        """Forget the worker, if it is here."""
+        """Remove the worker, if present."""
         self._workers.pop(worker_id, None)
         self._deadlines.remove(worker_id)
 
     def due(self) -> float | None:
-        """When ``tick`` is wanted next; at times too early, never too late."""
+        """Return when to call ``tick`` next. The result may be early, but is never late."""
         due = self._deadlines.next()
         return None if due == math.inf else due
 
@@ -397,7 +396,7 @@ class HealthTable:
         return effects
 
     def tick(self, now: float) -> list[tuple[str, Effect]]:
-        """What is due by now, of all workers."""
+        """Process all expired deadlines, and return the effects with their worker IDs."""
         effects: list[tuple[str, Effect]] = []
         for worker_id in self._deadlines.due(now):
             effects += [(worker_id, effect) for effect in self.step(worker_id, Tick(), now)]
@@ -406,7 +405,7 @@ class HealthTable:
         return effects
 
     def restart_deadlines(self, now: float) -> None:
-        """The monitor was held up: every deadline starts anew."""
+        """Reset every deadline after the monitor stalled."""
         for worker_id in self._workers:
             self.step(worker_id, MonitorStalled(), now)
 

@@ -1,11 +1,11 @@
-"""Requests health URLs, in a pool of threads; a request never takes longer than its timeout.
+"""Requests health URLs on a thread pool, with a timeout for each whole request.
 
-Only the status line of the answer matters: 200 to 399 is good, as Kubernetes has it; redirections are not
-followed, and a proxy from the environment is not asked, because a health check is about this very process.
-The time that ``urllib`` takes for a timeout is that of one read, so a server that sends a byte a second
-would hold its thread for hours; here every step gets what is left of the whole. What nobody can bound is
-the name server: therefore the threads are daemons, their number has a limit, and it is the rules
-(``rules``) that end the waiting.
+Only the status line matters. As in Kubernetes, 200 to 399 is healthy. Redirects and proxy settings are
+ignored, because the check must reach the worker itself.
+
+``urllib`` applies its timeout per read, so a server that trickles bytes could hold a thread for hours. Here
+each step gets the remaining time. DNS lookups cannot be bounded, so the threads are daemons, their number is
+limited, and ``rules`` enforces the final deadline.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ OnEvent: TypeAlias = Callable[[str, "UrlCheckStarted | UrlCheckDone"], None]
 
 
 def checked_url(url: str) -> SplitResult:
-    """The parts of a URL that can be asked; raises ``UsageError``."""
+    """Parse a health check URL. Raises ``UsageError`` if it is invalid."""
     if not is_http_url(url):
         raise UsageError(
             f"health_check_url: {url!r} is not a valid URL; use a URL such as http://127.0.0.1:8080/health"
@@ -46,8 +46,10 @@ def checked_url(url: str) -> SplitResult:
 
 
 def ask(url: str, timeout_s: float) -> tuple[bool, str]:
-    """Request a URL: whether the answer is good, and what it was. Takes ``timeout_s`` at most, name service
-    apart."""
+    """Request a URL, and return whether it is healthy and a description of the result.
+
+    Takes at most ``timeout_s``, excluding the DNS lookup.
+    """
     deadline = time.monotonic() + timeout_s
     try:
         parts = checked_url(url)
@@ -72,7 +74,7 @@ def _connected(parts: SplitResult, deadline: float) -> socket.socket:
     connection = socket.create_connection((parts.hostname, port), _left(deadline))
     if parts.scheme == "http":
         return connection
-    import ssl  # 3 MiB that a guard without https can do without
+    import ssl  # imported lazily, which saves 3 MiB without HTTPS
 
     try:
         connection.settimeout(_left(deadline))
@@ -92,7 +94,7 @@ def _request(parts: SplitResult) -> bytes:
 
 
 def _status(connection: socket.socket, deadline: float) -> int:
-    """From the status line; raises ``ValueError`` for what is none."""
+    """Read the status code. Raises ``ValueError`` if the response is not HTTP."""
     received = b""
     while b"\n" not in received and len(received) < STATUS_LINE_BYTES_MAX:
         connection.settimeout(_left(deadline))
@@ -124,26 +126,25 @@ class _Request:
 
 
 class UrlChecks:
-    """The pool. ``on_event(worker_id, event)`` is called on its threads when a request starts and when
-    it is done."""
+    """The thread pool. Its threads call ``on_event(worker_id, event)`` when a request starts and ends."""
 
     def __init__(self, on_event: OnEvent, threads_max: int = THREADS_MAX) -> None:
         self._on_event = on_event
         self._threads_max = threads_max
-        self._requests: deque[_Request] = deque()  # one of each worker at most
+        self._requests: deque[_Request] = deque()  # at most one per worker
         self._changed = threading.Condition()
         self._threads = 0
         self._idle = 0
         self._closed = False
 
     def start(self, worker_id: str, number: int, url: str, timeout_s: float) -> None:
-        """Request it as soon as a thread is free; returns at once.
+        """Queue a request without blocking.
 
-        Where no thread can be had at all it is done here, without having started: that counts neither for the
-        worker nor against it, and the next request is made when it is due.
+        If no thread can be started, the request completes without a start event. It then counts as neither a
+        success nor a failure, and the next one is scheduled as usual.
         """
         with self._changed:
-            if self._requests:  # a request for an earlier process of the worker interests nobody any more
+            if self._requests:  # drop a queued request for the worker's previous process
                 self._requests = deque(each for each in self._requests if each.worker_id != worker_id)
             self._requests.append(_Request(worker_id, number, url, timeout_s))
             if self._idle >= len(self._requests) or self._threads >= self._threads_max:
@@ -153,15 +154,15 @@ class UrlChecks:
                 threading.Thread(target=self._work, name="procguard-url", daemon=True).start()
                 self._threads += 1
                 return
-            except RuntimeError:  # the limit on threads
+            except RuntimeError:  # the thread limit was reached
                 _log.warning("Could not start a health check thread for %s", url)
             if self._threads:
-                return  # it waits for one that comes back
+                return  # an existing thread will take it
             self._requests.pop()
         self._on_event(worker_id, UrlCheckDone(number, False, "could not start a health check thread"))
 
     def close(self) -> None:
-        """Let the threads end when they are back; does not wait for them."""
+        """Let the threads exit after their current requests, without waiting for them."""
         with self._changed:
             self._closed = True
             self._requests.clear()

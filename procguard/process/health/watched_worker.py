@@ -1,5 +1,4 @@
-"""What the monitor knows of one worker beside its health: its process, earlier ones, what it said of
-itself."""
+"""The monitor's data about one worker, other than its health: process, history, and status text."""
 
 from __future__ import annotations
 
@@ -17,15 +16,15 @@ from procguard.process.health.process_exits import ProcessExit, ProcessStart
 from procguard.process.health.process_tree import ProcessTree
 
 HISTORY_COUNT_MAX = 20
-"""Processes of a worker that its failure report lists."""
+"""The number of recent processes that a failure report lists."""
 STACK_SIGNALS_MAX = 16
-"""Processes of one worker that may ask for the stack signal."""
+"""The maximum number of processes per worker that may register a stack signal."""
 CPU_WINDOW_S_MIN = 1.0
-"""CPU is measured over at least so long, however many ask."""
+"""The minimum window for measuring CPU usage, regardless of how often it is queried."""
 
 
 class WorkerUsage(NamedTuple):
-    """Of all processes of a worker: percent of one CPU, None in its first second, and resident memory."""
+    """A worker's total CPU usage (percent of one CPU, or None in its first second) and resident memory."""
 
     cpu_percent: float | None
     rss_bytes: int
@@ -47,7 +46,7 @@ class WatchedWorker:
         self.tree: ProcessTree | None = None
         self.pidfd: int | None = None
         self.status_text: str | None = None
-        """What it last said of itself (``STATUS=``)."""
+        """The worker's last ``STATUS=`` text."""
         self.published_status: object = None
         """The status that was last published."""
         self._exit: Exit | None = None
@@ -55,10 +54,10 @@ class WatchedWorker:
         self._stack_signals: dict[int, int] = {}
         self._unsupported: set[str] = set()
         self._measurements: deque[_Measurement] = deque(maxlen=2)
-        """The last ones, at least ``CPU_WINDOW_S_MIN`` apart: no question shortens the window of another."""
+        """At least ``CPU_WINDOW_S_MIN`` apart, so that one query cannot shorten another's window."""
 
     def process_started(self, pid: int | None, at: float) -> None:
-        """It has a new process."""
+        """Record the start of a new process."""
         self.pid, self.alive, self.status_text, self._exit = pid, True, None, None
         self._measurements.clear()
         self._stack_signals.clear()
@@ -70,17 +69,17 @@ class WatchedWorker:
         return self.pid if self.alive else None
 
     def process(self) -> ProcessStart | None:
-        """The process that runs, and since when."""
+        """Return the running process and its start time, or None."""
         return None if self.running_pid is None else ProcessStart(self.running_pid, self._started_at())
 
     def process_ended(self, ended: ProcessExit, at: float) -> None:
-        """Its process has ended."""
+        """Record the exit of the process."""
         self.alive, self._exit = False, ended.exit
         if self._history:
             self._history[-1].update(ended_at=at, text=ended.event.text)
 
     def release(self) -> None:
-        """Close what is open of the process: it has ended, or nobody watches any more."""
+        """Close the handles to the process."""
         if self.tree is not None:
             self.tree.close()
         if self.pidfd is not None:
@@ -88,13 +87,13 @@ class WatchedWorker:
         self.tree = self.pidfd = None
 
     def sample(self, whole_tree: bool) -> Usage | None:
-        """What it has used so far; None where that cannot be seen."""
+        """Return the usage so far, or None if it cannot be read."""
         if self.tree is None:
             return None
         return self.tree.usage() if whole_tree else self.tree.root_usage()
 
     def usage(self, now: float) -> WorkerUsage | None:
-        """CPU since the last measurement that is long enough ago, and memory."""
+        """Return the memory usage, and the CPU usage since the last sufficiently old measurement."""
         usage = self.sample(whole_tree=True)
         if usage is None:
             return None
@@ -105,12 +104,11 @@ class WatchedWorker:
             self._measurements.append(_Measurement(now, usage))
         if before is None:
             return WorkerUsage(None, usage.memory_bytes)
-        cpu_s = max(usage.cpu_s - before.usage.cpu_s, 0.0)  # less when a child has ended unseen
+        cpu_s = max(usage.cpu_s - before.usage.cpu_s, 0.0)  # can drop after a child exits unobserved
         return WorkerUsage(cpu_s * 100.0 / (now - before.at), usage.memory_bytes)
 
     def notified(self, datagram: Datagram) -> bool:
-        """Keep what it says besides its health; returns whether it says something unsupported for the first
-        time."""
+        """Store a datagram's status and stack signal. Return whether it has a new unsupported field."""
         if datagram.status is not None:
             self.status_text = datagram.status
         if datagram.stack_signal is not None and len(self._stack_signals) < STACK_SIGNALS_MAX:
@@ -127,7 +125,7 @@ class WatchedWorker:
         return self._history[-1]["started_at"] if self._history else None
 
     def failure(self, reason: Failed, at: float) -> FailureDetails:
-        """Its failure, with what is known at this moment."""
+        """Return the details of a failure, from the worker's current state."""
         return FailureDetails(
             worker_id=self.config.worker_id,
             reason=reason,
