@@ -83,7 +83,7 @@ class EventLoop:
 
     @property
     def is_current_thread(self) -> bool:
-        """Whether the caller runs on the loop's thread: there it must not wait for the loop."""
+        """Whether the caller is on the loop's thread, where waiting for the loop would deadlock."""
         return threading.current_thread() is self._thread
 
     def add_reader(self, fd: int, call: Call) -> None:
