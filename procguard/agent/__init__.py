@@ -1,8 +1,8 @@
 """The elastic agent, which starts a node's workers, restarts them together, and reports the root cause.
 
-``procguard-run`` is its command; open ``command_line`` first for that. ``core`` decides, without I/O, and
-``agent`` carries that out: processes by ``workers``, rounds with other nodes by a ``Rendezvous``. Names and
-meanings are those of torchrun and of torch's elastic agent. Nothing here needs torch.
+``command_line`` implements the ``procguard-run`` command. ``core`` makes decisions without I/O, and ``agent``
+carries them out, using ``workers`` for processes and a ``Rendezvous`` to form rounds with other nodes. Names
+and semantics follow torchrun and torch's elastic agent. The agent does not require torch.
 """
 
 from __future__ import annotations

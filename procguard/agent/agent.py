@@ -61,11 +61,11 @@ _log = logging.getLogger(__name__)
 STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 WAITING_S, WAITING_AGAIN_S = 3.0, 60.0
 _STATES = {ExitKind.CLEAN: "SUCCEEDED", ExitKind.OPERATOR: "TERMINATED"}
-"""Of a worker that has ended, in the events' words; any other is FAILED."""
+"""The event state for each kind of worker exit. Any other kind is FAILED."""
 
 
 class HealthCheckServer(Protocol):
-    """Of the program's own, to run as long as the agent does."""
+    """A user-provided server that runs for the lifetime of the agent."""
 
     def start(self) -> None: ...
 
@@ -167,7 +167,7 @@ class LocalElasticAgent:
         self._say_at = time.monotonic() + WAITING_S
         self._stopping = core.StopWorkers("")
         self._kill_at = -inf
-        """When workers that were told to end get SIGKILL (monotonic seconds)."""
+        """When the stopping workers get SIGKILL, in monotonic seconds."""
         self._hostname = socket.gethostname()
 
     @property
@@ -217,10 +217,10 @@ class LocalElasticAgent:
                 self._finish(self._outcome)
             return self._result(self._outcome)
 
-    # --- beginning and end ---
+    # --- setup and shutdown ---
 
     def _open(self, stack: contextlib.ExitStack) -> RunRecord | None:
-        """Make all that is needed; returns what an agent that died has left."""
+        """Create the agent's components. Return the record that a crashed agent left behind, if any."""
         spec = self._spec
         self._folder, left = next(left_runs(self._logs, self._run_id), (None, None))
         if self._folder is None and (path := run_folder(self._logs, self._run_id)):
@@ -288,9 +288,9 @@ class LocalElasticAgent:
         self._step(core.Adopted(left.round, frozenset(adopted)) if left and adopted else core.Begun())
 
     def _adopt(self, left: RunRecord) -> set[int]:
-        """Go on with the workers of an agent that died, if any of them lives and is still wanted.
+        """Adopt the workers of a crashed agent, if any are alive and still fit this job.
 
-        Returns the local ranks of those that have not ended well.
+        Return the local ranks that have not succeeded yet.
         """
         size = left.round.nodes[left.round.group_rank].local_world_size
         running = set(range(size)) - left.finished
@@ -299,7 +299,7 @@ class LocalElasticAgent:
             if adopted:
                 _log.warning("Terminated %d workers left by a previous agent", len(adopted))
             self._workers.forget_all()
-            while not self._inbox.empty():  # what is told of those that have ended
+            while not self._inbox.empty():  # discard the events of the terminated workers
                 self._inbox.get()
             return set()
         self._set_round(left.round)
@@ -354,7 +354,7 @@ class LocalElasticAgent:
         return result
 
     def _say_waiting(self) -> None:
-        """A person who sees nothing happen is told why."""
+        """Periodically log what the agent is waiting for."""
         now = time.monotonic()
         awaited = self._awaited(now)
         if not awaited:
@@ -364,7 +364,7 @@ class LocalElasticAgent:
             _log.warning("Still waiting for %s", awaited)
 
     def _awaited(self, now: float) -> str:
-        """Other nodes, which may have been forgotten, or workers that take their time to end."""
+        """Describe what the agent waits for: other nodes, or workers that are slow to exit."""
         if self._core.phase is Phase.JOINING and self._calls.is_joining:
             return f"a round of run {self._run_id!r} ({self._calls.waits_for()})"
         if now >= self._kill_at:
@@ -377,10 +377,10 @@ class LocalElasticAgent:
             f"or immediately if you press Ctrl-C {often}"
         )
 
-    # --- what happens ---
+    # --- events ---
 
     def _signalled(self, number: int) -> None:
-        """On a thread of its own."""
+        """Handle a signal. This runs on the signal thread."""
         if number in self._forwarded:
             self._workers.signal(number)
         else:
@@ -454,7 +454,7 @@ class LocalElasticAgent:
             fields = {"scope_id": hang.timer.scope, "expiration_time": hang.timer.expires_at}
             fields |= {"signal": hang.timer.signal, "worker_pid": hang.pid, "local_rank": rank}
             self._events.write("timer expired", "AGENT", **fields)
-        if rank is None:  # it has ended meanwhile, or was never ours
+        if rank is None:  # it has exited in the meantime, or is not one of this agent's workers
             return
         path = self._ends.keep_stacks(rank, hang.stacks)
         if hang.why:
@@ -479,7 +479,7 @@ class LocalElasticAgent:
             self._perform(effect)
         self._group.state = self._core.state
 
-    # --- what is to be done ---
+    # --- effects ---
 
     def _perform(self, effect: core.Effect) -> None:
         match effect:
@@ -526,7 +526,7 @@ class LocalElasticAgent:
         timeout_s = self._timeout_s if stop.for_good else self._restart_timeout_s
         now = time.monotonic()
         self._stopping, self._say_at = stop, now + WAITING_S
-        if now >= self._kill_at:  # a second stop gives no more time
+        if now >= self._kill_at:  # a second stop does not extend the deadline
             self._kill_at = now + timeout_s
         self._snapshots.workers_stop(for_good=stop.for_good)
         self._workers.begin_stop(Stop(reason, stop.because), timeout_s, stopped, signal=stop.signal)
@@ -554,7 +554,7 @@ class LocalElasticAgent:
         elif before.number:
             _log.warning("Restarting all workers (not counted toward --max-restarts)")
         given = self._calls.worker_environment
-        if any(name in os.environ for name in given):  # the job's own replicas meet elsewhere
+        if any(name in os.environ for name in given):  # the job is already configured for another lighthouse
             given = {}
         variables = {SIGNALS: self._signal_names, **given, **self._live.worker_environment}
         variables |= self._snapshots.environment
@@ -563,7 +563,7 @@ class LocalElasticAgent:
             self._console.show(self._group.workers, files)
         except UsageError as error:
             self._inbox.put(core.NotStarted(str(error)))
-        except (NodeUnfit, OSError) as error:  # in a folder that it could write to a moment ago
+        except (NodeUnfit, OSError) as error:  # a directory that was just writable is a node problem
             self._inbox.put(core.NotStarted(str(error), Ending.NO_ROOM))
 
     def _start_workers(self, starts: Sequence[WorkerStart]) -> None:
@@ -577,7 +577,7 @@ class LocalElasticAgent:
         group.master_addr, group.master_port = round_.master_addr, round_.master_port
 
     def _pids(self) -> dict[int, int]:
-        """Of the workers that run, by local rank."""
+        """Return the PIDs of the running workers by local rank."""
         ended = self._ends.ended_ranks
         return {
             one.local_rank: one.id for one in self._group.workers if one.id and one.local_rank not in ended

@@ -1,17 +1,16 @@
-"""The agent's decisions: when the workers of its node start and stop, and how the run ends.
+"""The agent's state machine: decides when this node's workers start and stop, and how the run ends. Pure.
 
-- ``JOINING``: a round of all nodes is being formed. Next: a round, no round in time, or a signal.
-- ``RUNNING``: the workers run, or some have ended well. Next: the last one ends well, one fails, the round is
-  called off, or a signal.
-- ``STOPPING``: what is left of the workers is ended. Next: none of them lives.
-- ``FINISHED``: all workers here have ended well, those of other nodes perhaps not yet. Next: they end too, or
-  the round is called off.
-- ``ENDED``: nothing follows.
+- ``JOINING``: the nodes are forming a round, until it forms, times out, or a signal arrives.
+- ``RUNNING``: some workers are running, until all succeed, one fails, the round is canceled, or a signal
+  arrives.
+- ``STOPPING``: the remaining workers are being terminated.
+- ``FINISHED``: all local workers have succeeded. The agent waits until the other nodes finish or the round is
+  canceled.
+- ``ENDED``: the final state.
 
-Workers start and stop as one: where one fails, all are started again, in a new round. A call-off (a node is
-gone, another one came, workers failed elsewhere) does the same and is no failure of ours.
-
-Pure: what happens comes in, what is to be done goes out.
+Workers start and stop as a group: if one fails, all restart in a new round. They also restart when the round
+is canceled because a node left or joined or another node's workers failed, but that does not count as a local
+failure.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from procguard.process.exits import Exit, ExitKind
 
 
 class Phase(Enum):
-    """See the module's list."""
+    """The agent's state. See the module docstring."""
 
     JOINING = auto()
     RUNNING = auto()
@@ -43,26 +42,26 @@ class Ending(Enum):
     FAILED = auto()
     """Workers failed, and there are no restarts left."""
     UNFIT = auto()
-    """This node is not fit for the job, which goes on without it."""
+    """This node is unfit for the job, which continues without it."""
     SIGNALLED = auto()
     NOT_STARTED = auto()
-    """The workers cannot be started: nothing that a restart would mend."""
+    """The workers cannot be started, and a restart would not help."""
     NO_ROOM = auto()
-    """They cannot be started on this node, as its disk or another limit of it is full."""
+    """The workers cannot be started on this node, because its disk is full or it has hit another limit."""
     NO_ROUND = auto()
-    """The nodes did not come together."""
+    """The rendezvous failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """``text`` is for people; ``signal`` is the one that the agent got."""
+    """The result of a run, with a readable ``text`` and the ``signal`` that stopped the agent, if any."""
 
     ending: Ending
     text: str = ""
     signal: int | None = None
 
 
-# --- what happens ---
+# --- events ---
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,15 +71,14 @@ class Begun:
 
 @dataclass(frozen=True, slots=True)
 class Joined:
-    """The answer to ``Join``."""
+    """The result of a successful ``Join``."""
 
     round: Round
 
 
 @dataclass(frozen=True, slots=True)
 class Adopted:
-    """Workers of an agent that died run on; ``running`` are the local ranks of those that have not ended
-    well."""
+    """The workers of a crashed agent were adopted. ``running`` holds the local ranks yet to succeed."""
 
     round: Round
     running: frozenset[int]
@@ -88,7 +86,7 @@ class Adopted:
 
 @dataclass(frozen=True, slots=True)
 class NotJoined:
-    """The other answer to ``Join``. ``ending``: where the run is over for all nodes, how."""
+    """The result of a failed ``Join``. If the run has ended for all nodes, ``ending`` says how."""
 
     why: str
     ending: Ending = Ending.NO_ROUND
@@ -104,7 +102,7 @@ class NotStarted:
 
 @dataclass(frozen=True, slots=True)
 class WorkerExited:
-    """A worker has ended by itself."""
+    """A worker has exited."""
 
     local_rank: int
     exit: Exit
@@ -112,8 +110,11 @@ class WorkerExited:
 
 @dataclass(frozen=True, slots=True)
 class WorkerHangs:
-    """A worker lives, and is past a bound. ``is_stuck``: in a system call that nothing ends, so that no other
-    worker could have its devices."""
+    """A worker is alive but has exceeded a timeout.
+
+    ``is_stuck`` means that it is in an uninterruptible system call, so a replacement could not use its
+    devices.
+    """
 
     local_rank: int
     why: str
@@ -122,28 +123,28 @@ class WorkerHangs:
 
 @dataclass(frozen=True, slots=True)
 class FailureCounted:
-    """The answer to ``CountFailure``."""
+    """The result of ``CountFailure``."""
 
     may_restart: bool
 
 
 @dataclass(frozen=True, slots=True)
 class WorkersStopped:
-    """The answer to ``StopWorkers``; ``unkillable`` are the local ranks of which something lives on."""
+    """The result of ``StopWorkers``. ``unkillable`` holds the local ranks with surviving processes."""
 
     unkillable: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class CalledOff:
-    """The present round is over."""
+    """The current round was canceled."""
 
     why: str
 
 
 @dataclass(frozen=True, slots=True)
 class OthersFinished:
-    """The answer to ``AwaitOthers``."""
+    """The result of ``AwaitOthers``."""
 
     ending: Ending = Ending.SUCCEEDED
     why: str = ""
@@ -151,7 +152,7 @@ class OthersFinished:
 
 @dataclass(frozen=True, slots=True)
 class Signalled:
-    """The agent was told to end."""
+    """The agent received a stop signal."""
 
     number: int
 
@@ -172,26 +173,26 @@ Event = (
 )
 
 
-# --- what is to be done ---
+# --- effects ---
 
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """Ask for the next round; answer ``Joined`` or ``NotJoined``."""
+    """Join the next round, and respond with ``Joined`` or ``NotJoined``."""
 
 
 @dataclass(frozen=True, slots=True)
 class StartWorkers:
-    """Start all of them; answer ``NotStarted`` if one cannot be."""
+    """Start all workers, and respond with ``NotStarted`` if that fails."""
 
     round: Round
 
 
 @dataclass(frozen=True, slots=True)
 class StopWorkers:
-    """End what lives of them; answer ``WorkersStopped``.
+    """Terminate the remaining workers, and respond with ``WorkersStopped``.
 
-    ``signal``: in the place of SIGTERM. ``for_good``: there will be no restart.
+    ``signal`` is sent instead of SIGTERM. ``for_good`` means that no restart follows.
     """
 
     because: str
@@ -201,36 +202,38 @@ class StopWorkers:
 
 @dataclass(frozen=True, slots=True)
 class KillWorkers:
-    """SIGKILL to all of them, at once."""
+    """Send SIGKILL to all workers immediately."""
 
 
 @dataclass(frozen=True, slots=True)
 class CountFailure:
-    """Tell all nodes of the failure; answer ``FailureCounted``."""
+    """Report the failure to all nodes, and respond with ``FailureCounted``."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class Leave:
-    """Tell the other nodes that this one goes, before its workers end and theirs lose them."""
+    """Notify the other nodes that this one is leaving, before their workers lose its workers."""
 
 
 @dataclass(frozen=True, slots=True)
 class AwaitOthers:
-    """Say that our workers have ended well, and wait for those of other nodes; answer ``OthersFinished``."""
+    """Report that the local workers succeeded, wait for the other nodes, and respond with
+    ``OthersFinished``.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class Say:
-    """A line for the log."""
+    """Log a message."""
 
     text: str
 
 
 @dataclass(frozen=True, slots=True)
 class End:
-    """The run is over on this node."""
+    """End the run on this node."""
 
     outcome: Outcome
 
@@ -239,7 +242,7 @@ Effect = Join | StartWorkers | StopWorkers | KillWorkers | CountFailure | Leave 
 
 
 class AgentCore:
-    """One run's."""
+    """The state machine of one run."""
 
     def __init__(self) -> None:
         self.phase = Phase.JOINING
@@ -247,13 +250,13 @@ class AgentCore:
         self._running: set[int] = set()
         self._is_stopped = True
         self._may_restart: bool | None = True
-        """None as long as the failure is being counted."""
+        """None while ``CountFailure`` is pending."""
         self._outcome: Outcome | None = None
-        """How the run ends when the workers have."""
+        """The run's outcome once the workers have stopped."""
         self._failure = ""
 
     def step(self, event: Event) -> tuple[Effect, ...]:
-        """Take in what has happened; the effects are to be performed in their order."""
+        """Process an event, and return effects that must be performed in order."""
         if self.phase is Phase.ENDED:
             return ()
         return tuple(self._step(event))
@@ -281,7 +284,7 @@ class AgentCore:
     def _answered(
         self, answer: NotJoined | FailureCounted | WorkersStopped | OthersFinished
     ) -> Iterator[Effect]:
-        """To what was asked for some time ago."""
+        """Handle the result of an earlier effect."""
         match answer:
             case NotJoined():
                 if self.phase is Phase.JOINING:
@@ -344,7 +347,7 @@ class AgentCore:
         self.phase, self.state, self._failure = Phase.STOPPING, state, text
         if may_restart:
             self._may_restart = None
-            yield CountFailure(text)  # first, for the others wait in a collective
+            yield CountFailure(text)  # first, because other nodes are blocked in a collective
         else:
             self._outcome = Outcome(Ending.FAILED, text)
         yield StopWorkers(text, for_good=not may_restart)
@@ -363,7 +366,7 @@ class AgentCore:
         yield from self._go_on()
 
     def _go_on(self) -> Iterator[Effect]:
-        """Once nothing lives, and it is known whether there may be a restart."""
+        """Restart or end the run, once all workers have exited and the restart decision is known."""
         if self.phase is not Phase.STOPPING or not self._is_stopped:
             return
         if self._outcome is not None:
@@ -376,11 +379,11 @@ class AgentCore:
         elif self._may_restart is not None:
             yield self._end(Outcome(Ending.FAILED, self._failure))
 
-    # --- the end ---
+    # --- shutdown ---
 
     def _signalled(self, number: int) -> Iterator[Effect]:
         if self._outcome is not None and self._outcome.ending is Ending.SIGNALLED:
-            yield KillWorkers()  # whoever says it twice means now
+            yield KillWorkers()  # a second signal skips the grace period
             return
         self._outcome = Outcome(Ending.SIGNALLED, signal=number)
         if self._is_stopped or self.phase is Phase.FINISHED:

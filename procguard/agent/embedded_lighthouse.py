@@ -1,8 +1,7 @@
-"""``EmbeddedLighthouse``: the lighthouse that node 0 runs for a job which has named none.
+"""``EmbeddedLighthouse``: the lighthouse that node 0 runs for a job that specifies none.
 
-A process of its own, which ends with the agent, however that ends. Whoever reaches its port can take part in
-the job, as with the store that torchrun opens there: a network with strangers in it needs a lighthouse with
-keys.
+It is a separate process that exits whenever the agent does. As with torchrun's store, any client that can
+reach its port can join the job, so an untrusted network needs a separate lighthouse with keys.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ CHECK_S, RETRY_S = 0.2, 2.0
 """How often its process is checked, and the minimum time between two restarts."""
 START_TIMEOUT_S = 60.0
 LAST_NODES_S = 10.0
-"""For the other nodes to hear that the run is over, and to leave."""
+"""How long the other nodes get to learn that the run has ended, and to leave."""
 LOOK_S = 0.05
 _LIVING = (MemberState.ALIVE, MemberState.SUSPECT)
 
@@ -37,7 +36,7 @@ class EmbeddedLighthouse:
     """Listens on ``bind`` until its context exits or it is closed. It is restarted whenever it exits.
 
     Raises:
-        UsageError: it cannot; its own error says why.
+        UsageError: it cannot be started. The message includes the lighthouse's own error.
     """
 
     def __init__(self, port: int, bind: str) -> None:
@@ -68,7 +67,7 @@ class EmbeddedLighthouse:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
-        """End it, once the others have heard that the run is over; at once where node 0 alone is to end."""
+        """Stop it once the other nodes know that the run has ended, or immediately after a stop signal."""
         is_told_to_end = kind is not None and issubclass(kind, (SignalException, KeyboardInterrupt))
         with closing(self):
             while kind is None and self._has_running_nodes():  # they need it to learn the job's result
@@ -113,7 +112,7 @@ class EmbeddedLighthouse:
         )
 
     def _ask(self, timeout_s: float = 10 * LOOK_S) -> Snapshot | None:
-        """What it knows; None when it does not answer in time."""
+        """Return a snapshot, or None if the lighthouse does not answer in time."""
         return _snapshot(self._loopback, self.port, "", timeout_s)
 
 

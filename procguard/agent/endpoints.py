@@ -1,4 +1,4 @@
-"""Translates torchrun's address options into a way for the nodes to meet. Pure."""
+"""Translates torchrun's address options into a rendezvous plan. Pure."""
 
 from __future__ import annotations
 

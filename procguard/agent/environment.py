@@ -1,6 +1,6 @@
-"""What a worker is told by its environment: its ranks, where rank 0 is, and which start this is.
+"""Builds a worker's environment variables: its ranks, the address of rank 0, and the attempt. Pure.
 
-The variables are torchrun's. Pure.
+The variables are the same as torchrun's.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ SIGNALS = "TORCHELASTIC_SIGNALS_TO_HANDLE"
 
 
 def places(round_: Round, local_world_size: int) -> list[Worker]:
-    """Our workers, with their places among those of all nodes."""
+    """Return this node's workers with their global ranks."""
     sizes = [node.local_world_size for node in round_.nodes]
     first, world_size = sum(sizes[: round_.group_rank]), sum(sizes)
     return [
@@ -32,10 +32,10 @@ def places(round_: Round, local_world_size: int) -> list[Worker]:
 def worker_environment(
     spec: WorkerSpec, round_: Round, worker: Worker, run_id: str, inherited: Mapping[str, str]
 ) -> dict[str, str]:
-    """What is added to the agent's own environment for this worker.
+    """Return the variables to add to the agent's environment for this worker.
 
     Raises:
-        UsageError: there is no device for it.
+        UsageError: there is no device for the worker.
     """
     environment = {
         "RANK": worker.global_rank,
@@ -63,7 +63,7 @@ def worker_environment(
 
 
 def arguments_of(spec: WorkerSpec, local_rank: int) -> tuple[Any, ...]:
-    """Of this worker: where a text holds the macro, with its local rank."""
+    """Return a worker's arguments, with the ``${local_rank}`` macro expanded."""
     rank = str(local_rank)
     return tuple(
         argument.replace(LOCAL_RANK_MACRO, rank) if isinstance(argument, str) else argument
@@ -72,7 +72,7 @@ def arguments_of(spec: WorkerSpec, local_rank: int) -> tuple[Any, ...]:
 
 
 def _device(local_rank: int, inherited: Mapping[str, str]) -> str:
-    """The one device that this worker is to see."""
+    """Return the only device that is visible to this worker."""
     visible = inherited.get(VISIBLE_DEVICES)
     if visible is None:
         return str(local_rank)

@@ -1,9 +1,8 @@
-"""Who failed first, and the report that says so at the end of a run.
+"""Finds the first failure, and formats the report at the end of a run. Pure.
 
-Unless the diagnosis names another rank, the first failure is the cause. A worker fails when it writes its
-error, or else when it exits: the one that raised first may exit last, or only on the agent's signal.
-
-Pure.
+Unless the diagnosis names another rank, the first failure is the root cause. A failure's time is when the
+worker wrote its error, or else when it exited, because the worker that raised first may exit last, or only on
+the agent's signal.
 """
 
 from __future__ import annotations
@@ -23,19 +22,19 @@ RULE = "=" * 80
 
 
 def exit_code_of(exit_: Exit) -> int:
-    """As ``subprocess`` tells it: negative for a signal."""
+    """Return the exit code as ``subprocess`` does: negative for a signal."""
     if exit_.signal is not None:
         return -signal_number(exit_.signal.removeprefix("signal "), "signal")
     return FAILED if exit_.code is None else exit_.code
 
 
 def root_cause(failures: Sequence[ProcessFailure]) -> ProcessFailure:
-    """The first of them that another rank did not cause, or else the first."""
+    """Return the earliest failure that another rank did not cause, or else the earliest one."""
     return min(failures, key=lambda failure: (failure.is_secondary, failure.timestamp))
 
 
 def status_of(failure: ProcessFailure) -> int:
-    """With what the agent exits for it: the worker's own code where there is one."""
+    """Return the agent's exit code for a failure, which is the worker's own code if it has one."""
     if failure.ended_by_agent or failure.exitcode == 0:
         return FAILED
     return failure.exitcode if failure.exitcode > 0 else SIGNAL_BASE - failure.exitcode
@@ -49,12 +48,12 @@ def report(
     told_to_all: str = "",
     diagnosis: Diagnosis | None = None,
 ) -> str:
-    """What a person reads who wants to know why the job has ended.
+    """Format the report that explains why the job failed.
 
     Args:
-        name: of the program.
-        stopped: the ranks that the agent has ended, which had not failed.
-        told_to_all: why the job has ended, as all nodes know it; this one knows its own workers only.
+        name: the name of the program.
+        stopped: the ranks that had not failed when the agent terminated them.
+        told_to_all: the job-wide failure reason. This node has details only about its own workers.
     """
     after = f" after {restarts} restart{'s' if restarts > 1 else ''}" if restarts else ""
     lines = [*_lines(f"{name} FAILED{after}.", failures, diagnosis or Diagnosis())]

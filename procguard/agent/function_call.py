@@ -1,12 +1,11 @@
-"""A worker that is a function: how it gets to its process, and what it returns from there.
+"""Runs a function as a worker: passes it to the worker process, and retrieves its return value.
 
-It runs in a fresh interpreter, as with ``multiprocessing`` and its ``spawn``: the module where it stands is
-imported there, also if that is the program itself. So a program that starts workers does so under ``if
-__name__ == "__main__":``.
+As with the ``spawn`` method of ``multiprocessing``, the function runs in a new interpreter, which imports its
+module even if that is the main script. The script must therefore start workers under ``if __name__ ==
+"__main__":``.
 
-Function, arguments and results are pickled, as ``multiprocessing`` does it: between a process and
-the children that it has started itself, in a folder that only its user can enter. Nothing that came over a
-network is.
+The function, its arguments and its results are pickled, but only between the agent and its own children,
+through a directory that is private to the user. Data from the network is never unpickled.
 """
 
 from __future__ import annotations
@@ -30,18 +29,20 @@ PROGRAM = (
     "spawn.prepare({**setup, 'authkey': bytes.fromhex(setup['authkey'])}); "
     "from procguard.agent.function_call import run; run(folder, int(rank))"
 )
-"""Standard library first: where ProcGuard is, the program that started us may have found out by itself."""
+"""Restores ``sys.path`` before importing ProcGuard, because the parent may have added its location."""
 
 _SPAWNING: Any = SimpleNamespace(duplicate_for_child=lambda fd: fd, DupFd=resource_sharer.DupFd)
-"""Queues and locks can be pickled only while a process is being spawned. This takes the place of that
-process, and has the worker fetch their file descriptors from the agent."""
+"""Queues and locks can be pickled only while a process is being spawned.
+
+This stands in for that process, and makes the worker fetch their file descriptors from the agent.
+"""
 
 
 class FunctionCall:
-    """One function for all workers of a run.
+    """The function that all workers of a run call.
 
     Args:
-        folder: a private one.
+        folder: a directory that is private to the user.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class FunctionCall:
         return [sys.executable, "-u", "-c", PROGRAM, str(self._folder), str(local_rank)]
 
     def result(self, local_rank: int) -> Any:
-        """What the function has returned there; None if its process ended without returning."""
+        """Return the function's result in this worker, or None if the process exited without returning."""
         path = self._result(local_rank)
         return pickle.loads(path.read_bytes()) if path.exists() else None
 
@@ -79,7 +80,7 @@ class FunctionCall:
 
 
 def run(folder: str, local_rank: int) -> None:
-    """In the worker's process: call the function."""
+    """Call the function. This runs in the worker process."""
     function, arguments = record(pickle.loads)(Path(folder, f"call_{local_rank}").read_bytes())
     try:
         result = record(function)(*arguments)

@@ -172,7 +172,7 @@ def _run(
 
 
 def raise_if_failed(agent: LocalElasticAgent, result: RunResult) -> None:
-    """Raises ``ChildFailedError`` with a report, or ``AgentError`` where no worker is to blame."""
+    """Raise ``ChildFailedError`` with a report if the run failed, or ``AgentError`` if no worker did."""
     if not result.is_failed():
         return
     if not (result.failures or agent.diagnosis.summary):

@@ -1,4 +1,4 @@
-"""Connects this node to its job: finds or starts the lighthouse that ``endpoints`` calls for."""
+"""Connects this node to its job: finds or starts the lighthouse that ``endpoints`` selects."""
 
 from __future__ import annotations
 
@@ -200,7 +200,10 @@ def _can_bind(host: str, port: int = 0) -> bool:
 
 
 def _is_lighthouse(host: str, port: int) -> bool:
-    """Sends nothing, because the port may be a TCPStore. ZeroMQ greets first, with or without keys."""
+    """Detect a lighthouse by its ZeroMQ greeting, which it sends with or without keys.
+
+    Nothing is sent, because the port may belong to a TCPStore.
+    """
     try:
         with socket.create_connection((host, port), CONNECT_TIMEOUT_S) as connection:
             return connection.recv(1) == ZMQ_GREETING

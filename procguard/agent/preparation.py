@@ -1,4 +1,4 @@
-"""``Preparation``: what each worker of a round is started with: its files, its command, its environment."""
+"""``Preparation``: builds the files, command and environment for each worker of a round."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from procguard.wire import progress_messages
 
 
 class Preparation:
-    """Of all rounds of one run.
+    """Prepares the workers for all rounds of one run.
 
     Args:
-        folder: the run's; None where nothing is to be written.
-        stack: ends what is needed as long as the run lasts.
+        folder: the run directory, or None to write no files.
+        stack: owns the resources that must last for the whole run.
     """
 
     def __init__(
@@ -50,7 +50,7 @@ class Preparation:
             self._call = FunctionCall(private, function, arguments)
 
     def files(self, round_: Round) -> list[WorkerFiles]:
-        """By local rank."""
+        """Return the workers' files by local rank."""
         attempt, ranks = round_.number - 1, range(self._spec.local_world_size)
         if reify := getattr(self._logs, "reify", None):
             self._reified = {
@@ -68,18 +68,20 @@ class Preparation:
         files: Sequence[WorkerFiles],
         variables: Mapping[str, str],
     ) -> list[WorkerStart]:
-        """By local rank, with the folders made that they write into. ``variables`` are added to each.
+        """Create the workers' directories, and return their start settings by local rank.
+
+        ``variables`` are added to each worker's environment.
 
         Raises:
-            UsageError: there is no device for one of them, or the function cannot be pickled.
-            OSError: a folder cannot be made.
+            UsageError: a worker has no device, or the function cannot be pickled.
+            OSError: a directory cannot be created.
         """
         return [
             self._start_of(round_, worker, own, variables) for worker, own in zip(workers, files, strict=True)
         ]
 
     def result(self, local_rank: int) -> Any:
-        """What this worker has returned, where it was a function."""
+        """Return a function worker's result, or None for a command."""
         return self._call.result(local_rank) if self._call else None
 
     def _start_of(

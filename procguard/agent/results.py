@@ -1,4 +1,4 @@
-"""``Ends``: how the workers of the present round have ended, and what that makes of the run."""
+"""``Ends``: records how the current round's workers exited, and derives the run's result."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _MEANINGS = {
     DO_NOT_RETRY: " (not retryable)",
     UNFIT_NODE: " (cannot run on this node)",
 }
-"""Of exit codes."""
+"""Explanations of special exit codes."""
 _ENDED_BY_AGENT = "raised an exception and was terminated by the agent while exiting"
 
 
@@ -30,15 +30,15 @@ _ENDED_BY_AGENT = "raised an exception and was terminated by the agent while exi
 class _End:
     pid: int = -1
     hung: str = ""
-    """Why the agent has ended it."""
+    """The timeout for which the agent terminated it, if any."""
     has_own_signal: bool = False
-    """It had said by which signal it wants to be ended, should it hang."""
+    """Whether it had chosen the signal to receive if it hangs."""
     exit: Exit | None = None
     at: float = inf
 
 
 class Ends:
-    """By local rank."""
+    """The exits of one round's workers, by local rank."""
 
     def __init__(self) -> None:
         self.round = Round(0, 0, 0, (), "", 0)
@@ -47,28 +47,28 @@ class Ends:
         self._stop_began_at = inf
 
     def begin(self, round_: Round, files: Sequence[WorkerFiles]) -> None:
-        """A round's workers are about to be started."""
+        """Reset the records before a round's workers start."""
         self.round = round_
         self._ends = [_End() for _ in files]
         self._files = files
         self._stop_began_at = inf
 
     def started(self, local_rank: int, pid: int) -> None:
-        """A worker runs."""
+        """Record that a worker has started."""
         self._ends[local_rank].pid = pid
 
     def ended(self, local_rank: int, exit_: Exit, at: float) -> None:
-        """It does no longer."""
+        """Record that a worker has exited."""
         end = self._ends[local_rank]
         end.exit, end.at = exit_, min(end.at, at)
 
     def hangs(self, local_rank: int, why: str, *, has_own_signal: bool) -> None:
-        """It lives, and is past its time: its end will be its own fault."""
+        """Record that a worker has timed out, so that its termination counts as its own failure."""
         end = self._ends[local_rank]
         end.hung, end.has_own_signal, end.at = end.hung or why, has_own_signal, time.time()
 
     def keep_stacks(self, local_rank: int, text: str) -> Path | None:
-        """Write down where a worker was, unless ``text`` is empty; returns where that stands."""
+        """Save a worker's stack dump unless ``text`` is empty. Return the file's path if it exists."""
         path = self._files[local_rank].error_file
         if path is None:
             return None
@@ -80,22 +80,22 @@ class Ends:
         return None
 
     def stop_begins(self, at: float) -> None:
-        """From now on (Unix seconds) the agent ends them."""
+        """Record the Unix time at which the agent began to terminate the workers."""
         self._stop_began_at = min(self._stop_began_at, at)
 
     @property
     def ended_ranks(self) -> set[int]:
-        """The local ranks of those that do not run any more."""
+        """The local ranks that have exited."""
         return {rank for rank, end in enumerate(self._ends) if end.exit}
 
     @property
     def finished(self) -> frozenset[int]:
-        """Those that have ended well."""
+        """The local ranks that have succeeded."""
         ended = ((rank, end.exit) for rank, end in enumerate(self._ends))
         return frozenset(rank for rank, exit_ in ended if exit_ and exit_.kind is ExitKind.CLEAN)
 
     def result(self, state: WorkerState, workers: Sequence[Worker], hostname: str) -> RunResult:
-        """What came of the run."""
+        """Return the result of the run."""
         if state is WorkerState.SUCCEEDED:
             return RunResult(state, {worker.global_rank: None for worker in workers[: len(self._ends)]})
         return RunResult(state, failures={one.rank: one for one in self.failures(workers, hostname).values()})
@@ -111,9 +111,9 @@ class Ends:
         return {rank for rank, end in enumerate(self._ends) if end.hung}
 
     def _failure(self, worker: Worker, hostname: str) -> ProcessFailure | None:
-        """What a worker has failed of; None when it has not, also when it was only ended with the others.
+        """Return a worker's failure, or None if it has not failed or was only terminated with the others.
 
-        Who had written an error before the agent ended it has failed, and may have been the first to.
+        A worker that wrote an error before the agent terminated it has failed, and may have been the first.
         """
         end, files = self._ends[worker.local_rank], self._files[worker.local_rank]
         error = read_error(files.error_file) if files.error_file else None

@@ -1,7 +1,6 @@
-"""``RoundCalls``: an agent's calls to its rendezvous, on a thread of their own, for they may wait for other
-nodes.
+"""``RoundCalls``: runs the agent's rendezvous calls on a separate thread, because they may block.
 
-What comes of them is told as events of ``core``.
+The results are posted as ``core`` events.
 """
 
 from __future__ import annotations
@@ -20,12 +19,12 @@ from procguard.system.threads import JobThread
 _log = logging.getLogger(__name__)
 
 LAST_CALLS_S = 5.0
-"""For a call that has just been ended."""
+"""How long to wait for an interrupted call to return."""
 _OF_ALL_NODES = (Ending.SUCCEEDED, Ending.FAILED)
 
 
 class RoundCalls:
-    """All but ``end`` return at once."""
+    """All methods except ``end`` return immediately."""
 
     def __init__(
         self,
@@ -37,48 +36,48 @@ class RoundCalls:
         self._rendezvous, self._readiness, self._told, self._events = rendezvous, readiness, told, events
         self._thread = JobThread("procguard-rounds")
         self.is_joining = False
-        """This node is ready, and waits for others."""
+        """Whether this node is ready and waiting for other nodes."""
         self._others_run = False
-        """Though we have waited for them."""
+        """Whether other nodes were still running when the exit barrier timed out."""
         self.error: Exception | None = None
-        """Why there was no round."""
+        """The error that prevented a round or broke the exit barrier."""
         self.over_because = ""
-        """What all nodes were told of the last round's end, where the run has failed."""
+        """If the run has failed, the reason for which its last round was canceled on all nodes."""
         rendezvous.on_called_off(lambda: told(core.CalledOff(rendezvous.called_off())))
 
     @property
     def worker_environment(self) -> Mapping[str, str]:
-        """Variables for workers."""
+        """The environment variables that the rendezvous provides for workers."""
         return self._rendezvous.worker_environment
 
     def waits_for(self) -> str:
-        """What the next round waits for."""
+        """Describe what the next round waits for."""
         return self._rendezvous.waits_for()
 
     def join(self) -> None:
-        """Ask for the next round, once this node is ready for it."""
+        """Join the next round once this node passes its readiness checks."""
         self._thread.call(self._join)
 
     def count_failure(self, text: str) -> None:
-        """Tell all nodes that workers have failed here."""
+        """Report a local worker failure to all nodes."""
         self._thread.call(lambda: self._told(core.FailureCounted(self._rendezvous.workers_failed(text))))
 
     def await_others(self, timeout_s: float) -> None:
-        """Say that our workers have ended well, and wait for those of other nodes."""
+        """Report that the local workers have succeeded, and wait for the other nodes."""
         self._thread.call(lambda: self._await_others(timeout_s))
 
     def leave(self) -> None:
-        """Tell the others that this node goes."""
+        """Notify the other nodes that this one is leaving."""
         self._thread.call(self._rendezvous.leave)
 
     def end(self, outcome: Outcome) -> None:
-        """Leave, or end the run for all nodes. Bounded, and ends a call that waits."""
+        """Leave, or end the run for all nodes. This interrupts a blocked call and takes a bounded time."""
         self._readiness.stop()
         if outcome.ending is Ending.FAILED:
             self.over_because = self._rendezvous.called_off()
         if outcome.ending in _OF_ALL_NODES and not self._others_run:
             self._rendezvous.close(outcome.text or "all workers succeeded")
-        else:  # a node that is refused, say, must not end the job of the others
+        else:  # a node that was rejected, for example, must not end the job for the others
             self._rendezvous.leave()
         self._thread.close(LAST_CALLS_S)
 
@@ -92,11 +91,11 @@ class RoundCalls:
             with self._events.duration("RENDEZVOUS"):
                 joined = self._rendezvous.join()
             self._told(core.Joined(joined))
-            if why := self._rendezvous.called_off():  # if it was told before, nobody had a round to end
+            if why := self._rendezvous.called_off():  # an earlier cancellation was ignored while joining
                 self._told(core.CalledOff(why))
         except RendezvousClosed as error:
             self._told(core.NotJoined(str(error), Ending.SUCCEEDED if error.succeeded else Ending.FAILED))
-        except Exception as error:  # noqa: BLE001 - one of the user's own may raise anything; its run ends with that
+        except Exception as error:  # noqa: BLE001 - a custom rendezvous may raise anything
             self.error = error
             self._told(core.NotJoined(str(error)))
         finally:
@@ -106,13 +105,13 @@ class RoundCalls:
         self._rendezvous.finished()
         try:
             succeeded = self._rendezvous.all_finished(timeout_s)
-        except Exception as error:  # noqa: BLE001 - raised again by the agent's thread
+        except Exception as error:  # noqa: BLE001 - re-raised by the agent's main thread
             self.error = error
             self._told(core.OthersFinished(Ending.NO_ROUND, str(error)))
             return
         if not succeeded:
             if self._rendezvous.called_off():
-                return  # which is told elsewhere
+                return  # the cancellation callback posts the event
             self._others_run = True
             _log.warning("Stopped waiting for the other nodes. The exit code covers only this node's workers")
         self._told(core.OthersFinished())

@@ -1,6 +1,6 @@
 """``python -m procguard.agent.run_path SCRIPT ARGUMENTS``: a worker of ``procguard-run --run-path``.
 
-The script runs as it would by itself, and an exception that ends it is recorded for the agent.
+The script runs as ``__main__``, and an uncaught exception is recorded for the agent.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from procguard.agent.files.error_files import record
 
 @record
 def main() -> None:
-    """Run it."""
+    """Run the script."""
     del sys.argv[0]
     runpy.run_path(sys.argv[0], run_name="__main__")
 

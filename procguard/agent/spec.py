@@ -1,7 +1,4 @@
-"""What an agent runs, and what came of it: the nouns of torch's elastic agent, with its names.
-
-Pure.
-"""
+"""The agent's specification and result types, named as in torch's elastic agent. Pure."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ if TYPE_CHECKING:
 
 DEFAULT_ROLE = "default"
 LOCAL_RANK_MACRO = "${local_rank}"
-"""In an argument, it stands for the local rank of the worker that gets it."""
+"""In a worker's arguments, this is replaced with its local rank."""
 
 Entrypoint = Callable[..., Any] | str
 

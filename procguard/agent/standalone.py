@@ -1,4 +1,4 @@
-"""``StandaloneRendezvous``: for one node alone."""
+"""``StandaloneRendezvous``: the rendezvous of a single-node job."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ LOOPBACK = "127.0.0.1"
 
 
 class StandaloneRendezvous:
-    """Each round forms at once.
+    """Forms each round immediately.
 
     Args:
-        master_port: None for one that is free, another one each round.
+        master_port: None picks a new free port for each round.
     """
 
     def __init__(
@@ -41,7 +41,7 @@ class StandaloneRendezvous:
         self._lock = threading.Lock()
 
     def join(self) -> Round:
-        """The next round."""
+        """Return the next round."""
         with self._lock:
             self._let_port_go()
             if self._master_port is None:
@@ -51,37 +51,37 @@ class StandaloneRendezvous:
             return Round(number, self._restart_count, 0, (self._node,), self._node.address, port)
 
     def waits_for(self) -> str:
-        """There is nobody to wait for."""
+        """Return an empty string, because there are no other nodes."""
         return ""
 
     def called_off(self) -> str:
-        """Nobody is there who could."""
+        """Return an empty string, because no other node can cancel the round."""
         return ""
 
     def on_called_off(self, callback: Callable[[], None]) -> None:
-        """It will never be called."""
+        """Ignore the callback, because rounds are never canceled."""
 
     def workers_failed(self, text: str) -> bool:
-        """Count a failure; False: the restarts are used up."""
+        """Count a failure, and return whether a restart is allowed."""
         if self._restart_count >= self._max_restarts:
             return False
         self._restart_count += 1
         return True
 
     def finished(self) -> None:
-        """Nobody waits for us."""
+        """Do nothing, because no other node is waiting."""
 
     def all_finished(self, timeout_s: float) -> bool:
-        """There are no others."""
+        """Return True, because there are no other nodes."""
         return True
 
     def close(self, reason: str) -> None:
-        """Let go of the port."""
+        """Release the port."""
         with self._lock:
             self._let_port_go()
 
     def leave(self) -> None:
-        """Let go of the port."""
+        """Release the port."""
         self.close("")
 
     def _let_port_go(self) -> None:

@@ -88,7 +88,7 @@ class StoreHost:
                     _log.warning("Rank 0 serves the default store, which will close with it: %s", problem)
 
     def _open(self, request: dict[str, Any]) -> str:
-        """Returns why the store could not be opened, or an empty string."""
+        """Open the store. Return an error message, or an empty string on success."""
         if request["network"] != os.readlink("/proc/self/ns/net"):
             return "it runs in another network namespace"
         if self._process is None or self._process.poll() is not None:

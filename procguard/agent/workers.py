@@ -1,7 +1,7 @@
-"""``Workers``: the worker processes of one node, by local rank, on a guard's ``ProcessManager``.
+"""``Workers``: one node's worker processes by local rank, built on ``ProcessManager``.
 
-So each has a session of its own, a death is known when the kernel knows it, and nothing that a worker has
-started outlives it. What it does not know of: ranks, rounds, and why workers are started again.
+Each worker has its own session, its exit is detected immediately, and its descendants do not outlive it. This
+module knows nothing about global ranks, rounds, or the reasons for restarts.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ OnAgentDeath = Literal["keep", "kill"]
 
 _NAME = "local-rank-"
 _ADOPTED = ("-",)
-"""The command of a worker that runs already: it gets a real one when it is started again."""
+"""The placeholder command of an adopted worker. It gets a real one when it is restarted."""
 _UNCUT = LogRotation(max_bytes=1 << 62, backups=0)
-"""A job's output is its owner's: as under torchrun, it is kept whole."""
+"""Disables log rotation, so that the job's full output is kept, as under torchrun."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,15 +41,15 @@ class WorkerStart:
 
 
 class Workers:
-    """Thread-safe, but for ``start`` and ``adopt``.
+    """Thread-safe, except for ``start`` and ``adopt``.
 
     Args:
-        folder: for the records by which workers are adopted; None for a temporary one.
-        told: gets all that happens to them, on a thread that must not wait.
-        on_agent_death: whether they end with this process, should it be killed.
+        folder: stores the records that allow adopting workers. None uses a temporary directory.
+        told: receives every worker event. It must not block.
+        on_agent_death: whether the workers are killed or kept if this process is killed.
 
     Raises:
-        StateError: the folder cannot be used.
+        StateError: the directory cannot be used.
     """
 
     def __init__(
@@ -61,11 +61,11 @@ class Workers:
         self._configs: dict[str, WorkerConfig] = {}
 
     def start(self, starts: Iterable[WorkerStart], forker: Forker | None = None) -> None:
-        """Start them all; those of an earlier round have ended by now.
+        """Start all workers. Those of the previous round must have exited.
 
         Raises:
-            UsageError: one cannot be started; others may run.
-            NodeUnfit: this node has no room for a further process.
+            UsageError: a worker cannot be started. Others may already be running.
+            NodeUnfit: this node lacks the resources for another process.
         """
         futures = []
         for one in starts:
@@ -76,20 +76,20 @@ class Workers:
         try:
             have_started = all(future.result() for future in futures)
         except UsageError as error:
-            if NO_ROOM in str(error):  # a guard tells of it in words only
+            if NO_ROOM in str(error):  # ProcessManager reports this only in the message
                 raise NodeUnfit(str(error)) from None
             raise
         if not have_started:
             raise UsageError("a process from the previous attempt is still running after SIGKILL")
 
     def adopt(self, local_ranks: Iterable[int]) -> set[int]:
-        """Take over those that an agent which died has left in this folder; returns which of them live."""
+        """Adopt the workers that a crashed agent left in the directory, and return the live local ranks."""
         for local_rank in local_ranks:
             self._register(f"{_NAME}{local_rank}", _ADOPTED)
         return {local_rank_of(name) for name in self._manager.adopt()}
 
     def forget_all(self) -> None:
-        """End those that were adopted: they are not wanted."""
+        """Terminate and unregister the adopted workers."""
         self._manager.stop_all_workers(reason=StopReason.RECOVERY, because="its agent crashed")
         for name in self._configs:
             self._manager.unregister_worker(name)
@@ -98,12 +98,12 @@ class Workers:
     def begin_stop(
         self, stop: Stop, timeout_s: float, stopped: Callable[[list[int]], None], signal: int | None = None
     ) -> None:
-        """Have all end, with all that they have started.
+        """Begin terminating all workers and their descendants.
 
         Args:
-            timeout_s: from the signal to SIGKILL.
-            stopped: called when they have, with the local ranks of which something lives on.
-            signal: in the place of SIGTERM.
+            timeout_s: the time between the signal and SIGKILL.
+            stopped: called on completion, with the local ranks that have surviving processes.
+            signal: sent instead of SIGTERM.
         """
         ending = {"stop_timeout": timeout_s, "stop_signal": signal_name(signal) if signal else "SIGTERM"}
         for name, config in self._configs.items():
@@ -114,18 +114,18 @@ class Workers:
         ).start()
 
     def kill(self, stop: Stop) -> None:
-        """SIGKILL to all, without waiting."""
+        """Send SIGKILL to all workers without waiting."""
         for name in self._configs:
             self._manager.begin_stop(name, stop, force=True)
 
     def signal(self, number: int, local_rank: int | None = None) -> None:
-        """Send a signal to the main process of one, or of each."""
+        """Send a signal to the main process of one worker, or of every worker."""
         for name in self._configs:
             if local_rank in (None, local_rank_of(name)):
                 self._manager.kill_worker(name, number)
 
     def close(self) -> None:
-        """Stop what lives, and end all threads."""
+        """Stop the remaining workers and all threads."""
         self._manager.close()
 
     def _register(self, name: str, command: Sequence[str]) -> None:
@@ -135,7 +135,7 @@ class Workers:
 
 
 def local_rank_of(worker_id: str) -> int:
-    """Of a worker as the manager knows it."""
+    """Return the local rank in a ``ProcessManager`` worker ID."""
     return int(worker_id.removeprefix(_NAME))
 
 

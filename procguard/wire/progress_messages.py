@@ -43,7 +43,7 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def state(self) -> Signal | None:
-        """What the sender's rank is doing, if it knows."""
+        """The watchdog signal for what the sender's rank is doing, or None if the report has none."""
         if self.collectives is not None or self.is_left_behind:
             return None
         if self.paused or self.waiting:
@@ -52,7 +52,7 @@ class Report(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def parse(text: bytes | str) -> Report | None:
-    """Return None for anything but a report."""
+    """Parse a report. Return None for anything else."""
     try:
         return msgspec.json.decode(text, type=Report)
     except (msgspec.DecodeError, UnicodeError, RecursionError):

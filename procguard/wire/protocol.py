@@ -1,4 +1,4 @@
-"""Protocol version 1: which messages there are, and the number of each on the wire."""
+"""Protocol version 1: the messages, and their kind numbers on the wire."""
 
 from __future__ import annotations
 
@@ -114,6 +114,6 @@ KINDS: dict[int, type[Message]] = {
     49: Abort,
     50: LaunchStatus,
 }  # fmt: skip
-"""Numbers on the wire. One is never given a second meaning within a protocol version."""
+"""A kind number is never reused for another message within a protocol version."""
 
 KIND_OF: dict[type[Message], int] = {message: kind for kind, message in KINDS.items()}

@@ -1,6 +1,6 @@
-"""The messages of elastic agents: nodes report, and the lighthouse forms rounds of them.
+"""The messages of elastic agents: nodes send reports, and the lighthouse forms rounds from them.
 
-As all messages they are ``NamedTuple`` with a bound for each field; see ``messages``.
+Like all messages, these are ``NamedTuple`` classes with bounded fields. See ``messages``.
 """
 
 from __future__ import annotations

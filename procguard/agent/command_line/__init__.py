@@ -1,7 +1,6 @@
-"""The command ``procguard-run``: from words on a command line to an agent, and from its result to an exit
-status.
+"""The ``procguard-run`` command: builds an agent from the arguments, and an exit code from its result.
 
-``cli`` is the command; open it first. ``option_table`` has the options, ``options`` reads them.
+Start with ``cli``. ``option_table`` defines the options, and ``options`` parses them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""``procguard-run``: torchrun's job, without torch."""
+"""``procguard-run``: a torchrun replacement that does not require torch."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ LEVELS = ("DEBUG", "INFO", "WARNING", "ERROR", "CRITICAL")
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Run the workers, and exit as they did."""
+    """Run the workers, and exit with a code that reflects their result."""
     status = DONE
     if (
         signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL
@@ -65,7 +65,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
 
 
 def _log_level(environment: Mapping[str, str]) -> str:
-    """torchrun's variable for it. Raises ``UsageError``."""
+    """Return the log level from torchrun's ``LOGLEVEL`` variable. Raises ``UsageError``."""
     level = environment.get("LOGLEVEL") or "WARNING"
     level = {"WARN": "WARNING", "FATAL": "CRITICAL", "NOTSET": "WARNING"}.get(level.upper(), level)
     if level.upper() not in LEVELS:
@@ -74,7 +74,7 @@ def _log_level(environment: Mapping[str, str]) -> str:
 
 
 def config_of(line: CommandLine, environment: Mapping[str, str]) -> LaunchConfig:
-    """What the options ask for. Raises ``UsageError``."""
+    """Build the launch configuration from the options. Raises ``UsageError``."""
     options = line.options
     count = options["nproc_per_node"]
     least, most = (1, 1) if options["standalone"] else options["nnodes"]
@@ -130,7 +130,7 @@ def config_of(line: CommandLine, environment: Mapping[str, str]) -> LaunchConfig
 
 
 def command(line: CommandLine, environment: Mapping[str, str]) -> tuple[str, tuple[str, ...]]:
-    """What a worker runs: a program and its arguments."""
+    """Return the program that a worker runs, and its arguments."""
     options, script = line.options, (line.script, *line.arguments)
     if options["no_python"] and options["module"]:
         raise UsageError("--no-python and --module are mutually exclusive. Remove one of them.")

@@ -1,4 +1,4 @@
-"""How many workers a node has room for: one a GPU, or one a core.
+"""Counts a node's GPUs or CPU cores, to run one worker on each.
 
 NVIDIA GPUs are counted through NVML, which omits devices that a container or cgroup denies access to. AMD
 GPUs are listed in sysfs. For other devices, torch is queried in a subprocess.
@@ -23,10 +23,10 @@ _TORCHS_COUNT = "import torch; print({}.device_count() if {}.is_available() else
 
 
 def count(kind: str, environment: Mapping[str, str]) -> int:
-    """Of ``gpu``, ``xpu``, ``cpu``; or ``auto``, which is the first of these that there is.
+    """Count the devices of kind ``gpu``, ``xpu`` or ``cpu``. ``auto`` counts GPUs if any, or else CPUs.
 
     Raises:
-        UsageError: there is none.
+        UsageError: there is no such device.
     """
     if kind in ("gpu", "auto") and (found := len(visible_gpus(environment))):
         return found
@@ -65,7 +65,7 @@ def _nvml_count() -> int:
 
 
 def _has_cores(node: Path) -> bool:
-    """Whether an entry of AMD's is a GPU: its CPUs stand there, too."""
+    """Return whether an AMD topology node is a GPU. The topology also lists CPUs."""
     try:
         return "simd_count 0\n" not in (node / "properties").read_text(encoding="ascii")
     except OSError:

@@ -1,5 +1,4 @@
-"""The options of ``procguard-run``: torchrun's, and some of our own. One table, for the parser and for
-``--help``."""
+"""The options of ``procguard-run``, in one table for both the parser and ``--help``."""
 
 from __future__ import annotations
 
@@ -15,10 +14,7 @@ FAILURES, OUTPUT, UNSHOWN = "restarts and shutdown", "output", ""
 
 @dataclass(frozen=True, slots=True)
 class Option:
-    """One option.
-
-    ``read`` None: it is a flag. ``default`` is a text, as a user would write it.
-    """
+    """A command-line option. It is a flag if ``read`` is None. ``default`` is the unparsed text."""
 
     name: str
     group: str
@@ -30,12 +26,12 @@ class Option:
 
     @property
     def dest(self) -> str:
-        """As a name in Python."""
+        """The option's name as a Python identifier."""
         return self.name.replace("-", "_")
 
     @property
     def names(self) -> list[str]:
-        """All ways to write it, but for underscores."""
+        """The option's short and long names, without the underscore variants."""
         return [self.short, f"--{self.name}"] if self.short else [f"--{self.name}"]
 
 

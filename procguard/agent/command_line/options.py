@@ -1,8 +1,8 @@
-"""The command line of ``procguard-run``: torchrun's options, with their names, meanings and variables.
+"""Parses the command line of ``procguard-run``, with torchrun's option names and environment variables.
 
-What stands after the script is the script's, whatever it looks like. An option that is not given is looked
-for in the variable ``PET_<NAME>``, as torchrun does it. All values are read by the same functions, so that an
-error names the option, or the variable, in which the value stood.
+Everything after the script is passed to the script unchanged. As in torchrun, a missing option falls back to
+the environment variable ``PET_<NAME>``. All values go through the same parsers, and an error names the option
+or variable that held the value.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ exit codes:
 
 
 class _Parser(argparse.ArgumentParser):
-    """Says what is wrong in one line, and where to read on."""
+    """Raises a one-line error that points to ``--help``."""
 
     def error(self, message: str) -> NoReturn:
         raise UsageError(f"{message}. See {self.prog} --help.")
@@ -60,8 +60,7 @@ class _Parser(argparse.ArgumentParser):
 
 @dataclass(frozen=True, slots=True)
 class CommandLine:
-    """What was asked for. ``options`` are by their names in Python; ``given`` are those that somebody has
-    set."""
+    """The parsed command line. ``options`` is keyed by Python name, and ``given`` names those set."""
 
     script: str
     arguments: tuple[str, ...]
@@ -72,10 +71,10 @@ class CommandLine:
 
 
 def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLine:
-    """Read the command line; ``--help`` and ``--version`` end the program.
+    """Parse the command line. ``--help`` and ``--version`` exit the program.
 
     Raises:
-        UsageError: something is wrong with it.
+        UsageError: the command line is invalid.
     """
     arguments = list(arguments)
     at = _script_at(arguments)
@@ -95,7 +94,7 @@ def parse(arguments: Sequence[str], environment: Mapping[str, str]) -> CommandLi
 
 
 def _given(parsed: Mapping[str, Any], environment: Mapping[str, str]) -> dict[str, Written]:
-    """What somebody has set, by the names in Python."""
+    """Return the options that are set on the command line or in the environment, by Python name."""
     given = {}
     for option in OPTIONS:
         written = Written(f"--{option.name}", parsed[option.dest])
@@ -119,7 +118,7 @@ def _value(option: Option, written: Written | None) -> Any:
 
 
 def parser() -> argparse.ArgumentParser:
-    """For all that comes before the script's own arguments."""
+    """Build the parser for everything before the script's own arguments."""
     made = _Parser(
         prog="procguard-run",
         usage="procguard-run [OPTIONS] SCRIPT [SCRIPT_ARGS...]",
@@ -148,16 +147,16 @@ def parser() -> argparse.ArgumentParser:
 
 
 def _with_dashes(word: str) -> str:
-    """``--nproc_per_node=4`` as ``--nproc-per-node=4``."""
+    """Expand abbreviations, and convert ``--nproc_per_node=4`` to ``--nproc-per-node=4``."""
     name, equals, value = word.partition("=")
     name = ABBREVIATIONS.get(name, name)
     return f"{name.replace('_', '-')}{equals}{value}" if name.startswith("--") else word
 
 
 def _script_at(arguments: Sequence[str]) -> int:
-    """Where the script stands: the first word that is no option and no option's value.
+    """Return the index of the script: the first argument that is neither an option nor an option's value.
 
-    argparse would look for its own options behind it, too.
+    argparse would also look for its own options after the script.
     """
     takes_value = {name: option.read is not None for option in OPTIONS for name in option.names}
     words: Iterator[tuple[int, str]] = iter(enumerate(arguments))

@@ -1,7 +1,7 @@
-"""``--from-slurm``: what Slurm says to a task of ``srun``, as options and variables.
+"""``--from-slurm``: derives options and environment variables from the environment of an ``srun`` task.
 
-Each task is a node of the run, as a rule one on each machine. Nothing is guessed: where Slurm does not say
-who the first node is, the run does not start.
+Each task is a node of the run, normally one per machine. Nothing is guessed: if Slurm does not identify the
+first node, the run does not start.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from procguard.system.kernel_calls import pidfd_open
 _log = logging.getLogger(__name__)
 
 Ask = Callable[[Sequence[str]], str]
-"""Runs a command of Slurm's and returns what it prints. Raises ``OSError`` or ``SubprocessError``."""
+"""Runs a Slurm command and returns its output. Raises ``OSError`` or ``SubprocessError``."""
 
 STOP_AT = "PROCGUARD_STOP_AT"
 NOTICE = "USR1"
@@ -34,7 +34,7 @@ ASK_TIMEOUT_S = 20.0
 LOOK_INTERVAL_S = 120.0
 BATCH_COLUMNS = "BatchFlag:9,BatchHost:999,NodeList:99999"
 FIRST_PORT, PORTS_A_JOB, JOBS_COUNT = 15_000, 20, 700
-"""Jobs that share a machine have ports of their own, all of them below those that the kernel gives out."""
+"""Gives each job its own ports, below the ephemeral range, so that jobs can share a machine."""
 _SPAN = re.compile(r"(?:(?:(\d+)-)?(\d+):)?(\d+):(\d+)")
 
 
@@ -47,10 +47,10 @@ def ask(command: Sequence[str]) -> str:
 def defaults(
     options: Mapping[str, Any], given: frozenset[str], environment: Mapping[str, str], ask: Ask = ask
 ) -> dict[str, Written]:
-    """Options by their names in Python, for those that nobody has set.
+    """Return Slurm's values for the options that are not set, by Python name.
 
     Raises:
-        UsageError: this is no task of ``srun``, or Slurm does not say who the first node is.
+        UsageError: this is not an ``srun`` task, or Slurm does not identify the first node.
     """
     job, step = environment.get("SLURM_JOB_ID"), environment.get("SLURM_STEP_ID")
     if not job or not step:
@@ -78,10 +78,10 @@ def defaults(
 def variables(
     options: Mapping[str, Any], environment: Mapping[str, str], now: float, ask: Ask = ask
 ) -> dict[str, str]:
-    """What the workers are told, where nobody else has.
+    """Return the environment variables for the workers that are not set already.
 
     Args:
-        now: Unix seconds.
+        now: Unix time in seconds.
     """
     found = {}
     _, most = options["nnodes"]
@@ -91,7 +91,7 @@ def variables(
         and not options.get("replicas")
         and not (environment.get("REPLICA_GROUP_ID") or environment.get("REPLICA_ID"))
     ):
-        # Each task is a replica group. Its number is a name within this job, so the job needs one as well.
+        # Each task is a replica group. Its number is unique only within this job, so set a job ID too.
         found["REPLICA_GROUP_ID"] = environment["SLURM_PROCID"]
         found["PROCGUARD_JOB_ID"] = f"slurm-{environment['SLURM_JOB_ID']}"
     if options["stop_before_end"] and (end := _end_of_job(environment, now, ask)):
@@ -100,12 +100,12 @@ def variables(
 
 
 def end_with_step() -> None:
-    """Have this process end when what has started it does: the slurmstepd of its node.
+    """Stop this process when its parent, the node's slurmstepd, exits.
 
-    Slurm cannot reach a task that has lost it, neither to tell nor to end it. SIGHUP ends workers even where
-    SIGTERM asks them, and with them all replicas, for a stop.
+    Slurm can neither signal nor terminate a task that has lost its slurmstepd. SIGHUP is used because workers
+    may treat SIGTERM as a request to stop all replicas gracefully.
     """
-    with suppress(OSError):  # it is gone already, or the kernel is too old
+    with suppress(OSError):  # the parent has already exited, or the kernel is too old
         pidfd = pidfd_open(os.getppid())
 
         def wait() -> None:
@@ -116,15 +116,16 @@ def end_with_step() -> None:
 
 
 def watch_first_node(environment: Mapping[str, str], ask: Ask = ask) -> None:
-    """Queue the job again should it lose its first node, where its batch script and ``srun`` run.
+    """Requeue the job if it loses its first node, where its batch script and ``srun`` run.
 
-    With ``--no-kill`` Slurm lets such a job be, and nobody would ever end it. Two tasks look, not a thousand.
+    With ``--no-kill``, Slurm would leave such a job running indefinitely. Only two tasks poll, regardless of
+    the job's size.
     """
 
     def watch() -> None:
         while True:
             time.sleep(LOOK_INTERVAL_S)
-            # Slurm is away, the job is just ending, or it may not be queued again.
+            # Slurm may be unreachable, or the job may be ending or not be requeueable.
             with suppress(OSError, subprocess.SubprocessError, ValueError):
                 if has_lost_first_node(environment["SLURM_JOB_ID"], ask):
                     _log.warning("Requeuing the job: the node that ran its batch script was lost")
@@ -135,16 +136,16 @@ def watch_first_node(environment: Mapping[str, str], ask: Ask = ask) -> None:
 
 
 def has_lost_first_node(job: str, ask: Ask) -> bool:
-    """Whether the batch script ran on a node that is none of the job's any more.
+    """Return whether the batch script ran on a node that is no longer part of the job.
 
-    Where there is none, Slurm names the host on which somebody has typed ``salloc`` or ``srun``.
+    Without a batch script, Slurm reports the host on which ``salloc`` or ``srun`` was run.
     """
     is_batch, batch_host, nodes = ask(("squeue", "-h", "-j", job, "-O", BATCH_COLUMNS)).split()
     return is_batch != "0" and batch_host not in ask(("scontrol", "show", "hostnames", nodes)).split()
 
 
 def seconds_left(text: str) -> float | None:
-    """Of ``squeue``'s ``%L``, such as ``1-02:03:04`` or ``5:00``; None: no limit, or none that is known."""
+    """Parse ``squeue``'s ``%L``, such as ``1-02:03:04`` or ``5:00``. Return None if unlimited or unknown."""
     match = _SPAN.fullmatch(text.strip())
     if match is None:
         return None
@@ -160,7 +161,7 @@ def _number(environment: Mapping[str, str], name: str) -> int:
 
 
 def _first_host(environment: Mapping[str, str], ask: Ask) -> str:
-    """Of this step: there task 0 runs."""
+    """Return the first host of this step, which runs task 0."""
     nodes = environment.get("SLURM_STEP_NODELIST") or environment.get("SLURM_JOB_NODELIST", "")
     try:
         first, *_ = ask(("scontrol", "show", "hostnames", nodes)).split()
@@ -174,8 +175,8 @@ def _first_host(environment: Mapping[str, str], ask: Ask) -> str:
 
 
 def _end_of_job(environment: Mapping[str, str], now: float, ask: Ask) -> float | None:
-    """Unix seconds; None where it has no end, or nobody knows it."""
-    if (end := environment.get("SLURM_JOB_END_TIME", "")).isdecimal():  # not in 22.05
+    """Return the job's end in Unix seconds, or None if it is unlimited or unknown."""
+    if (end := environment.get("SLURM_JOB_END_TIME", "")).isdecimal():  # missing in Slurm 22.05
         return float(end)
     try:
         left_s = seconds_left(ask(("squeue", "-h", "-j", environment["SLURM_JOB_ID"], "-o", "%L")))

@@ -1,7 +1,6 @@
-"""How the values of ``procguard-run``'s options are read: each from its text, or a ``UsageError`` with the
-remedy.
+"""Parsers for the option values of ``procguard-run``. Pure.
 
-Pure, but for ``workers_count``, which leaves the counting to ``devices``.
+Each takes the value's text, and raises a ``UsageError`` with a suggested fix if it is invalid.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ Read = Callable[[str], Any]
 
 
 class Written(NamedTuple):
-    """A value as it was written, and where: an option, or a variable."""
+    """An unparsed value, and the option or environment variable that it came from."""
 
     source: str
     value: Any
@@ -30,19 +29,19 @@ DEVICES = ("gpu", "cpu", "auto", "xpu")
 
 
 def text(value: str) -> str:
-    """As it stands."""
+    """Return the value unchanged."""
     return value
 
 
 def flag(value: str) -> bool:
-    """Of a variable: torchrun takes 1 and 0."""
+    """Parse a flag's environment variable, which is 1 or 0 as in torchrun."""
     if not value.isdecimal():
         raise UsageError(f"{value!r} is not a valid flag value. Use 1 or 0.")
     return bool(int(value))
 
 
 def whole(least: int) -> Read:
-    """A whole number from ``least`` on."""
+    """Return a parser for integers of at least ``least``."""
 
     def read(value: str) -> int:
         if not value.isdecimal() or int(value) < least:
@@ -53,14 +52,14 @@ def whole(least: int) -> Read:
 
 
 def port(value: str) -> int:
-    """A TCP port."""
+    """Parse a TCP port."""
     if not value.isdecimal() or int(value) > PORT_MAX:
         raise UsageError(f"{value!r} is not a valid port. Use a number from 0 to {PORT_MAX}")
     return int(value)
 
 
 def seconds(value: str) -> float:
-    """A time span."""
+    """Parse a duration in seconds."""
     try:
         found = float(value)
     except ValueError:
@@ -71,12 +70,12 @@ def seconds(value: str) -> float:
 
 
 def seconds_or_auto(value: str) -> float | str:
-    """A time span, or one that is learned."""
+    """Parse a duration in seconds, or ``auto``."""
     return value if value == "auto" else seconds(value)
 
 
 def one_of(*words: str) -> Read:
-    """One of these words."""
+    """Return a parser that accepts only these words."""
 
     def read(value: str) -> str:
         if value not in words:
@@ -87,7 +86,7 @@ def one_of(*words: str) -> Read:
 
 
 def workers_count(value: str) -> int | str:
-    """A number, or what is to be counted."""
+    """Parse a worker count, or the kind of device to count."""
     if value in DEVICES:
         return value
     if not value.isdecimal() or not 1 <= int(value) <= WORKERS_COUNT_MAX:
@@ -96,7 +95,7 @@ def workers_count(value: str) -> int | str:
 
 
 def nodes(value: str) -> tuple[int, int]:
-    """The least and the greatest number of nodes."""
+    """Parse the minimum and maximum number of nodes."""
     least, colon, most = value.partition(":")
     found = [int(part) for part in (least, most if colon else least) if part.isdecimal()]
     if len(found) != 2 or not 1 <= found[0] <= found[1]:
@@ -105,22 +104,22 @@ def nodes(value: str) -> tuple[int, int]:
 
 
 def start_method(value: str) -> str:
-    """Accepted for torchrun's sake: workers are always new programs."""
+    """Validate the start method. It is accepted only for torchrun compatibility, and has no effect."""
     return str(one_of("spawn", "fork", "forkserver")(value))
 
 
 def event_log(value: str) -> str:
-    """Where events go, beside the log folder."""
+    """Parse where events are written in addition to the log directory."""
     return str(one_of("null", "console")(value))
 
 
 def streams(value: str) -> Std | dict[int, Std]:
-    """Which streams, of all or by local rank."""
+    """Parse a stream selection for all workers or per local rank."""
     return Std.from_str(value)
 
 
 def ranks(value: str) -> frozenset[int]:
-    """A list of local ranks."""
+    """Parse a comma-separated list of local ranks."""
     parts = [part.strip() for part in value.split(",")] if value else []
     if not all(part.isdecimal() for part in parts):
         raise UsageError(f"{value!r} is not a comma-separated list of local ranks, such as 0,1")
@@ -128,12 +127,12 @@ def ranks(value: str) -> frozenset[int]:
 
 
 def words(value: str) -> list[str]:
-    """Words with commas between them; two commas are one that is meant."""
+    """Parse a comma-separated list, in which two commas stand for a literal comma."""
     return [word.replace("\0", ",") for word in value.replace(",,", "\0").split(",")] if value else []
 
 
 def command(value: str) -> list[str]:
-    """A program and its arguments, quoted as for a shell; there is none."""
+    """Split a command using shell quoting rules. The command is not run by a shell."""
     try:
         return shlex.split(value)
     except ValueError as error:
@@ -141,7 +140,7 @@ def command(value: str) -> list[str]:
 
 
 def pairs(value: str) -> dict[str, str]:
-    """``key=value`` with commas between them."""
+    """Parse comma-separated ``key=value`` pairs."""
     found = {}
     for part in filter(None, (part.strip() for part in value.split(","))):
         key, equals, setting = part.partition("=")
@@ -152,7 +151,7 @@ def pairs(value: str) -> dict[str, str]:
 
 
 def signals(value: str) -> str:
-    """Names of signals, with commas between them."""
+    """Validate a comma-separated list of signal names."""
     names = [name.strip() for name in value.split(",") if name.strip()]
     for name in names:
         if signal_number(name, "signal") in (signal_number("KILL", ""), signal_number("STOP", "")):

@@ -2,7 +2,7 @@
 
 ``evidence`` describes a rank's state, ``probe`` obtains it from a worker, ``collector`` exchanges it with the
 other nodes, and ``investigator`` decides when. Without I/O, ``blockages`` finds which ranks wait for which,
-``root_cause`` draws the conclusion, and ``wording`` puts it into words.
+``root_cause`` draws the conclusion, and ``wording`` formats it.
 """
 
 from __future__ import annotations

@@ -68,7 +68,7 @@ class Collector:
         return states
 
     def withdraw(self) -> bool:
-        """Discard the states of a stall that has ended. Returns whether there were any."""
+        """Discard the states of a stall that has ended, and return whether there were any."""
         with self._lock:
             if self._is_stopping or not self._states:
                 return False
@@ -122,7 +122,7 @@ class Collector:
             pause_s = min(2 * pause_s, LAST_PAUSE_S)
         states = [*(state for note in notes for state in note.ranks), *self._states.values()]
         found = diagnose(states, self._world_size, is_stalled=self._is_stalled or not is_final)
-        # An expired timer or an exit names its rank. The progress timeout expires for all ranks alike.
+        # An expired timer or an exit identifies its rank. The progress timeout expires for all ranks.
         has_timed_out = self._is_late and (self._is_stalled or not is_final)
         return (
             replace(found, summary=describe_stall(states)) if has_timed_out and not found.summary else found

@@ -79,7 +79,7 @@ class Investigator:
             self._examining.add_done_callback(Future.result)  # logs an internal error
 
     def stop_begins(self, pids: Mapping[int, int], because: str, *, has_failed: bool) -> None:
-        """Query the workers before they are signaled, unless that would delay a restart for nothing."""
+        """Query the workers before they are signaled, unless that would needlessly delay a restart."""
         if self._collector and (has_failed or FAILED_ELSEWHERE in because):
             self._has_failed = True
             self._collector.stop_begins({} if "SIGKILL" in because else pids, is_stalled=HUNG in because)

@@ -189,7 +189,7 @@ def _absent(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> 
             if is_stalled or state.has_departed:
                 waiting = f"is keeping {describe_ranks(blockage.present)} waiting"
                 faults.setdefault(state.rank, f"did not enter {blockage.name}" if blockage.name else waiting)
-    # On an overloaded machine, a rank that only waits may fail to respond.
+    # On an overloaded machine, a rank that is merely waiting may fail to respond.
     proven = {rank: fault for rank, fault in faults.items() if not _is_unknown(states[rank])}
     return _blame(states, proven or faults) if faults else None
 
@@ -207,7 +207,7 @@ def _is_unknown(state: RankState) -> bool:
 
 
 def _not_waiting(states: States, blockages: Sequence[Blockage], is_stalled: bool) -> Diagnosis | None:
-    """Fall back on stacks, for waits that do not tell which rank they need."""
+    """Fall back on stacks, for waits that do not identify the rank that they wait for."""
     idle = [state for state in states.values() if not state.is_waiting]
     running = [state for state in idle if not state.has_succeeded]
     if len(idle) == len(states):

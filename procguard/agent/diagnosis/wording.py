@@ -39,7 +39,7 @@ def raised(error: str, stack: Stack) -> str:
 
 
 def activity(state: RankState, subject: str = "it") -> str:
-    """Say what a rank is doing now, beginning with the line that matters most."""
+    """Describe what a rank is doing now, beginning with the most relevant line."""
     if state.has_succeeded:
         return f"{subject} has exited with code 0{at(state.exit_call)}"
     if blocker := state.blocker:

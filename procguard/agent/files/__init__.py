@@ -1,6 +1,6 @@
-"""The files of a run: what workers write, what of that the console shows, and what a later agent must know.
+"""The files of a run: worker logs, their console output, and the state that a later agent needs.
 
-``logs`` says where all of them are; open it first.
+Start with ``logs``, which defines the directory layout.
 """
 
 from __future__ import annotations

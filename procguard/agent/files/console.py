@@ -1,4 +1,4 @@
-"""``Console``: what is shown of the workers' files, and copies of lines that somebody looks for."""
+"""``Console``: copies the workers' log files to the console, and matching lines to filtered logs."""
 
 from __future__ import annotations
 
@@ -17,10 +17,11 @@ FILTERED = {STDOUT_FD: "filtered_stdout.log", STDERR_FD: "filtered_stderr.log"}
 
 
 class Console:
-    """The agent's.
+    """The agent's console output.
 
     Args:
-        prefix: of each line; may hold ``${role_name}``, ``${rank}``, ``${local_rank}`` and ``${hostname}``.
+        prefix: the line prefix. May contain ``${role_name}``, ``${rank}``, ``${local_rank}`` and
+            ``${hostname}``.
     """
 
     def __init__(self, spec: WorkerSpec, prefix: str | None, hostname: str) -> None:
@@ -36,10 +37,10 @@ class Console:
     def show(
         self, workers: Sequence[Worker], files: Sequence[WorkerFiles], *, from_end: bool = False
     ) -> None:
-        """Begin with a round's files, which exist. Raises ``OSError``.
+        """Start following a round's files, which must exist. Raises ``OSError``.
 
         Args:
-            from_end: what stands in them by now was shown by another agent.
+            from_end: skip the existing content, which a previous agent has shown.
         """
         for worker, own in zip(workers, files, strict=True):
             prefix = self._prefix.safe_substitute(
@@ -60,14 +61,15 @@ class Console:
                 self._tee.follow(path, prefix, sinks, from_end=from_end)
 
     def end_round(self) -> None:
-        """The round's workers have ended: show the rest."""
+        """Show the remaining output after the round's workers have exited."""
         is_shown = self._tee.end_all()
-        for fd in self._filtered.values() if is_shown else ():  # else they are still to be written to
+        # Otherwise the tee thread still writes to them.
+        for fd in self._filtered.values() if is_shown else ():
             os.close(fd)
         self._filtered.clear()
 
     def close(self) -> None:
-        """End the thread."""
+        """Stop the tee thread."""
         self._tee.close()
 
     def _opened(self, path: Path) -> int:

@@ -1,7 +1,7 @@
-"""The file in which a worker says why it failed: written by ``record``, read by the agent.
+"""The error file in which a worker records its failure. ``record`` writes it, and the agent reads it.
 
-Its format is that of torch's decorator of the same name, and either side understands the other's. A file that
-was cut, or is none, is as good as no file: the agent goes on.
+The format is compatible in both directions with torch's ``record`` decorator. A truncated or invalid file
+does not stop the agent.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ TEXT_CHARS_MAX = 64 << 10
 
 @dataclass(frozen=True, slots=True)
 class WorkerError:
-    """What a worker has written. ``written_at`` is Unix seconds; ``content`` is the whole file."""
+    """A worker's recorded error. ``written_at`` is Unix time, and ``content`` is the whole parsed file."""
 
     message: str
     traceback: str
@@ -54,7 +54,7 @@ def record(function: Callable[P, R]) -> Callable[P, R]:
 
 
 def write_error(error: BaseException, began: TracebackType | None) -> None:
-    """Write it, with its traceback from there on, into the file that the agent has named, if there is one."""
+    """Write an exception, with its traceback from ``began``, to the error file if the agent has set one."""
     path = os.environ.get(ERROR_FILE)
     if not path:
         return
@@ -65,12 +65,12 @@ def write_error(error: BaseException, began: TracebackType | None) -> None:
             "timestamp": str(int(time.time())),
         },
     }
-    with contextlib.suppress(OSError):  # the error itself is on its way to stderr
+    with contextlib.suppress(OSError):  # the exception is still printed to stderr
         replace_file(path, json.dumps({"message": message}).encode(), mode=0o644)
 
 
 def read_error(path: Path) -> WorkerError | None:
-    """What a worker has written there; None where it has written nothing."""
+    """Read a worker's error file. Return None if it is missing or empty."""
     try:
         with path.open("rb") as file:
             written_at = os.fstat(file.fileno()).st_mtime
@@ -93,7 +93,7 @@ def read_error(path: Path) -> WorkerError | None:
 
 
 def hand_up(content: dict[str, Any], exit_code: int) -> None:
-    """Tell whoever has started the agent, by its own error file, what ended the workers."""
+    """Pass a worker's error on to the agent's own parent, through the agent's error file."""
     path = os.environ.get(ERROR_FILE)
     if not path or not content:
         return

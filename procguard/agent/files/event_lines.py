@@ -1,6 +1,6 @@
-"""``EventLines``: what happens in a run, a JSON object a line, with the names of torch's events.
+"""``EventLines``: a run's events as JSON lines, with the same event names as torch.
 
-They stand in ``events.jsonl`` in the folder of the run, and on the console if that is asked for.
+They are written to ``events.jsonl`` in the run directory, and optionally to the console.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ STDERR_FD = 2
 
 
 class EventLines:
-    """Of one run. What cannot be written is lost, and nobody waits for it.
+    """The event log of one run. An event that cannot be written is dropped without a retry.
 
     Args:
-        common: fields that each line has.
+        common: the fields to include in every event.
         handler: ``console`` or ``null``.
     """
 
@@ -42,11 +42,11 @@ class EventLines:
                 self._fds.append(self._own_fd)
 
     def begin_round(self, **fields: Any) -> None:
-        """What holds for all events of a round."""
+        """Set the fields to include in all events of a round."""
         self._common = {**self._common, **fields}
 
     def status(self, state: str, worker: Worker | None = None, **fields: Any) -> None:
-        """Say what has become of a worker, or of all."""
+        """Record a state change of one worker or of the whole group."""
         if worker is not None:
             places = {"global_rank": worker.global_rank, "local_rank": worker.local_rank}
             fields = {**places, "worker_id": worker.id, **fields}
@@ -54,7 +54,7 @@ class EventLines:
 
     @contextmanager
     def duration(self, state: str) -> Iterator[None]:
-        """Say how long this has taken."""
+        """Record a status event with the duration of the context."""
         began_at = time.monotonic()
         try:
             yield
@@ -62,7 +62,7 @@ class EventLines:
             self.status(state, duration_ms=round((time.monotonic() - began_at) * 1000, 3))
 
     def write(self, name: str, source: str, **fields: Any) -> None:
-        """Any event."""
+        """Write an event."""
         metadata = {**self._common, "total_run_time": round(time.monotonic() - self._began_at, 3), **fields}
         line = {"name": name, "source": source, "timestamp": int(time.time() * 1000), "metadata": metadata}
         for fd in self._fds:

@@ -1,7 +1,7 @@
-"""Where workers write: to the agent's console, into files of their own, or both.
+"""Decides where workers write: to the agent's console, to their own files, or both.
 
-Below the log folder each run has a folder, each round one in it (``attempt_3``), and each worker one in that,
-by local rank: ``stdout.log``, ``stderr.log``, ``error.json``. Nothing earlier is ever deleted.
+Each worker has ``stdout.log``, ``stderr.log`` and ``error.json`` in ``LOG_DIR/RUN/attempt_N/LOCAL_RANK``.
+Files of earlier attempts and runs are never deleted.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ STDOUT, STDERR, ERROR_FILE = "stdout.log", "stderr.log", "error.json"
 _NOT_IN_A_NAME = re.compile(r"[^A-Za-z0-9_.-]+")
 _NAME_CHARS_MAX = 100
 _NO_ROOM = {errno.ENOSPC, errno.EIO, errno.ESTALE, errno.ENOMEM, errno.EMFILE, errno.ENFILE}
-"""Nobody's mistake: on another node the same folder may do. A quota is the same on all."""
+"""Errors of this node, where another node may succeed. An exceeded quota would affect all nodes."""
 
 
 class Std(IntFlag):
@@ -66,9 +66,9 @@ class DefaultLogsSpecs:
 
 @dataclass(frozen=True, slots=True)
 class WorkerFiles:
-    """One worker's, in one round. None: the console.
+    """The files of one worker in one round. A stream with None goes to the console.
 
-    ``shown``: the files to be copied to the console, by the descriptor there.
+    ``shown`` holds the files to copy to the console, by console descriptor.
     """
 
     stdout: Path | None
@@ -80,16 +80,16 @@ class WorkerFiles:
 
 
 def folder_name(run_id: str) -> str:
-    """How the names of a run's folders begin."""
+    """Return the name prefix of a run's directories."""
     return _NOT_IN_A_NAME.sub("_", run_id)[:_NAME_CHARS_MAX]
 
 
 def run_folder(specs: DefaultLogsSpecs, run_id: str) -> Path | None:
-    """Make the folder of a run; None where there is to be none.
+    """Create the run directory. Return None if log files are disabled.
 
     Raises:
-        UsageError: it cannot be made.
-        NodeUnfit: not on this node, whose disk is full, say.
+        UsageError: the directory cannot be created.
+        NodeUnfit: it cannot be created on this node, for example because the disk is full.
     """
     if specs.log_dir == os.devnull:
         return None
@@ -101,7 +101,7 @@ def run_folder(specs: DefaultLogsSpecs, run_id: str) -> Path | None:
         base.mkdir(parents=True, exist_ok=True)
         return Path(tempfile.mkdtemp(prefix=f"{name}_", dir=base))
     except OSError as error:
-        # On a full disk Python finds no temporary folder.
+        # On a full disk, Python finds no usable temporary directory.
         if specs.log_dir is None or error.errno in _NO_ROOM:
             raise NodeUnfit(
                 f"--log-dir: {specs.log_dir or 'the temporary directory'} cannot be used on this node "
@@ -114,7 +114,7 @@ def run_folder(specs: DefaultLogsSpecs, run_id: str) -> Path | None:
 
 
 def worker_files(specs: DefaultLogsSpecs, folder: Path | None, attempt: int, local_rank: int) -> WorkerFiles:
-    """Where this worker writes in this round. Makes nothing."""
+    """Return the paths to which a worker writes in this round, without creating them."""
     filtered = specs.local_ranks_filter
     is_shown = not filtered or local_rank in filtered
     if folder is None:

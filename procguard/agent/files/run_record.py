@@ -1,7 +1,7 @@
-"""What an agent that may be killed leaves for the next one: which round runs, and who of it has ended well.
+"""The record that lets a new agent resume after a crash: the current round and its successful workers.
 
-It stands in the folder of the run, beside the records of the processes, and is removed when the run ends. The
-next agent of the same run and log folder finds it there.
+It is stored in the run directory next to the process records, and removed when the run ends. The next agent
+with the same run ID and log directory finds it there.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ RECORD_BYTES_MAX = 1 << 20
 
 @dataclass(frozen=True, slots=True)
 class RunRecord:
-    """``finished`` are local ranks."""
+    """The current round of a run. ``finished`` holds the local ranks that have succeeded."""
 
     run_id: str
     round: Round
@@ -37,7 +37,7 @@ class RunRecord:
 
 
 class RunFolder:
-    """The folder of a run, held by one agent."""
+    """A run directory, locked by one agent."""
 
     def __init__(self, path: Path, lock: int) -> None:
         self.path = path
@@ -45,11 +45,14 @@ class RunFolder:
 
     @classmethod
     def hold(cls, path: Path) -> RunFolder:
-        """Raises ``Locked`` when another agent lives that does; ``OSError`` when it cannot be."""
+        """Lock the directory.
+
+        Raises ``Locked`` if another agent holds it, or ``OSError`` on other failures.
+        """
         return cls(path, lock_file(path / LOCK))
 
     def write(self, record: RunRecord) -> None:
-        """Replace the record; a disk that does not take it is reported."""
+        """Replace the record. A write error is logged, not raised."""
         content = {
             "run_id": record.run_id,
             "boot_id": proc.boot_id(),
@@ -66,7 +69,7 @@ class RunFolder:
             )
 
     def close(self) -> None:
-        """The run has ended in good order."""
+        """Remove the record and release the lock, because the run has ended gracefully."""
         for name in (NAME, LOCK):
             with contextlib.suppress(OSError):
                 (self.path / name).unlink()
@@ -75,27 +78,30 @@ class RunFolder:
         self.let_go()
 
     def let_go(self) -> None:
-        """Leave it to the next agent, as the death of this one would."""
+        """Release the lock and keep the record for the next agent, as a crash would."""
         os.close(self._lock)
 
 
 def left_runs(specs: DefaultLogsSpecs, run_id: str) -> Iterator[tuple[RunFolder, RunRecord]]:
-    """Those of this run that no living agent holds, newest first."""
+    """Lock and yield this run's directories that no live agent holds, newest first."""
     if specs.log_dir in (None, os.devnull):
         return
-    # Another run's name may begin like ours: its record says whose it is.
+    # Another run's directory may have the same prefix, so check the run ID in the record.
     found = Path(str(specs.log_dir)).absolute().glob(f"{folder_name(run_id)}_*/{NAME}")
     for path in sorted(found, key=_changed_at, reverse=True):
         if not _is_ours(path.parent) or _read(path, run_id) is None:
             continue
         with contextlib.suppress(Locked, OSError):
             folder = RunFolder.hold(path.parent)
-            if record := _read(path, run_id):  # not ended meanwhile
+            if record := _read(path, run_id):  # unless the run has ended in the meantime
                 yield folder, record
 
 
 def _is_ours(folder: Path) -> bool:
-    """Whoever can write there chooses which processes we end, and which files we open."""
+    """Return whether only this user can write to a directory.
+
+    Write access to it controls which processes the agent kills and which files it opens.
+    """
     with contextlib.suppress(OSError):
         found = folder.lstat()
         is_private = stat.S_ISDIR(found.st_mode) and not found.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
@@ -104,7 +110,7 @@ def _is_ours(folder: Path) -> bool:
 
 
 def _read(path: Path, run_id: str) -> RunRecord | None:
-    """None where it is of another run, or of before the machine was started, or none at all."""
+    """Read a record. Return None if it is invalid, belongs to another run, or predates the last boot."""
     try:
         with path.open("rb") as file:
             content = json.loads(file.read(RECORD_BYTES_MAX))

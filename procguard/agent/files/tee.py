@@ -1,8 +1,7 @@
-"""``Tee``: shows on the console what workers write into files, each line with a prefix.
+"""``Tee``: copies the workers' log files to the console, with a prefix on each line.
 
-A worker writes into its file by itself, so a console that nobody reads, or an agent that dies, never holds it
-up. What is shown follows a moment later; all of it has been when ``end_all`` returns, unless the console is
-stuck.
+Workers write to their files directly, so a blocked console or a crashed agent never stalls them. The console
+output follows with a short delay. It is complete when ``end_all`` returns, unless the console is blocked.
 """
 
 from __future__ import annotations
@@ -29,27 +28,29 @@ LAST_LINES_S = 5.0
 PARTIAL_LINE_S = 0.5
 """An unterminated line, such as a progress bar or a prompt, is shown once it has not grown for this long."""
 _LINE_END = re.compile(rb"\r*\n\r*|\r+")
-"""A progress bar writes a lone carriage return: each of its states is a line."""
+"""A lone carriage return also ends a line, so each update of a progress bar becomes one line."""
 
 
 @dataclass
 class Sink:
-    """A descriptor that gets lines: those that hold one of these texts, or all. ``is_gone``: its reader
-    is."""
+    """A descriptor that receives the lines that contain any of ``filters``, or all lines without filters.
+
+    ``is_gone`` is set once a write has failed.
+    """
 
     fd: int
     filters: Sequence[bytes] = ()
     is_gone: bool = False
 
     def write(self, prefix: bytes, lines: Sequence[bytes]) -> None:
-        """Never raises: who closes the console goes on training."""
+        """Write the matching lines. This never raises, so that closing the console does not stop training."""
         wanted = [line for line in lines if not self.filters or any(text in line for text in self.filters)]
         rest = memoryview(b"".join([b"%s%s\n" % (prefix, line) for line in wanted]))
         try:
             while rest and not self.is_gone:
                 try:
                     rest = rest[os.write(self.fd, rest) :]
-                except BlockingIOError:  # whoever shares the terminal made it non-blocking
+                except BlockingIOError:  # another process made the terminal non-blocking
                     select.select((), (self.fd,), ())
         except OSError:
             self.is_gone = True
@@ -66,7 +67,7 @@ class _Followed:
     """The last line was shown before its terminator arrived."""
 
     def copy(self, *, to_the_end: bool) -> bool:
-        """Show what has come; whether there may be more."""
+        """Copy newly written lines to the sinks, and return whether there may be more."""
         chunk = self.file.read(CHUNK_BYTES) or b""  # an empty pipe returns None
         text = self.unfinished + chunk
         if chunk:
@@ -86,16 +87,16 @@ class _Followed:
 
 
 class Tee:
-    """One thread for all files, from the first one on. A console that is stuck holds up nobody else."""
+    """Follows all files on one thread, started on first use. A blocked console stalls only that thread."""
 
     def __init__(self) -> None:
         self._told: SimpleQueue[_Followed | threading.Event] = SimpleQueue()
-        """Files to follow. An event: nobody writes into those before it any more."""
+        """Files to follow. An event means that all files before it are complete."""
         self._ending = threading.Event()
         self._thread: threading.Thread | None = None
 
     def follow(self, path: Path, prefix: str, sinks: Sequence[Sink], *, from_end: bool = False) -> None:
-        """Show what is written into this file, which exists."""
+        """Follow an existing file."""
         file = path.open("rb", buffering=0)
         if from_end:
             file.seek(0, os.SEEK_END)
@@ -109,7 +110,7 @@ class Tee:
             self._thread.start()
 
     def end_all(self, timeout_s: float = LAST_LINES_S) -> bool:
-        """Nobody writes any more: show the rest, and let go of the files. False: not in time."""
+        """Show the remaining output and close the files. Return False on timeout."""
         if self._thread is None:
             return True
         is_shown = threading.Event()
@@ -117,7 +118,7 @@ class Tee:
         return is_shown.wait(timeout_s)
 
     def close(self) -> None:
-        """End the thread."""
+        """Stop the thread."""
         self._ending.set()
         if self._thread is not None:
             self._thread.join(LAST_LINES_S)

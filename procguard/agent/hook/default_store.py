@@ -80,7 +80,7 @@ class DefaultStore:
             self._has_opened = True
 
         def try_serve(store: Any, given: dict[str, Any]) -> bool:
-            """Returns False if this worker's earlier store has the port, which both then share."""
+            """Try to serve the store. Return False if this worker's earlier store already has the port."""
             try:
                 initialize(store, **given)
             except RuntimeError as error:

@@ -39,7 +39,7 @@ class ExceptionLog:
     """The latest exception that the script reported, and where it called an exit function.
 
     Args:
-        position: Returns how far this rank has come in its collectives.
+        position: Returns this rank's progress through its collectives.
         before_hard_exit: Called by ``os._exit``, which skips ``atexit``.
     """
 

@@ -72,7 +72,7 @@ class ImportLog:
 
     @staticmethod
     def _raw_environment() -> dict[bytes, bytes]:
-        """Comparing the undecoded variables is fast enough to do for every import."""
+        """Return the undecoded variables, which are fast enough to compare on every import."""
         return getattr(os.environ, "_data", {})
 
 

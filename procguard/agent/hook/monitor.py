@@ -74,7 +74,7 @@ class Monitor:
 
     def _serve(self, fd: int) -> None:
         self._inspector.attach()
-        with suppress(OSError):  # the script closed our descriptor
+        with suppress(OSError):  # the script closed the hook's descriptor
             while True:
                 poll = select.poll()
                 poll.register(fd, select.POLLIN)

@@ -1,7 +1,7 @@
-"""Whether this node is ready for the next round: what is looked at before each, while no worker runs.
+"""The readiness checks that run before each round, while no worker is running.
 
-``readiness`` is asked by the agent; open it first. ``gpu_memory`` waits for what dead workers held,
-``commands`` runs the programs that tell.
+Start with ``readiness``, which the agent calls. ``gpu_memory`` waits until the memory of exited workers is
+released, and ``commands`` runs the check programs.
 """
 
 from __future__ import annotations

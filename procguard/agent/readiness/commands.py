@@ -1,4 +1,4 @@
-"""``Commands``: runs programs for their answer, one at a time, bounded in time and in what is read."""
+"""``Commands``: runs one program at a time, with limits on its duration and captured output."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from tempfile import TemporaryFile
 from procguard.system.fork_lock import fork_lock
 
 OUTPUT_BYTES_MAX = 2_000
-"""The last ones."""
+"""Only the end of the output is kept."""
 
 
 class Commands:
-    """``run`` from one thread, ``stop`` from any."""
+    """Call ``run`` from one thread only. ``stop`` may be called from any thread."""
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[bytes] | None = None
@@ -25,17 +25,17 @@ class Commands:
 
     @property
     def is_stopped(self) -> bool:
-        """Nobody wants an answer any more."""
+        """Whether ``stop`` has been called."""
         return self._is_stopped.is_set()
 
     def run(self, words: Sequence[str], timeout_s: float) -> tuple[int, str]:
-        """Returns the exit code, and the end of the output.
+        """Run a program, and return its exit code and the end of its output.
 
         Raises:
             OSError: it cannot be started.
-            TimeoutError: it took too long; what it had started was killed with it.
+            TimeoutError: it timed out, and its process group was killed.
         """
-        with TemporaryFile() as output:  # no pipe, whose end its children might hold up
+        with TemporaryFile() as output:  # not a pipe, which its children could keep open
             with fork_lock:
                 self._process = process = subprocess.Popen(
                     words,
@@ -44,7 +44,7 @@ class Commands:
                     stderr=subprocess.STDOUT,
                     start_new_session=True,
                 )
-            if self.is_stopped:  # meanwhile
+            if self.is_stopped:  # stop() may have missed the new process
                 _kill(process)
             try:
                 code = process.wait(timeout_s)
@@ -57,18 +57,18 @@ class Commands:
             return code, output.read().decode(errors="replace").strip()
 
     def sleep(self, time_s: float) -> None:
-        """Returns earlier when stopped."""
+        """Sleep, returning early if ``stop`` is called."""
         self._is_stopped.wait(time_s)
 
     def stop(self) -> None:
-        """End what runs, now and later."""
+        """Kill the running program and any that is started later."""
         self._is_stopped.set()
         if self._process is not None:
             _kill(self._process)
 
 
 def _kill(process: subprocess.Popen[bytes]) -> None:
-    """It and its process group, unless it has ended: its pid may be another's by then."""
+    """Kill the process group, unless the process has exited and its PID may have been reused."""
     if process.poll() is None:
         with suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)

@@ -1,8 +1,8 @@
-"""``GpuMemory``: before workers start again, what the dead ones held on the GPUs has to be free.
+"""``GpuMemory``: waits until the GPU memory of exited workers is released before a restart.
 
-The driver gives it back some time after a process has ended, seconds for tens of gigabytes. Whoever allocates
-meanwhile runs out of memory, and that costs a restart. What processes hold cannot be told from inside a
-container, so a GPU's memory as a whole is compared with what was in use before the first start.
+The driver frees memory some time after a process exits, which takes seconds for tens of gigabytes. A worker
+that allocates in the meantime runs out of memory, which costs a restart. Per-process usage is not visible
+inside a container, so each GPU's total usage is compared with its usage before the first start.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ TOLERANCE_MIB = 512
 
 
 class GpuMemory:
-    """Of the GPUs that workers may see. Without ``nvidia-smi`` nothing is waited for.
+    """Monitors the GPUs that are visible to workers. Without ``nvidia-smi``, it never waits.
 
     Args:
-        environment: the agent's.
-        clock: seconds.
+        environment: the agent's environment.
+        clock: returns monotonic seconds.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class GpuMemory:
         self._before: dict[str, int] | None = None
 
     def await_free(self) -> None:
-        """Wait, for a bounded time, until there is as much room as at the first call."""
+        """Wait, with a timeout, until as much memory is free as at the first call."""
         if not self._command:
             return
         began_at, used = self._clock(), self._used()
@@ -60,16 +60,16 @@ class GpuMemory:
                 _log.warning(
                     "GPU memory from the previous attempt is still in use after %.0f s: %s", TIMEOUT_S, held
                 )
-                self._before = used  # it is somebody else's, then
+                self._before = used  # assume that another process holds it
                 return
             self._commands.sleep(INTERVAL_S)
             used = self._used()
 
     def _used(self) -> dict[str, int]:
-        """MiB by GPU, of those that tell."""
+        """Return the used memory in MiB of each GPU that reports it."""
         try:
             code, output = self._commands.run(self._command, QUERY_TIMEOUT_S)
-        except OSError:  # TimeoutError, too
+        except OSError:  # includes TimeoutError
             code, output = -1, ""
         if code != 0:
             self._command = []

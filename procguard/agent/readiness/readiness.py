@@ -1,4 +1,4 @@
-"""``Readiness``: whether workers can start on this node, by a program of the user's own, and when."""
+"""``Readiness``: waits until workers can start on this node, and runs the user's node check."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ _log = logging.getLogger(__name__)
 
 
 class Readiness:
-    """Asked on one thread; ``stop`` may come from any.
+    """Call ``await_ready`` from one thread only. ``stop`` may be called from any thread.
 
     Args:
-        check: a program and its arguments; empty: none.
-        check_timeout_s: for the program to end.
-        environment: the agent's.
+        check: a program and its arguments, or empty for no check.
+        check_timeout_s: how long the program may run.
+        environment: the agent's environment.
     """
 
     def __init__(self, check: Sequence[str], check_timeout_s: float, environment: Mapping[str, str]) -> None:
@@ -26,9 +26,9 @@ class Readiness:
         self._gpu_memory = GpuMemory(environment, self._commands)
 
     def await_ready(self) -> str:
-        """Wait for what dead workers held, and check the node. Returns why it is not fit, or nothing.
+        """Wait for free GPU memory and run the node check. Return why the node is unfit, or an empty string.
 
-        A check that cannot be made says nothing of the node, so it is left out with a warning.
+        A check that cannot run or times out says nothing about the node, so it is skipped with a warning.
         """
         self._gpu_memory.await_free()
         if not self._check or self._commands.is_stopped:
@@ -45,5 +45,5 @@ class Readiness:
         return f"the node check {name} failed ({how}): {output or 'no output'}"
 
     def stop(self) -> None:
-        """Nobody waits any more."""
+        """Interrupt ``await_ready``."""
         self._commands.stop()

@@ -1,11 +1,11 @@
 """Decides which replica groups run on this node, and the node's exit code. Pure.
 
-The lighthouse's record of the job (``lighthouse.outcome``) says whether the job has ended. This state machine
-reports its groups to it and follows the answers. Only if there is no answer does it evaluate the last known
-record itself.
+The lighthouse's record of the job (``lighthouse.outcome``) determines whether the job has ended. This state
+machine reports its groups to the lighthouse and follows the answers. It evaluates the last known record
+itself only if there is no answer.
 
-A group that is stopped because the job has ended is *parked*. It starts again if the job continues after all,
-as it does when one replica leaves early, or when the script trains a second time.
+A group that is stopped because the job has ended is *parked*. It restarts if the job continues after all,
+which happens when one replica leaves early or the script trains a second time.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class AgentStatus(NamedTuple):
     attempt: int = 0
     """Counted from 1."""
     step: int | None = None
-    """The newest one in that attempt."""
+    """The newest step in that attempt."""
     has_result: bool = False
     """The agent exits because of its workers, so another agent would not help."""
     departure: Departure | None = None
@@ -125,7 +125,7 @@ class _Group:
 
 
 class Supervision:
-    """One node's launcher. Pass it what happens, send ``report()`` to the lighthouse, and call ``step``."""
+    """One node's launcher. Pass it events, send ``report()`` to the lighthouse, and call ``step``."""
 
     def __init__(self, settings: Settings, now: float) -> None:
         self._settings = settings
@@ -322,7 +322,7 @@ class Supervision:
     # --- the exit
 
     def _must_deliver(self, view: OutcomeView | None, now: float) -> bool:
-        """Return whether other nodes may still wait for the lighthouse, and would train again without us."""
+        """Return whether this node must still deliver its report, or other nodes would train again."""
         if self._settings.nodes == 1 or self._is_unsupported or view is None or not view.is_final:
             return False
         is_delivered = self._status is not None and self._status.serial == self._serial

@@ -1,4 +1,4 @@
-"""The files through which a replica group's agent and its supervisor inform each other."""
+"""The files through which a replica group's agent and its supervisor communicate."""
 
 from __future__ import annotations
 

@@ -17,7 +17,7 @@ ANSWER_WAIT_S = 0.05
 RECONNECT_S = 2.5
 RECEIVE_MAX = 100
 PROBES_UNTIL_OLDER = 3
-"""A lighthouse that answers this many probes, but none of the reports before them, keeps no record."""
+"""A lighthouse that answers this many probes but no reports is an older release without job records."""
 
 
 class Reporter:

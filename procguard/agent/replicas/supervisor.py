@@ -220,7 +220,7 @@ class Supervisor:
 
 
 def _keys(job: Job, environment: Mapping[str, str]) -> MemberKeys | None:
-    """Return this node's key, or that of one of its replicas. Only several nodes depend on having one."""
+    """Return this node's key, or that of one of its replicas. Only multi-node jobs require one."""
     path = TrainerSettings.read(environment).keys
     for share in job.shares:
         with suppress(ConfigError):

@@ -1,8 +1,7 @@
-"""What tells whether workers that live do their work: their steps, timers that they set, and the state
-that the kernel sees.
+"""Checks that running workers make progress, using their steps, their timers and their process state.
 
-``step_watch``, ``steps`` and ``timers`` decide, and ``liveness`` and ``other_nodes`` inform them.
-``health_port`` tells a scheduler how the agent is.
+``step_watch``, ``steps`` and ``timers`` make the decisions, with input from ``liveness`` and ``other_nodes``.
+``health_port`` reports the agent's health to a scheduler.
 """
 
 from __future__ import annotations

@@ -1,5 +1,4 @@
-"""``HealthPort``: answers a scheduler over HTTP whether this agent makes progress: 200, or 503 with the
-reason."""
+"""``HealthPort``: an HTTP health check that returns 200 while the agent makes progress, and 503 otherwise."""
 
 from __future__ import annotations
 
@@ -16,22 +15,22 @@ from procguard.system.servers import PromptRequests, listening_socket
 VARIABLE = "TORCHELASTIC_HEALTH_CHECK_PORT"
 HOST = "0.0.0.0"
 SILENCE_S_MAX = 60.0
-"""Since the last sign of progress."""
+"""The agent is unhealthy after this long without progress."""
 REQUEST_TIMEOUT_S = 2.0
 BACKLOG = 64
 CONNECTIONS_COUNT_MAX = 64
-"""One thread each; the next is closed at once."""
+"""Each connection has a thread. Further connections are closed immediately."""
 
 
 class HealthPort:
     """Listens on all addresses of this machine.
 
     Args:
-        port: 0 for any that is free.
-        silent_s: how long ago the last sign of progress is.
+        port: 0 picks a free port.
+        silent_s: returns the time since the last sign of progress.
 
     Raises:
-        UsageError: the port is taken, or none.
+        UsageError: the port is in use or invalid.
     """
 
     def __init__(self, port: str | int, silent_s: Callable[[], float]) -> None:
@@ -48,19 +47,19 @@ class HealthPort:
         self._thread.start()
 
     def close(self) -> None:
-        """Let go of the port."""
+        """Stop the server and release the port."""
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()
 
 
 def well_meanwhile(environment: Mapping[str, str]) -> AbstractContextManager[object]:
-    """Answer that all is well, where a port is wanted: nobody is to end a node that waits for the others."""
+    """Report healthy on the port, if set, so that no scheduler kills a node that waits for the others."""
     return closing(HealthPort(port, lambda: 0.0)) if (port := environment.get(VARIABLE)) else nullcontext()
 
 
 class _Server(ThreadingHTTPServer):
-    """Whoever is slow holds up neither the scheduler nor the agent, which waits for the end of this."""
+    """A threaded server, so that a slow client blocks neither the scheduler nor the agent's shutdown."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
@@ -93,6 +92,6 @@ def _answerer(silent_s: Callable[[], float]) -> type[PromptRequests]:
             self.wfile.write(body)
 
         def log_message(self, format: str, *args: object) -> None:
-            """Nobody wants to read of each probe."""
+            """Do not log requests."""
 
     return Answerer

@@ -40,31 +40,31 @@ READ_BYTES = 1 << 16
 
 
 class Hang(NamedTuple):
-    """A process that is past its time, or soon will be: then ``why`` is empty."""
+    """A process that has exceeded a timeout, or is about to if ``why`` is empty."""
 
     pid: int
     why: str
     timer: Timer | None = None
     stacks: str = ""
-    """Where it was, as far as anybody could tell."""
+    """Its stack dump, if available."""
     is_only_told: bool = False
-    """Nothing is to be ended for it."""
+    """Whether to only report it, without terminating any worker."""
     is_stuck: bool = False
-    """In state D."""
+    """Whether it is in uninterruptible sleep (state D)."""
 
 
 class Liveness:
-    """Of one node's workers, as long as ``stack`` is open.
+    """Monitors one node's workers for as long as ``stack`` is open.
 
     Args:
-        environment: the agent's; its variables say which of all this is wanted.
-        folder: of the run, where workers that outlive this agent find the next one; None: there is none.
-        stuck_timeout_s: None: as the environment says, or for ever.
-        steps: hears of the workers' steps.
-        hangs: called with each worker that does, on any thread.
+        environment: the agent's environment, whose variables enable the individual checks.
+        folder: the run directory, where workers that outlive this agent reach the next one. May be None.
+        stuck_timeout_s: the limit for uninterruptible sleep. None uses the environment's value, if any.
+        steps: receives the workers' progress reports.
+        hangs: called for each hung worker, from any thread.
 
     Raises:
-        UsageError: a variable cannot be, a port is taken.
+        UsageError: an environment variable is invalid, or a port is in use.
     """
 
     def __init__(
