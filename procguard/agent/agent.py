@@ -1,11 +1,11 @@
-"""``LocalElasticAgent``: runs the workers of one node until they have ended well, or for good.
+"""``LocalElasticAgent``: runs the workers of one node until they succeed or fail permanently.
 
     agent = LocalElasticAgent(WorkerSpec("trainer", 4, entrypoint="python", args=("train.py",)))
     result = agent.run()
 
-One thread, the caller's, takes what happens from a queue, has ``core`` decide, and does what it says.
-Processes end, nodes come and signals are told on other threads, which only put that into the queue. What may
-wait for other nodes runs on a thread of its own.
+The calling thread takes events from a queue, passes them to ``core``, and performs the resulting effects.
+Other threads only enqueue worker exits, membership changes and signals. Calls that may wait for other nodes
+run on a separate thread.
 """
 
 from __future__ import annotations
@@ -554,7 +554,7 @@ class LocalElasticAgent:
         elif before.number:
             _log.warning("Restarting all workers (not counted toward --max-restarts)")
         given = self._calls.worker_environment
-        if any(name in os.environ for name in given):  # the job is already configured for another lighthouse
+        if any(name in os.environ for name in given):  # the replicas have their own lighthouse or job ID
             given = {}
         variables = {SIGNALS: self._signal_names, **given, **self._live.worker_environment}
         variables |= self._snapshots.environment

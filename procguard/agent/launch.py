@@ -1,4 +1,4 @@
-"""``elastic_launch``: a function or a command as the workers of a job, in one line.
+"""``elastic_launch``: runs a function or a command as the workers of a job.
 
     values = elastic_launch(LaunchConfig(min_nodes=1, max_nodes=1, nproc_per_node=4), train)(learning_rate)
 

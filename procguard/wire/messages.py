@@ -740,7 +740,7 @@ class Divergence(NamedTuple):
     odd: tuple[Name, ...]
     """The replicas that differ from the majority, or all compared replicas if there is no majority."""
     majority: tuple[Name, ...]
-    """The compared replicas that have the bitwise identical reference state."""
+    """The replicas with the bitwise identical reference state, normally over half of those compared."""
     healing: tuple[Name, ...]
     """The replicas in ``odd`` that load the majority's state."""
 

@@ -102,7 +102,7 @@ class Liveness:
             self._loop.call_soon(self._timers.clear)
 
     def look(self, pids: Mapping[int, int]) -> None:
-        """The agent is awake, and these are its workers that run."""
+        """Record that the agent is responsive, and check its running workers for uninterruptible sleep."""
         self._beat_at = time.monotonic()
         letters = {rank: proc.state_of(pid) for rank, pid in pids.items() if self._stuck.timeout_s}
         if (rank := self._stuck.look(letters, self._beat_at)) is not None:
@@ -110,7 +110,9 @@ class Liveness:
             self._hangs(Hang(pids[rank], why, is_stuck=True))
 
     def silent_s(self) -> float:
-        """Return the time since the last sign of progress: of a worker that gives any, else of the agent."""
+        """Return the time without progress if the workers are overdue, or else since the agent's
+        last check.
+        """
         return (self._timer_s == inf and self._steps.overdue_s) or time.monotonic() - self._beat_at
 
     def _open(self, folder: Path | None, environment: Mapping[str, str], stack: ExitStack) -> None:
@@ -169,7 +171,7 @@ def stacks_of(pid: int) -> str:
 
 
 def _make_pipe(path: Path) -> tuple[Path, int]:
-    """Return a pipe that no other agent reads, and a descriptor that sees no end when a writer closes it."""
+    """Return a pipe that no other agent reads, and a descriptor that gets no EOF when a writer closes it."""
     with suppress(OSError):
         os.close(os.open(path, os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC))
         path = path.with_name(f"{path.name}.{os.getpid()}") if path.is_fifo() else path

@@ -11,12 +11,12 @@ from procguard.agent.watch.step_watch import StepWatch
 from procguard.system.threads import JobThread
 
 NOTE = struct.Struct(">Qd?")
-"""The round, the node's idle time, and whether it asks for the others'."""
+"""The round number, the node's idle time, and whether it requests the other nodes' idle times."""
 INTERVALS = 2
 
 
 class OtherNodes:
-    """A node leaves a note only while some node is late, so the usual cost is linear in their number."""
+    """A node posts a note only while some node is late, so the usual cost is linear in the node count."""
 
     def __init__(self, steps: StepWatch, share: Callable[[str, bytes], Sequence[bytes] | None]) -> None:
         self._steps, self._share = steps, share

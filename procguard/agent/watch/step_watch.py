@@ -1,6 +1,6 @@
 """Applies the progress model to the workers of one node. Thread-safe.
 
-Progress is a report. For a script that has made none, it is any collective, send or receive.
+Progress means a report from the script. If the script has sent none, any collective, send or receive counts.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from procguard.wire.progress_messages import Report
 
 FLOOR_S = 60.0
 SURE_STEPS, SURE_TIMEOUTS = 100, 10.0
-"""A learned timeout restarts workers only after this many steps, which have lasted this many timeouts."""
+"""A learned timeout restarts workers only after this many steps that span this many timeouts."""
 EARLY = 0.75
-"""The agents of all nodes take stacks at this share of the timeout, before any of them stops its workers."""
+"""Every node's agent captures stacks at this fraction of the timeout, before any stops its workers."""
 
 
 class Lateness(NamedTuple):
@@ -36,11 +36,11 @@ class Lateness(NamedTuple):
 
 
 class StepWatch:
-    """Decides when the workers are hung, and when restarts lead nowhere.
+    """Decides when the workers are hung, and when restarts make no progress.
 
     Args:
-        timeout: in seconds. ``auto`` learns it. None does too, but only warns.
-        stalled_restarts: this many consecutive restarts may bring no new step; 0: any number.
+        timeout: the progress timeout in seconds. ``auto`` learns it. None also learns it, but only warns.
+        stalled_restarts: the limit for consecutive restarts without a new step. 0 means no limit.
         follows_rollbacks: see ``Steps``.
 
     Attributes:
@@ -139,7 +139,7 @@ class StepWatch:
         self._latest[report.pid] = report
         if not (report.is_healing and self._is_left_behind):
             self._watchdog.step(state, now, report.pid)
-        if report.step is not None or self._watchdog.is_waiting:  # it has returned
+        if report.step is not None or self._watchdog.is_waiting:  # the replica has rejoined
             self._is_left_behind = self._has_warned = False
 
     def timer_set(self, pid: int) -> None:
@@ -162,13 +162,13 @@ class StepWatch:
                     self._watchdog.step(Signal.RESUME, now, pid)
 
     def own_idle_s(self) -> tuple[float, bool]:
-        """For other nodes: the time since this node's progress or pause, and whether it needs theirs."""
+        """Return the time since this node's last progress or pause, and whether it needs the other nodes'."""
         with self._lock:
             idle_s = self._watchdog.idle_s(self._now())
             return inf if self._watchdog.is_waiting else idle_s, idle_s > self._timeout_s() / 4
 
     def hear_other_nodes(self, idle_s: float) -> None:
-        """Progress or a pause on any node counts for the whole world."""
+        """Record the other nodes' idle time. Progress or a pause on any node counts for all of them."""
         with self._lock:
             self._other_nodes.step(Signal.PROGRESS, self._now() - idle_s)
 
@@ -205,12 +205,12 @@ class StepWatch:
             return self._told
 
     def begin_round(self, restart_count: int, ranks: Mapping[int, int], next_ranks: Collection[int]) -> str:
-        """Prepare for new workers. Returns why they should not be started, or an empty string.
+        """Prepare for new workers. Return why they should not be started, or an empty string.
 
         Args:
-            restart_count: the job's.
+            restart_count: the job's restart count.
             ranks: the global ranks of the previous workers, by PID.
-            next_ranks: those of the new workers.
+            next_ranks: the global ranks of the new workers.
         """
         with self._lock:
             count = self._steps.end_round(restart_count, ranks)
@@ -222,7 +222,7 @@ class StepWatch:
             return f"{count} consecutive restarts made no progress{furthest} (--stalled-restarts)"
 
     def _now(self) -> float:
-        """Return the time, after leaving out any in which this process did not run."""
+        """Return the current time, and discount any period in which this process was suspended."""
         now = self._clock()
         if suspended_s := self._suspensions.since_last(now):
             self._watchdog.skip(suspended_s, now)

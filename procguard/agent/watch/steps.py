@@ -1,4 +1,4 @@
-"""Counts the restarts that bring a node's workers no further. Pure.
+"""Counts the restarts after which a node's workers reach no new step. Pure.
 
 Nothing is concluded about a node whose ranks have never reported a step, because often only rank 0 does.
 """
@@ -18,7 +18,7 @@ class Steps:
     def __init__(self, *, follows_rollbacks: bool = False) -> None:
         self._follows_rollbacks = follows_rollbacks
         self.last: dict[int, int] = {}
-        """By PID, in this round."""
+        """The last step of each PID in this round."""
         self.best = -1
         self._is_further = False
         self._timed: set[int] = set()
@@ -26,7 +26,7 @@ class Steps:
         self._stalled_count = self._restart_count = 0
 
     def report(self, pid: int, step: int) -> bool:
-        """Record a step. Returns whether it is the first report of that step on this node."""
+        """Record a step, and return whether this is the first report of that step on this node."""
         is_new = step > max(self.last.values(), default=-1)
         self.last[pid] = step
         if step > self.best:
@@ -34,7 +34,9 @@ class Steps:
         return is_new
 
     def timer_set(self, pid: int) -> bool:
-        """Record a timer. Returns whether it shows a step, as each timer but a worker's first does."""
+        """Record a timer, and return whether it implies a step, as every timer after a worker's
+        first does.
+        """
         is_second = pid in self._timed
         self._timed.add(pid)
         self._is_further = self._is_further or is_second

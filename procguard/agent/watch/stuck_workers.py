@@ -1,6 +1,6 @@
-"""``StuckWorkers``: workers in state D, a system call that nothing ends, for longer than they may be.
+"""``StuckWorkers``: detects workers that stay in uninterruptible sleep (state D) for too long. Pure.
 
-A new worker could not have the device that such a one holds, so the run ends. Pure.
+A replacement could not use the device that such a worker holds, so the run ends.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ STATE = "D"
 
 
 class StuckWorkers:
-    """``timeout_s`` 0: nobody looks."""
+    """A ``timeout_s`` of 0 disables the check."""
 
     def __init__(self, timeout_s: float) -> None:
         self.timeout_s = timeout_s
@@ -32,7 +32,10 @@ class StuckWorkers:
             ) from None
 
     def look(self, letters: Mapping[int, str], now: float) -> int | None:
-        """A local rank that is stuck; ``letters`` are the states of all, as the kernel calls them."""
+        """Return a stuck local rank, if any.
+
+        ``letters`` holds each local rank's process state from ``/proc``.
+        """
         self._since = {
             rank: self._since.get(rank, now)
             for rank, letter in letters.items()

@@ -1,7 +1,7 @@
-"""Timers that workers set for themselves: "if I have not released this by then, I hang".
+"""Watchdog timers that workers set for themselves. A worker is hung if one expires before its release. Pure.
 
-A worker says so with torch's ``FileTimerClient``: one line of JSON for each timer that is set or released,
-the second with a negative time. Pure: lines and the time (Unix seconds, as the workers count) come in.
+Workers use torch's ``FileTimerClient``, which writes one JSON line to set or release a timer. A release has a
+negative expiration time. All times are Unix seconds, as in the workers.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ TIMERS_COUNT_MAX = 10_000
 
 
 class Timer(Struct, frozen=True):
-    """``signal``: what the worker gets when it expires; 0: nothing, it is only told of."""
+    """On expiry, the worker is sent ``signal``. If that is 0, the expiry is only reported."""
 
     pid: int
     scope: Any = field(name="scope_id")
@@ -28,13 +28,13 @@ class Timer(Struct, frozen=True):
 
 
 class Timers:
-    """Those that are set."""
+    """The active timers."""
 
     def __init__(self) -> None:
         self._timers: dict[tuple[int, str], Timer] = {}
 
     def take(self, line: bytes) -> Timer:
-        """Set or release a timer; returns it. Raises ``ProtocolError`` for a line that says neither."""
+        """Set or release a timer, and return it. Raises ``ProtocolError`` for an invalid line or too many."""
         try:
             timer = json.decode(line, type=Timer)
         except (DecodeError, UnicodeError, RecursionError) as error:
@@ -49,8 +49,10 @@ class Timers:
         return timer
 
     def take_expired(self, now: float) -> list[Timer]:
-        """Those that are past their time, the first to expire first. A process has at most one of them: the
-        others that it has set are forgotten with it."""
+        """Remove and return the expired timers, earliest first.
+
+        At most one is returned per process, and that process's other timers are discarded.
+        """
         expired: dict[int, Timer] = {}
         for timer in sorted(self._timers.values(), key=lambda timer: timer.expires_at):
             if timer.expires_at <= now:
@@ -59,14 +61,14 @@ class Timers:
         return list(expired.values())
 
     def postpone(self, seconds: float) -> None:
-        """Leave out time in which the agent did not run."""
+        """Extend all timers by the time for which the agent was suspended."""
         for key, timer in self._timers.items():
             self._timers[key] = replace(timer, expires_at=timer.expires_at + seconds)
 
     def next_deadline(self) -> float:
-        """When the next one expires."""
+        """Return when the next timer expires."""
         return min((timer.expires_at for timer in self._timers.values()), default=inf)
 
     def clear(self) -> None:
-        """The workers have ended."""
+        """Discard all timers, because the workers have exited."""
         self._timers.clear()
