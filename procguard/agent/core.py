@@ -219,9 +219,7 @@ class Leave:
 
 @dataclass(frozen=True, slots=True)
 class AwaitOthers:
-    """Report that the local workers succeeded, wait for the other nodes, and respond with
-    ``OthersFinished``.
-    """
+    """Report local success, wait for the other nodes, and respond with ``OthersFinished``."""
 
 
 @dataclass(frozen=True, slots=True)

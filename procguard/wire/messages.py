@@ -566,8 +566,7 @@ class Quorum(NamedTuple):
     If the same members request a quorum again, they keep its ID and this number increases.
     """
     lease_s: Seconds = 0.0
-    """In a standing quorum, a member requests a new quorum after this long without hearing from the
-    lighthouse.
+    """How long a member reuses a standing quorum without hearing from the lighthouse.
 
     This value applies even if the lighthouse's setting has changed since.
     """
@@ -595,9 +594,7 @@ class Regroup(NamedTuple):
     formation: UInt63
     at_step: UInt63
     is_over: bool
-    """Whether a member has already sent its request, so that the step cannot complete and can be
-    abandoned.
-    """
+    """Whether a member has already sent its request, so that the step can be abandoned."""
 
     @property
     def order(self) -> tuple[int, int]:

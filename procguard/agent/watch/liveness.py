@@ -110,9 +110,7 @@ class Liveness:
             self._hangs(Hang(pids[rank], why, is_stuck=True))
 
     def silent_s(self) -> float:
-        """Return the time without progress if the workers are overdue, or else since the agent's
-        last check.
-        """
+        """Return the workers' time without progress if overdue, or else the agent's own idle time."""
         return (self._timer_s == inf and self._steps.overdue_s) or time.monotonic() - self._beat_at
 
     def _open(self, folder: Path | None, environment: Mapping[str, str], stack: ExitStack) -> None:

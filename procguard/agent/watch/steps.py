@@ -34,9 +34,7 @@ class Steps:
         return is_new
 
     def timer_set(self, pid: int) -> bool:
-        """Record a timer, and return whether it implies a step, as every timer after a worker's
-        first does.
-        """
+        """Record a timer. Return True if it implies a step, as all but a worker's first do."""
         is_second = pid in self._timed
         self._timed.add(pid)
         self._is_further = self._is_further or is_second

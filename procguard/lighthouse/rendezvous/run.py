@@ -178,9 +178,7 @@ class Run:
 
     @property
     def is_on_trial(self) -> bool:
-        """Whether the last failure exceeds the restart limit, unless a lost node turns out to be
-        its cause.
-        """
+        """Whether the last failure exceeds the restart limit, unless a lost node caused it."""
         allowed = self.limits.max_restarts if self.limits else None
         is_last = allowed is not None and self.restart_count >= allowed
         return bool(self.failure) and is_last and self.end is RunEnd.OPEN
@@ -301,9 +299,7 @@ class Run:
         return self.round if any((node.name, node.serial) == (name, serial) for node in nodes) else None
 
     def _absent(self, live: Mapping[str, LiveNode], asking: Collection[str]) -> list[str]:
-        """Return the live nodes of the last round that are expected to rejoin and have not
-        requested it yet.
-        """
+        """Return the live nodes of the last round whose request to rejoin is still expected."""
         nodes = self.round.nodes if self.round else ()
         names = [node.name for node in nodes if _is(node, live.get(node.name))]
         return [n for n in names if n not in asking and self.finished.get(n) is not Finish.FOR_GOOD]
