@@ -1,7 +1,7 @@
-"""``RingProcessGroup``: all-reduce of numpy arrays over TCP, for the demo, for tests and for CPU jobs.
+"""``RingProcessGroup``: all-reduce of NumPy arrays over TCP, for the demo, tests and CPU jobs.
 
-``group`` is what callers see; open it first. ``fenced_group`` is what every process group of ours is, also
-those of ``procguard.adapters.torch``.
+Start with ``group``, the public interface. ``fenced_group`` is the base of all ProcGuard process groups,
+including those in ``procguard.adapters.torch``.
 """
 
 from __future__ import annotations

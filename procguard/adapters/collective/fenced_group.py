@@ -1,9 +1,9 @@
-"""What every process group of ours is, whatever reduces in it: a fence around one quorum after the other.
+"""The base class of ProcGuard's process groups, which fences each quorum off from the next.
 
-A quorum is configured once, ids grow, and ``abort`` is sticky: it ends everything of that id, now or yet to
-come, and nothing of any other. Whoever waits is freed by the result or by the quorum's end, whichever is
-first; an operation that was given up never touches the caller's buffers. ``collective`` (numpy over TCP) and
-``group`` (Gloo, NCCL) differ in how ranks meet and how they reduce. Nothing here opens a socket.
+Each quorum is configured once, and quorum IDs increase. ``abort`` is sticky: it fails all current and future
+operations of that ID, and no others. A waiter wakes on its result or on the end of the quorum, whichever
+comes first. An abandoned operation never writes to the caller's buffers. Subclasses (NumPy over TCP, Gloo,
+NCCL) define how ranks connect and reduce. This module opens no sockets.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeo
 from procguard.wire.messages import QuorumId
 
 ABORTED_COUNT_MAX = 256  # quorums aborted before they were configured
-TASK_COUNT_MAX = 65_536  # each holds a copy of its buffers: more is a loop that never waits
-IDLE_COUNT_MAX = 1_000  # memory that so many collectives had no use for is let go
+TASK_COUNT_MAX = 65_536  # each copies its buffers; more suggests a loop that never waits
+IDLE_COUNT_MAX = 1_000  # pooled memory that goes unused for this many collectives is freed
 _INT64_MIN, _INT64_MAX = -(2**63), 2**63 - 1
 
 
 @dataclass(frozen=True)
 class Place:
-    """One rank's place in one quorum."""
+    """One rank's position in one quorum."""
 
     quorum_id: int
     rank: int
@@ -48,12 +48,12 @@ class Place:
 
 
 class Task:
-    """What is owed to a caller: a collective or, without payload, the quorum's connections."""
+    """A pending result: a collective or, without a payload, the quorum's connection setup."""
 
     def __init__(self, payload: Any = None) -> None:
         self.payload = payload
         self.future: Future[Any] = Future()
-        self.future.set_running_or_notify_cancel()  # a caller's cancel() must not settle it behind our back
+        self.future.set_running_or_notify_cancel()  # prevents callers from canceling the future
 
 
 class GroupQuorum:
@@ -72,7 +72,7 @@ class GroupQuorum:
         self._lock = threading.Lock()
 
     def register(self, task: Task) -> bool:
-        """Own a collective that has not started. If the quorum has ended, fail it and return False."""
+        """Track a new collective. If the quorum has ended, fail the task and return False."""
         with self._lock:
             if (error := self.error) is None:
                 check_room(len(self._tasks))
@@ -82,7 +82,7 @@ class GroupQuorum:
         return False
 
     def claim(self, task: Task) -> bool:
-        """Take over the duty to settle a task. Returns False if it has been settled or failed meanwhile."""
+        """Claim the right to settle a task. Returns False if it was already claimed or failed."""
         with self._lock:
             return self._tasks.pop(task, False) is None
 
@@ -111,31 +111,33 @@ class GroupWork(Generic[Q]):
     def __init__(self, group: FencedGroup[Q], quorum: Q, future: Future[Any]) -> None:
         self._group = group
         self._quorum = quorum
-        self._future = future  # and not the task, whose copy of the buffers is free once it is done
+        self._future = future  # not the task, so that its buffer copy can be freed when it is done
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Block until the result is in the buffers, and return True; else raise what ended it.
+        """Block until the result is in the buffers and return True, or raise the collective's error.
 
-        Longer than ``timeout`` (None: as long as any collective may take) is a ``CollectiveTimeout`` that
-        ends the quorum: a rank that has given up one collective is out of step with its peers.
+        If ``timeout`` (default: the collective timeout) expires, raise ``CollectiveTimeout`` and end the
+        quorum, because a rank that abandons a collective is out of sync with its peers.
         """
         timeout_s = self._quorum.timeout_s if timeout is None else max(timeout.total_seconds(), 0)
         self._group._await(self._future, self._quorum, "allreduce", timeout_s)
         return True
 
     def get_future(self) -> Future[list[Any]]:
-        """A future of the reduced buffers; it fails with the ``CollectiveError``. Its callbacks run on a
-        thread of the group, on one that waits for the result, or on the one that ended the quorum: they must
-        not block."""
+        """Return a future of the reduced buffers, which may fail with a ``CollectiveError``.
+
+        Callbacks must not block. They run on a group thread, a waiting thread, or the thread that ended the
+        quorum.
+        """
         return self._future
 
 
 class FencedGroup(ABC, Generic[Q]):
-    """One quorum at a time, and the ids that are over.
+    """Tracks the current quorum and the aborted quorum IDs.
 
-    ``timeout`` bounds each collective, None: as ``configure`` is bounded, so that a Manager's own ``timeout``
-    holds for both; ``host`` is the name or address at which the peers reach this machine (see ``advertise``).
-    In a forked child the group is inert.
+    ``timeout`` limits each collective. If None, the timeout of ``configure`` applies, so a Manager's
+    ``timeout`` covers both. ``host`` is the address at which peers reach this machine (see ``advertise``). A
+    forked child cannot use the group.
     """
 
     accepts_probes = True
@@ -149,7 +151,7 @@ class FencedGroup(ABC, Generic[Q]):
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._quorum: Q | None = None
-        self._aborted: set[int] = set()  # only ids above the present quorum's
+        self._aborted: set[int] = set()  # only IDs above the current quorum's
         self._aborted_up_to = _INT64_MIN - 1
         self._is_shut_down = False
 
@@ -158,20 +160,20 @@ class FencedGroup(ABC, Generic[Q]):
         """Whether ``allreduce`` takes ``step``. A subclass may override that method without the argument."""
         return "step" in inspect.signature(self.allreduce).parameters  # type: ignore[attr-defined]
 
-    # --- what each kind does in its way -------------------------------------------------------------
+    # --- subclass hooks
 
     @abstractmethod
     def _new_quorum(self, place: Place, timeout_s: float) -> Q: ...
 
     @abstractmethod
     def _close(self) -> None:
-        """Let go of everything; the present quorum has ended."""
+        """Release all resources. The current quorum has already ended."""
 
     def _missing(self) -> str:
-        """Whom or what is being waited for, if that is known; for the text of a timeout."""
+        """Describe what the group is waiting for, if known, for timeout messages."""
         return ""
 
-    # --- the protocol -------------------------------------------------------------------------------
+    # --- the process group interface
 
     def advertise(self, host: str) -> None:
         """Set the host that ``handle()`` returns. The default, 127.0.0.1, is only reachable locally."""
@@ -188,7 +190,7 @@ class FencedGroup(ABC, Generic[Q]):
             if quorum is None or quorum_id > quorum.place.quorum_id:
                 self._aborted.add(quorum_id)
                 if len(self._aborted) > ABORTED_COUNT_MAX:
-                    self._aborted_up_to = min(self._aborted)  # whatever is older is over as well
+                    self._aborted_up_to = min(self._aborted)  # treat all older IDs as aborted too
                     self._aborted.remove(self._aborted_up_to)
         if quorum is not None and quorum_id == quorum.place.quorum_id:
             quorum.end(CollectiveAborted(f"{quorum.place} was aborted", quorum_id))
@@ -210,10 +212,10 @@ class FencedGroup(ABC, Generic[Q]):
             quorum.end(CollectiveAborted(reason, quorum.place.quorum_id))
         self._close()
 
-    # --- inside -------------------------------------------------------------------------------------
+    # --- internals
 
     def _install(self, place: Place, timeout_s: float) -> Q:
-        """Make this the present quorum, and end the one before."""
+        """Create the new current quorum, and end the previous one."""
         self._check_not_inherited()
         quorum_id = place.quorum_id
         with self._lock:
@@ -234,7 +236,7 @@ class FencedGroup(ABC, Generic[Q]):
         return quorum
 
     def _await(self, future: Future[Any], quorum: Q, what: str, timeout_s: float) -> None:
-        """Wait for ``future``; when it takes too long, end the quorum."""
+        """Wait for ``future``, and end the quorum on timeout."""
         try:
             future.exception(timeout_s)
         except (TimeoutError, concurrent.futures.TimeoutError):  # two classes in Python 3.10
@@ -243,9 +245,9 @@ class FencedGroup(ABC, Generic[Q]):
                 if missing := self._missing():
                     reason += f": waiting for {missing}"
                 quorum.end(CollectiveTimeout(reason, quorum.place.quorum_id))
-        error = future.exception()  # the task's own, or None of a result that won the race
+        error = future.exception()  # None if the result arrived just before the timeout took effect
         if isinstance(error, CollectiveError):
-            raise fresh(error)  # the future keeps its own: with a traceback it would keep all these frames
+            raise fresh(error)  # a copy, so that the future's error does not keep these frames alive
 
     def _is_inherited(self) -> bool:
         return os.getpid() != self._pid
@@ -261,7 +263,7 @@ def fresh(error: CollectiveError) -> CollectiveError:
 
 
 def check_room(tasks_count: int) -> None:
-    """Raise ``UsageError`` where one task more would be too many."""
+    """Raise ``UsageError`` if no more tasks may be in flight."""
     if tasks_count >= TASK_COUNT_MAX:
         raise UsageError(f"{TASK_COUNT_MAX} collectives are in flight; wait for some of them")
 
@@ -269,7 +271,7 @@ def check_room(tasks_count: int) -> None:
 def check_place(
     handles: Sequence[str], rank: int, quorum_id: int, read_handle: Callable[[str], object]
 ) -> None:
-    """Raise ``UsageError`` for arguments of ``configure`` that cannot be; ``read_handle`` does so, too."""
+    """Validate the arguments of ``configure``. Raises ``UsageError``, as must ``read_handle``."""
     if not 0 <= rank < len(handles):
         raise UsageError(f"rank {rank} is not one of {len(handles)} handles; ranks count from 0")
     if not _INT64_MIN <= quorum_id <= _INT64_MAX:
@@ -285,7 +287,7 @@ def seconds(timeout: timedelta) -> float:
 
 
 def _not_later(previous: GroupQuorum, place: Place) -> Exception:
-    """Why an id that is not greater than the present one cannot be configured."""
+    """Return the error for configuring an ID that is not greater than the current one."""
     if place.quorum_id < previous.place.quorum_id:
         return CollectiveAborted(f"{place} has ended: {previous.place} replaced it", place.quorum_id)
     if previous.error is not None:
@@ -294,10 +296,9 @@ def _not_later(previous: GroupQuorum, place: Place) -> Exception:
 
 
 class BufferPool(Generic[M]):
-    """Memory that one collective after the other copies its operands to, so that a step allocates none.
+    """A thread-safe pool of flat arrays for operand copies, so that steps do not allocate memory.
 
-    Flat arrays of one library, from any thread. A collective that is given up never gives its memory back:
-    its backend may still write to it.
+    An abandoned collective never returns its memory, because its backend may still write to it.
 
     Args:
         make: a new array, given its kind (dtype, device) and its number of elements.
@@ -311,7 +312,7 @@ class BufferPool(Generic[M]):
         self._count = 0
 
     def take(self, kind: Hashable, size: int) -> M:
-        """Memory that nobody else has; what is in it is left over."""
+        """Return an uninitialized array for the caller's exclusive use."""
         with self._lock:
             self._count += 1
             self._wanted_at[kind, size] = self._count
@@ -321,7 +322,7 @@ class BufferPool(Generic[M]):
         return self._make(kind, size)
 
     def give_back(self, kind: Hashable, size: int, memory: M) -> None:
-        """Nobody will read it or write to it any more."""
+        """Return an array to the pool. It must no longer be read or written."""
         with self._lock:
             self._free.setdefault((kind, size), []).append(memory)
             for key in [key for key, at in self._wanted_at.items() if self._count - at > IDLE_COUNT_MAX]:

@@ -1,12 +1,11 @@
-"""``RingProcessGroup``: all-reduce of numpy arrays over TCP, for the demo, for tests and for CPU jobs.
+"""``RingProcessGroup``: all-reduce of NumPy arrays over TCP, for the demo, tests and CPU jobs.
 
-It satisfies ``procguard.client.step.process_group.ProcessGroup`` without importing it. What it is made for is
-not speed but being left: ``abort`` frees a blocked ``configure`` or ``RingWork.wait`` at once, and an
-operation that was given up never touches the caller's buffers.
+It satisfies ``procguard.client.step.process_group.ProcessGroup`` without importing it. It is designed for
+abortability rather than speed: ``abort`` immediately unblocks ``configure`` and ``RingWork.wait``, and an
+abandoned operation never writes to the caller's buffers.
 
-This file is what callers see, ``fenced_group`` what it shares with others. ``io_thread`` has the I/O
-thread and the rule that makes the above true, ``rendezvous`` forms the ring, ``ring``
-reduces, ``links`` holds the sockets. It must not touch a socket: those belong to the I/O thread.
+``io_thread`` implements that guarantee, ``rendezvous`` forms the ring, ``ring`` reduces, and ``links`` has
+the socket helpers. Only the I/O thread may use the sockets.
 """
 
 from __future__ import annotations
@@ -17,7 +16,7 @@ from datetime import timedelta
 from typing import Any
 
 try:
-    import numpy  # noqa: F401  # first, so that its absence is said in words
+    import numpy  # noqa: F401  # imported first, for a clear error if it is missing
 except ModuleNotFoundError as error:
     if error.name != "numpy":
         raise
@@ -42,7 +41,7 @@ from procguard.errors import CollectiveAborted, UsageError
 from procguard.system.peer_ports import bind_address, listen
 
 BACKLOG = 128
-SHUTDOWN_TIMEOUT_S = 5.0  # the I/O thread ends within a millisecond, unless the resolver holds it
+SHUTDOWN_TIMEOUT_S = 5.0  # the I/O thread exits within a millisecond unless DNS blocks it
 
 RingWork = GroupWork[RingQuorum]
 """An all-reduce in flight."""

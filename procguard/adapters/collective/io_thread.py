@@ -1,10 +1,10 @@
-"""The I/O thread of a process group, and the queue through which callers reach it.
+"""The I/O thread of a process group, and its task queue.
 
-The thread owns every socket and does all the work; callers wait on futures only. Whoever takes a task out
-of its quorum's queue, under the quorum's lock, settles its future: the thread when the work is done, or the
-one who ends the quorum (abort, timeout, a dead peer, the next configure). So a future is settled once, only
-the winner copies a result to the caller's buffers, and ``RingQuorum.end`` waits for nobody: neither for the
-network nor for a copy in progress.
+The thread owns every socket and does all the work, and callers only wait on futures. A task's future is
+settled by the thread that removes the task from the queue under the quorum's lock. That is either the I/O
+thread, on completion, or the thread that ends the quorum (on abort, timeout, peer failure or
+reconfiguration). Each future is therefore settled once, only a completed task writes to the caller's buffers,
+and ``RingQuorum.end`` never waits for the network or for a copy.
 
 No lock is held while buffers are copied or a future's callbacks run.
 """
@@ -53,7 +53,7 @@ class IoThread:
         self._present = present
         self._wakeup = Wakeup()
         self._rendezvous = Rendezvous(listener, self._wakeup)
-        self._quorum: RingQuorum | None = None  # the one being worked for; lags behind the present one
+        self._quorum: RingQuorum | None = None  # the quorum being served; may lag behind the current one
         self._ring: Ring | None = None
         self._sequence = 0
         self._is_stopping = False
@@ -62,16 +62,16 @@ class IoThread:
         self._thread.start()
 
     def wake(self) -> None:
-        """Make the thread look at the present quorum again. From any thread."""
+        """Make the thread check the current quorum again. Thread-safe."""
         self._wakeup.wake()
 
     def missing(self) -> str:
-        """What the thread is waiting for. From any thread."""
+        """Describe what the thread is waiting for. Thread-safe."""
         ring = self._ring
         return self._rendezvous.missing() if ring is None else ring.missing()
 
     def stop(self, timeout_s: float) -> None:
-        """End the thread, which closes all sockets."""
+        """Stop the thread, which closes all sockets."""
         self._is_stopping = True
         self.wake()
         if self._thread is not threading.current_thread():  # a future's callback may shut the group down
@@ -86,8 +86,8 @@ class IoThread:
                 except CollectiveError as error:
                     assert quorum is not None
                     quorum.end(error)
-                except Exception as error:  # noqa: BLE001 (the waiting callers are told)
-                    # A defect, or no memory: whoever waits hears of it, and the next quorum gets a chance.
+                except Exception as error:  # noqa: BLE001 (reported to the waiting callers)
+                    # A bug or a memory error. Fail the waiters, and keep the thread for the next quorum.
                     _log.exception("the I/O thread of a process group failed")
                     if quorum is not None:
                         quorum.end(CollectiveError(f"I/O thread: {error!r}", quorum.place.quorum_id))
@@ -130,7 +130,7 @@ class IoThread:
             return
         try:
             buffers = payload.deliver()
-        except Exception as error:  # the caller has made its array read-only since; it hears of it here
+        except Exception as error:  # for example, the caller has since made its array read-only
             failure = CollectiveError(f"cannot write the result: {error}", quorum.place.quorum_id)
             task.future.set_exception(fresh(failure))
             without_frames(error)

@@ -1,10 +1,8 @@
-"""What the ring's connections are made of: places, sockets and the greeting that opens a connection.
+"""Building blocks of the ring's connections: positions, socket helpers and the handshake.
 
-``Place`` says who sits where. ``own`` and ``close_link`` are the only way in and out for a socket, so that
-no process forked or spawned meanwhile can keep a connection of a dead rank alive. The greeting is one fixed
-header in each direction: HELLO from the connecting side, WELCOME or REFUSE from the other.
-
-Nothing here waits or decides; that is ``rendezvous``.
+Every socket passes through ``own`` and ``close_link``, so that a forked or spawned process cannot keep a dead
+rank's connection open. The handshake is one fixed-size greeting in each direction: HELLO from the connecting
+side, and WELCOME or REFUSE in reply. ``rendezvous`` does all waiting and makes all decisions.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ _PROOF_BYTES = 32
 
 
 class RingPlace(Place):
-    """One rank's place in the ring of one quorum."""
+    """One rank's position in the ring of one quorum."""
 
     @property
     def successor(self) -> int:
@@ -51,7 +49,7 @@ class Links(NamedTuple):
 
 
 def split_handle(handle: str) -> tuple[str, int]:
-    """``host:port`` or ``[v6]:port`` as host and port; ``UsageError`` if it is neither."""
+    """Split ``host:port`` or ``[v6]:port``. Raises ``UsageError`` for any other format."""
     host, _, port = handle.rpartition(":")
     if not host or not port.isdecimal() or not 0 < int(port) < 65536:
         raise UsageError(f"handle {handle!r} is not host:port; use what handle() of that rank returned")
@@ -59,15 +57,17 @@ def split_handle(handle: str) -> tuple[str, int]:
 
 
 def own(sock: socket.socket) -> socket.socket:
-    """Make ``sock`` non-blocking, and closed in forked children: while a copy lives, no peer would see the
-    death of this process (exec closes Python's sockets anyway)."""
+    """Make ``sock`` nonblocking, and close it in forked children.
+
+    An inherited copy would hide this process's exit from peers. Python's sockets already close on exec.
+    """
     sock.setblocking(False)
     return after_fork.own(sock)
 
 
 def close_link(sock: socket.socket) -> None:
-    """Close for good: the peer sees the end even while a process being spawned holds a copy."""
-    with contextlib.suppress(OSError):  # never connected, or the peer was first
+    """Shut down and close a socket, so that the peer sees EOF even if a spawning child holds a copy."""
+    with contextlib.suppress(OSError):  # never connected, or already closed by the peer
         sock.shutdown(socket.SHUT_RDWR)
     sock.close()
 
@@ -95,7 +95,7 @@ def greet(sock: socket.socket, kind: Kind, place: Place) -> None:
 
 
 class GreetingReader:
-    """Hears one greeting, byte by byte if it has to."""
+    """Reads one greeting incrementally."""
 
     def __init__(self) -> None:
         self._heard = bytearray()
@@ -107,7 +107,10 @@ class GreetingReader:
         return not secret or hmac.compare_digest(proof, hmac.digest(secret, text, "sha256"))
 
     def read(self, sock: socket.socket) -> Greeting | None:
-        """The greeting once it is complete. ``ProtocolError``: it is none; ``OSError``: the peer closed."""
+        """Return the greeting, or None if it is incomplete.
+
+        Raises ``ProtocolError`` if the data is not a greeting, or ``OSError`` if the peer closed.
+        """
         try:
             piece = sock.recv(self._size - len(self._heard))
         except BlockingIOError:

@@ -1,15 +1,15 @@
-"""How the ranks of a quorum connect: each to its successor, and its predecessor to it.
+"""Forms a quorum's ring: each rank connects to its successor and accepts its predecessor.
 
-The answer to a greeting is what makes this safe. A peer still busy with an older quorum keeps the connection
-and answers when it gets there; one already past it refuses at once; a stranger on a reused port is told apart
-from a slow peer. A connection that ends without an answer is made again.
+The reply to a greeting makes this safe. A peer that is still in an older quorum holds the connection and
+replies when it catches up. A peer in a newer quorum rejects it immediately, and an unrelated program on a
+reused port can be distinguished from a slow peer. A connection that closes without a reply is retried.
 
-The listening port is open to anything: HTTP clients, port scans, connections that never say a word. None
-of them may block or break a rendezvous: no socket blocks, whoever does not greet in time is dropped, the
-connections are bounded. In a job with keys, both sides sign their greeting with the quorum's secret.
+HTTP clients, port scans and silent connections must not block or break a rendezvous. All sockets are
+therefore nonblocking, greetings have a timeout, and the number of connections is bounded. In a job with keys,
+both sides sign their greeting with the quorum's secret.
 
-All of it belongs to one I/O thread, which waits in ``Rendezvous.poll`` only (and in the resolver, if a
-handle holds a name). Deadlines are the caller's: it ends a rendezvous with ``Rendezvous.end``.
+Everything runs on one I/O thread, which blocks only in ``Rendezvous.poll`` (and in DNS lookups). The caller
+enforces deadlines by calling ``Rendezvous.end``.
 """
 
 from __future__ import annotations
@@ -40,13 +40,13 @@ from procguard.adapters.collective.links import (
 from procguard.errors import CollectiveError, ProtocolError
 from procguard.system.wakeup import Wakeup
 
-ACCEPT_COUNT_MAX = 32  # in one turn, so that a flood of connections cannot starve the rest
-CONNECTION_COUNT_MAX = 64  # a ring needs one a quorum; the rest is room for strangers
+ACCEPT_COUNT_MAX = 32  # per poll, so that a connection flood cannot starve other work
+CONNECTION_COUNT_MAX = 64  # a ring needs one per quorum; the rest is for unknown clients
 GREETING_TIMEOUT_S = 5.0
-EARLY_TIMEOUT_S = 60.0  # one from a later quorum is kept so long, then it has to connect again
-ACCEPT_PAUSE_S = 0.1  # out of file descriptors: look again then, instead of spinning
+EARLY_TIMEOUT_S = 60.0  # how long to hold a connection for a later quorum before it must reconnect
+ACCEPT_PAUSE_S = 0.1  # retry delay when file descriptors run out
 RETRY_INTERVAL_S = 0.05
-REFUSED_GRACE_S = 0.5  # a peer listens before it gives out its handle: refusing longer, it is gone
+REFUSED_GRACE_S = 0.5  # peers listen before sharing a handle, so longer refusal means an exit
 
 
 def _forget(selector: selectors.BaseSelector, sock: socket.socket) -> None:
@@ -55,7 +55,7 @@ def _forget(selector: selectors.BaseSelector, sock: socket.socket) -> None:
 
 
 class _OutgoingConnection:
-    """The connection to the successor, made again until it is answered."""
+    """The connection to the successor, retried until it gets a reply."""
 
     def __init__(self, place: RingPlace, selector: selectors.BaseSelector) -> None:
         self.place = place
@@ -111,7 +111,7 @@ class _OutgoingConnection:
         place = self.place
         if answer.version != VERSION:
             raise self._failed(f"{self._name} speaks ring version {answer.version}, this rank {VERSION}")
-        if answer.kind == Kind.HELLO:  # TCP connected this port to itself: nobody listens there
+        if answer.kind == Kind.HELLO:  # a TCP self-connection, so nothing listens on that port
             return self._try_again(ConnectionRefusedError(errno.ECONNREFUSED, "nobody listens"))
         if answer != (VERSION, Kind.WELCOME, place.quorum_id, place.successor, place.world_size):
             raise self._failed(f"{self._name} refused: its quorum has ended or has different ranks")
@@ -121,7 +121,7 @@ class _OutgoingConnection:
         self._selector.modify(sock, selectors.EVENT_READ, self._lost)
 
     def _lost(self) -> None:
-        # The successor never sends anything after its answer: it can only be the end.
+        # The successor sends nothing after its reply, so a readable socket means that it closed.
         raise self._failed(f"{self._name} left while the ring was being formed")
 
     def _try_again(self, error: OSError) -> None:
@@ -163,21 +163,21 @@ class _Acceptor:
         self._listener = listener
         self._selector = selector
         self._connections: list[_Connection] = []  # in order of arrival
-        self._place: RingPlace | None = None  # of the latest quorum, whether it goes on or not
+        self._place: RingPlace | None = None  # in the latest quorum, even if that has ended
         self._accept_at = math.inf
         self._is_open = False
         self.predecessor: socket.socket | None = None
         selector.register(listener, selectors.EVENT_READ, self._accept)
 
     def expect(self, place: RingPlace) -> None:
-        """From now on look for the predecessor in ``place``, first among those who came early."""
+        """Start expecting the predecessor of ``place``, and check the connections that arrived early."""
         self._place = place
         self._is_open = place.world_size > 1
         for connection in [connection for connection in self._connections if connection.greeting is not None]:
             self._settle(connection)
 
     def refuse(self) -> None:
-        """Refuse from now on whoever asks for the latest quorum."""
+        """Reject further connections for the latest quorum."""
         self._is_open = False
 
     def close(self) -> None:
@@ -223,9 +223,9 @@ class _Acceptor:
 
     def _read_greeting(self, connection: _Connection) -> None:
         if connection not in self._connections:
-            return  # dropped for a newer one in this very turn
+            return  # evicted earlier in this same poll
         if connection.greeting is not None:
-            return self._drop(connection)  # it left, or talks before it was answered
+            return self._drop(connection)  # it closed, or sent data before the reply
         try:
             connection.greeting = connection.reader.read(connection.sock)
         except (OSError, ProtocolError):
@@ -234,7 +234,7 @@ class _Acceptor:
             self._settle(connection)
 
     def _settle(self, connection: _Connection) -> None:
-        """Keep, welcome or refuse a peer that has said who it is."""
+        """Hold, accept or reject a peer whose greeting has arrived."""
         place, greeting = self._place, connection.greeting
         assert greeting is not None
         if place is None or (greeting.version == VERSION and greeting.quorum_id > place.quorum_id):
@@ -256,7 +256,7 @@ class _Acceptor:
         )
 
     def _watch(self, sock: socket.socket, place: RingPlace) -> None:
-        """The predecessor is readable before the ring is complete: its first operation, or its end."""
+        """Handle input from the predecessor before the ring is complete: its first operation, or EOF."""
         try:
             is_alive = bool(sock.recv(1, socket.MSG_PEEK))
         except OSError:
@@ -274,7 +274,7 @@ class _Acceptor:
 
 
 class Rendezvous:
-    """Forms the links of one quorum after the other; between them it answers the door."""
+    """Forms the links of successive quorums, and handles incoming connections between them."""
 
     def __init__(self, listener: socket.socket, wakeup: Wakeup) -> None:
         self._selector = selectors.PollSelector()  # no file descriptor of its own that a fork could share
@@ -283,14 +283,14 @@ class Rendezvous:
         self._outgoing: _OutgoingConnection | None = None
 
     def begin(self, place: RingPlace) -> None:
-        """Start to form the ring of ``place``; ``poll`` goes on with it."""
+        """Start forming the ring of ``place``. Call ``poll`` to make progress."""
         self.end()
         self._acceptor.expect(place)
         if place.world_size > 1:
             self._outgoing = _OutgoingConnection(place, self._selector)
 
     def poll(self) -> None:
-        """Wait until something happens and deal with it; ``CollectiveError`` if the ring cannot be formed."""
+        """Wait for events and handle them. Raises ``CollectiveError`` if the ring cannot be formed."""
         now = time.monotonic()
         self._acceptor.expire(now)
         if self._outgoing is not None and self._outgoing.retry_at <= now:
@@ -303,7 +303,7 @@ class Rendezvous:
             respond()
 
     def links(self) -> Links | None:
-        """The links, handed over once both are there."""
+        """Hand over both links once they are established, or return None."""
         successor, predecessor = self._outgoing, self._acceptor.predecessor
         if successor is None or successor.sock is None or not successor.is_answered or predecessor is None:
             return None
@@ -315,7 +315,7 @@ class Rendezvous:
         return links
 
     def missing(self) -> str:
-        """What a rendezvous that takes too long is waiting for. From any thread."""
+        """Describe what the rendezvous is waiting for. Thread-safe."""
         successor, reasons = self._outgoing, []
         if successor is not None and not successor.is_answered:
             error = f" (last: {successor.last_error})" if successor.last_error else ""
@@ -325,7 +325,7 @@ class Rendezvous:
         return " and ".join(reasons) or "this rank's own I/O thread"
 
     def end(self) -> None:
-        """Give up what is being formed, if anything, and refuse the latest quorum to whoever asks."""
+        """Abandon any ring that is forming, and reject further connections for the latest quorum."""
         self._acceptor.close()
         if self._outgoing is not None:
             self._outgoing.close()

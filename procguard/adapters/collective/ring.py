@@ -1,16 +1,14 @@
-"""All-reduce in a ring: reduce-scatter, then all-gather (Patarasuk and Yuan, 2009), over two TCP links.
+"""Ring all-reduce over two TCP links: reduce-scatter, then all-gather (Patarasuk and Yuan, 2009).
 
-A buffer is cut into one segment a rank. In each of ``2 * (n - 1)`` steps a rank sends a segment to its
-successor while it receives another from its predecessor: first the partial results travel, each rank adding
-its own share, then the finished segments. Each segment is finished on one rank only and copied from there,
-so all ranks end with the same bits.
+A buffer is split into one segment per rank. In each of ``2 * (n - 1)`` steps, a rank sends one segment to its
+successor and receives another from its predecessor. Each segment is reduced to its final value on one rank
+and copied from there, so all ranks get bitwise identical results.
 
-Every segment follows a frame that says which step of which operation it belongs to. Ranks in step send
-equal frames, so the check is one comparison; a difference means that the ranks do not call the same
-collectives, and is explained instead of reduced.
+A header frame that identifies the operation and the step precedes every segment. Ranks that are in sync send
+identical frames, so one comparison detects mismatched collectives and raises an error.
 
-A ring belongs to one I/O thread and works on ``Payload``'s private copy. It must never touch a caller's
-buffer: only ``Payload.deliver`` does, when its caller has made sure that nobody has given up waiting.
+A ring belongs to one I/O thread and works on ``Payload``'s private copy. Only ``Payload.deliver`` writes to
+the caller's buffers, after the I/O thread has confirmed that the operation was not abandoned.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ _STEP_UNIT = 1 << 32  # the upper half of a frame's sequence is the training ste
 
 
 def new_pool() -> BufferPool[NDArray[Any]]:
-    """Memory for the payloads of one process group."""
+    """Return a buffer pool for one process group's payloads."""
     return BufferPool(_flat_array)
 
 
@@ -76,11 +74,11 @@ class Payload:
             offsets[buffer.dtype] = end
             self._views.append(flats[buffer.dtype][start:end].reshape(buffer.shape))
             np.copyto(self._views[-1], buffer)
-        # Without any element there is still one exchange: the others may have come with something else.
+        # An empty payload still does one exchange, to detect peers that passed something else.
         self.parts = [flat for flat in flats.values() if flat.size] or [flats[DTYPES[0]]]
 
     def deliver(self) -> list[NDArray[Any]]:
-        """Copy the result into the caller's buffers and return these. Once."""
+        """Copy the result into the caller's buffers and return them. Call this only once."""
         for buffer, view in zip(self.buffers, self._views, strict=True):
             np.copyto(buffer, view)
         for flat in self.parts:
@@ -123,7 +121,7 @@ class Ring:
         self._place = place
         self._predecessor, self._successor = links
         self._wakeup = wakeup
-        self._error = error  # why the quorum is over, if it is; ``wakeup`` becomes readable when that changes
+        self._error = error  # returns the error that ended the quorum, if any; ``wakeup`` signals it
         self._outgoing: list[memoryview] = []
         self._incoming: list[memoryview] = []
         self._frame = b""
@@ -134,7 +132,7 @@ class Ring:
         self._is_last_step = False
 
     def allreduce(self, payload: Payload | Announcement, sequence: int, timeout_s: float) -> None:
-        """Reduce ``payload`` in place. Raises ``CollectiveError``, after which the ring is of no more use."""
+        """Reduce ``payload`` in place. After a ``CollectiveError``, the ring is unusable."""
         self._sequence = sequence
         self._deadline = time.monotonic() + timeout_s
         if payload.step is not None:
@@ -145,7 +143,7 @@ class Ring:
             self._frame = _FRAME.pack(_MAGIC, payload.digest, sequence, 0, 0, code, len(DTYPES), payload.size)
             self._exchange(self._scratch[:0], self._scratch[:0])
             return
-        with np.errstate(all="ignore"):  # infinities in a gradient are its owner's business
+        with np.errstate(all="ignore"):  # non-finite gradients are the caller's concern
             for index, flat in enumerate(payload.parts):
                 self._reduce(payload, sequence, index, flat)
 
@@ -164,7 +162,7 @@ class Ring:
             self._frame = _FRAME.pack(_MAGIC, payload.digest, sequence, part, step, code, dtype, flat.size)
             outgoing = segments[(rank - step) % ranks]
             segment = segments[(rank - step - 1) % ranks]
-            if step >= ranks - 1:  # all-gather: finished segments, kept as they come
+            if step >= ranks - 1:  # all-gather: receive final segments in place
                 self._exchange(outgoing, segment)
                 continue
             received = scratch[: segment.size]
@@ -174,12 +172,12 @@ class Ring:
                 _divide(segment, ranks)
 
     def _exchange(self, outgoing: NDArray[Any], incoming: NDArray[Any]) -> None:
-        """Send one segment and receive another at the same time: in turn, full buffers would deadlock."""
+        """Send one segment and receive another concurrently, to avoid deadlock on full socket buffers."""
         self._outgoing = [memoryview(self._frame), outgoing.view(np.uint8).data]
         self._incoming = [self._heard, incoming.view(np.uint8).data]
         while True:
             if (error := self._error()) is not None:
-                raise fresh(error)  # the quorum keeps its own
+                raise fresh(error)  # a copy, so that the quorum's error gets no traceback
             has_sent = bool(self._outgoing) and self._push()
             has_received = bool(self._incoming) and self._pull()
             if not self._outgoing and not self._incoming:
@@ -213,12 +211,13 @@ class Ring:
         return True
 
     def _wait(self) -> None:
-        """Block until a link has room or data, the quorum is over, or the operation is out of time."""
+        """Block until a link is ready, the quorum ends, or the operation times out."""
         poller = select.poll()
         poller.register(self._wakeup, select.POLLIN)
         if self._incoming:
             poller.register(self._predecessor, select.POLLIN)
-        # Nothing comes from the successor: readable means that it is gone. It may be, once it has all.
+        # The successor never sends, so a readable socket means that it closed. That is allowed once it has
+        # received the last step.
         if self._outgoing:
             poller.register(self._successor, select.POLLIN | select.POLLOUT)
         elif not self._is_last_step:
@@ -234,7 +233,7 @@ class Ring:
             raise self._lost_successor()
 
     def missing(self) -> str:
-        """Whom the present step is waiting for. From any thread."""
+        """Describe which peers the current step is waiting for. Thread-safe."""
         place, reasons = self._place, []
         if self._incoming:
             reasons.append(f"{place.name(place.predecessor)} to send")
@@ -251,7 +250,7 @@ class Ring:
         return f"allreduce {self._sequence} of {self._place}"
 
     def _lost_successor(self) -> CollectiveError:
-        # Of two ranks it is the predecessor as well, and what it sent before it left may say why.
+        # With two ranks, the successor is also the predecessor, and its last data may explain the error.
         while self._incoming and self._pull():
             pass
         return self._lost(self._place.successor)

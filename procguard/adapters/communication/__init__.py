@@ -1,7 +1,7 @@
-"""How a guard and its workers talk: ``communication.adapter_type`` of its configuration.
+"""Communication between a guard and its workers, selected by ``communication.adapter_type``.
 
-``base`` is the interface, which one's own adapter may have too; open it first. ``zmq`` is a port of the
-guard's own, ``lighthouse`` finds workers as members of a lighthouse, ``mock`` is the default and says
+Start with ``base``, the interface that custom adapters implement too. With ``zmq``, workers connect to a port
+of the guard. ``lighthouse`` monitors workers that are members of a lighthouse. ``mock``, the default, sends
 nothing.
 """
 

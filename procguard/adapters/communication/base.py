@@ -1,24 +1,19 @@
-"""How the guard and its workers talk: the interface that every adapter of ``communication.adapter_type``
-keeps.
+"""The interface of the adapters that ``communication.adapter_type`` selects.
 
-Three come with ProcGuard: ``MockCommunicationAdapter`` (in memory), ``ZMQCommunicationAdapter`` (workers on
-the wire) and ``LighthouseAdapter`` (the workers are members of a lighthouse). One of your own derives from
-``CommunicationAdapter`` and passes ``tests/adapters/communication/test_contract.py``, where each promise
-below is a test.
+ProcGuard includes ``MockCommunicationAdapter`` (in memory), ``ZMQCommunicationAdapter`` (over the network)
+and ``LighthouseAdapter`` (for members of a lighthouse). A custom adapter subclasses ``CommunicationAdapter``
+and should pass ``tests/adapters/communication/test_contract.py``, which tests these guarantees:
 
-What every adapter promises:
-
-- A side that cannot be heard is not silent: while an adapter has no way to know whether a worker beats, it
-  beats for each that was well when it last knew. Otherwise its own trouble would end healthy workers.
-- Nothing here raises because of what a worker does or does not do; what cannot be done is False, or an answer
-  that is not ``ok`` and says why. ``UsageError`` is for what the caller can put right.
-- No call waits longer than the adapter's timeout, or the one it is given.
-- Callbacks are called on a thread of the adapter, or of whoever calls ``send_heartbeat``. They should return
-  quickly, and may raise: that is logged. They must not call ``request`` or ``send_command``, which would wait
-  for the thread that they hold up.
-- A worker that is not registered is not listened to.
-- Commands to one worker arrive in the order in which they were given, each at most once.
-- All of it may be called from any thread. ``initialize`` and ``close`` can be said again.
+- While an adapter cannot observe heartbeats, it reports them for each worker that was last known to be
+  healthy. Otherwise, an adapter outage would get healthy workers killed.
+- A worker's behavior never causes an exception. A failed call returns False, or an answer with ``ok`` unset
+  and a reason. ``UsageError`` is reserved for errors that the caller can fix.
+- No call blocks for longer than the adapter's timeout, or the timeout passed to it.
+- Callbacks run on an adapter thread or on the thread that calls ``send_heartbeat``. They should return
+  quickly, and their exceptions are logged. Calling ``request`` or ``send_command`` from one would deadlock.
+- Messages from unregistered workers are ignored.
+- Commands to one worker arrive in order, each at most once.
+- All methods are thread-safe. ``initialize`` and ``close`` may be called repeatedly.
 """
 
 from __future__ import annotations
@@ -34,10 +29,10 @@ from procguard.errors import UsageError
 _log = logging.getLogger(__name__)
 
 HeartbeatCallback = Callable[[str], None]
-"""Gets the worker_id of each beat."""
+"""Receives the worker ID of each heartbeat."""
 FailureCallback = Callable[["Sequence[WorkerFailure]"], None]
 CommandCallback = Callable[[str, Mapping[str, Any]], Any]
-"""Gets a command and its arguments; returns what is answered, or raises."""
+"""Receives a command and its arguments. Returns the result, or raises."""
 
 
 class CommandAnswer(NamedTuple):

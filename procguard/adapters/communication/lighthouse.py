@@ -1,21 +1,20 @@
-"""``adapter_type: lighthouse``: the guard's workers are trainers, members of a lighthouse that stands.
+"""``adapter_type: lighthouse``: monitors workers that are members of an existing lighthouse.
 
-They beat to the lighthouse, not to the guard. The guard looks at it as ``procguard status`` does, and hears
-its notices as a listener does, without being a member:
+The workers send heartbeats to the lighthouse, not to the guard. The adapter polls the lighthouse like
+``procguard status`` and subscribes to its notifications like a listener, without becoming a member:
 
-- a beat that the lighthouse has had of a worker is a beat;
-- a failure that only the lighthouse can know (silence, a stopped or wedged trainer, an operator's word)
-  reaches the failure callback. A process that has ended does not: the guard is its parent, and knew before;
-- ``wait_ready`` waits until the workers are back in a quorum together.
+- A heartbeat that the lighthouse received counts as a heartbeat for the guard.
+- Failures that only the lighthouse can detect (a heartbeat timeout, a suspended or hung trainer, an eviction)
+  go to the failure callback. Process exits do not, because the guard sees those first as the parent.
+- ``wait_ready`` waits until the workers are in a quorum together.
 
-A lighthouse that does not answer says nothing about anybody, and nor does one that has only just started
-about members that have not come back to it yet. Not knowing is no silence: meanwhile the adapter beats for
-each worker that was well when it last knew.
+An unreachable lighthouse provides no information about its members, and neither does a newly started one
+about members that have yet to reconnect. In both cases, the adapter reports heartbeats for the workers that
+were last known to be healthy.
 
-A lighthouse carries no commands, so ``send_command`` is False. Notices may be lost, which is why the Snapshot
-is asked for again and again: it holds the last of them.
-
-The member that a worker is has the worker's id, unless ``replica_ids`` says otherwise.
+A lighthouse carries no commands, so ``send_command`` returns False. Notifications can be lost, so the adapter
+also reads the recent ones from each snapshot. A worker's replica ID is its worker ID, unless ``replica_ids``
+overrides it.
 """
 
 from __future__ import annotations
@@ -58,19 +57,19 @@ from procguard.wire.snapshot_messages import JobView, MemberState, MemberView, S
 DEFAULT_JOB = "default"
 LOOK_INTERVAL_S = 1.0
 EAGER_INTERVAL_S = 0.05
-"""Between two looks while somebody waits for a quorum."""
+"""The polling interval while a ``wait_ready`` call is in progress."""
 FRAMES_COUNT_MAX = 1_000
 CLOSE_TIMEOUT_S = 5.0
 SILENCE_S = 3.0
-"""Without an answer for so long: connect afresh."""
+"""Reconnect after this long without a response."""
 RETURN_TIMEOUTS = 2.0
-"""So many of its heartbeat timeouts a lighthouse that has started waits for members to come back."""
+"""How many heartbeat timeouts after a lighthouse starts its members are still expected to reconnect."""
 
 UNKNOWN = Process("", "", 0, 0)
 SEEN_BY_THE_PARENT = frozenset(
     {CauseKind.LEFT, CauseKind.PROCESS_EXIT, CauseKind.PROCESS_REPLACED, CauseKind.SUPERSEDED}
 )
-"""Ends of a process, of which the kernel tells the guard."""
+"""Causes that imply a process exit, which the guard learns of from the kernel."""
 
 _log = logging.getLogger(__name__)
 
@@ -109,19 +108,19 @@ class LighthouseAdapter(CommunicationAdapter):
         self._connect = connect or self._connected
         self._changed = threading.Condition()
         self._registered: dict[str, set[str]] = {}
-        """The worker_ids of each replica_id: several where the ranks of a group are workers each."""
+        """Worker IDs by replica ID. A replica has several if each of its ranks is a worker."""
         self._job: JobView | None = None
         self._answer_count = 0
         self._waiters = 0
         self._joined: dict[str, tuple[Incarnation, QuorumId]] = {}
-        """By replica_id: a life that is known to be part of this quorum."""
+        """By replica ID, an incarnation and the quorum that it is known to have joined."""
         self._beat_at: dict[str, float] = {}
         self._last_ended: dict[str, Incarnation] = {}
-        """By replica_id: its last life that is known to have ended."""
+        """By replica ID, the latest incarnation that is known to have ended."""
         self._last_alive: dict[str, tuple[Process, ...]] = {}
-        """By replica_id: the processes of members that were not over when we last knew."""
+        """By replica ID, the processes of the members that were last known to be alive or suspect."""
         self._transport_lost = False
-        """The transport is broken: nothing more will be known."""
+        """The transport has failed permanently."""
         self._settled = False
         self._failed: FailureCallback | None = None
         self._closing = False
@@ -157,7 +156,7 @@ class LighthouseAdapter(CommunicationAdapter):
         with self._changed:
             replica_id = self.replica_id(worker_id)
             self._registered.setdefault(replica_id, set()).add(worker_id)
-            self._last_alive.pop(replica_id, None)  # that was its former life
+            self._last_alive.pop(replica_id, None)  # that entry describes the previous process
 
     def unregister_worker(self, worker_id: str) -> None:
         with self._changed:
@@ -206,7 +205,7 @@ class LighthouseAdapter(CommunicationAdapter):
         host = f"[{self._host}]" if ":" in self._host else self._host
         return {
             "PROCGUARD_LIGHTHOUSE": f"{host}:{self._port}",
-            "PROCGUARD_JOB_ID": self._job_id,  # the default one too: else it inherits the guard's own
+            "PROCGUARD_JOB_ID": self._job_id,  # even the default, to override the guard's own variable
             "REPLICA_ID": self.replica_id(worker_id),
         }
 
@@ -225,7 +224,7 @@ class LighthouseAdapter(CommunicationAdapter):
             seen = self._answer_count
             self._wake()
             try:
-                while True:  # only what was seen after the call counts
+                while True:  # only snapshots received after this call count
                     left_s = until - time.monotonic()
                     if self._closing or left_s <= 0:
                         return False
@@ -267,7 +266,7 @@ class LighthouseAdapter(CommunicationAdapter):
     def _run(self, transport: MemberTransport, wakeup: Wakeup) -> None:
         try:
             self._poll_lighthouse(transport, wakeup)
-        except Exception:  # noqa: BLE001  # a broken transport: the guard goes on without it, and says so
+        except Exception:  # noqa: BLE001 - logged; the guard continues without the transport
             _log.exception("Lighthouse monitoring stopped; missed worker heartbeats will not be detected")
             self._go_on_without_transport()
         finally:
@@ -284,7 +283,7 @@ class LighthouseAdapter(CommunicationAdapter):
         while not self._closing:
             now = time.monotonic()
             if now >= ask_at:
-                if now - asked_at >= LOOK_INTERVAL_S / 2:  # what had come was taken: there is no answer
+                if now - asked_at >= LOOK_INTERVAL_S / 2:  # the previous request went unanswered
                     self._report_heartbeats(*self._assumed_beats())
                 transport.send(encode(SnapshotRequest(self._job_id)))
                 asked_at = min(asked_at, now)
@@ -306,7 +305,7 @@ class LighthouseAdapter(CommunicationAdapter):
                 transport.reconnect()
 
     def _go_on_without_transport(self) -> None:
-        """Until it closes."""
+        """Report assumed heartbeats until the adapter is closed."""
         with self._changed:
             self._transport_lost = True
             self._changed.notify_all()
@@ -317,7 +316,7 @@ class LighthouseAdapter(CommunicationAdapter):
             self._report_heartbeats(*self._assumed_beats())
 
     def _wake(self) -> None:
-        """With the lock held."""
+        """Wake the polling thread. Requires the lock."""
         if self._wakeup is not None:
             self._wakeup.wake()
 
@@ -341,11 +340,11 @@ class LighthouseAdapter(CommunicationAdapter):
             self._changed.notify_all()
         self._report_heartbeats(*beats, *self._assumed_beats(absent=True))
         notices = [view.notice for view in job.notices] if job else []
-        self._report_failures(notices, tell=self._settled)  # what was over before we first looked is old news
+        self._report_failures(notices, tell=self._settled)  # skip failures that predate the first snapshot
         self._settled = True
 
     def _note_joined(self, job: JobView | None) -> None:
-        """Who belongs to the present quorum: it was formed when this life of theirs had begun already."""
+        """Record the quorum members whose current incarnation predates the quorum."""
         if job is None or job.quorum is None:
             return
         for member in job.members:
@@ -353,7 +352,7 @@ class LighthouseAdapter(CommunicationAdapter):
                 self._joined[member.replica_id] = member.incarnation, job.quorum.quorum_id
 
     def _note_alive(self, snapshot: Snapshot) -> None:
-        """Who is not over, and who may still come back to a lighthouse that has just started."""
+        """Record the live members, and keep those that may still reconnect to a restarted lighthouse."""
         members = self._members()
         waits = snapshot.uptime_s < RETURN_TIMEOUTS * snapshot.settings.heartbeat_timeout_s
         self._last_alive = {
@@ -364,10 +363,10 @@ class LighthouseAdapter(CommunicationAdapter):
                 self._last_alive[name] = tuple(rank.process for rank in member.ranks)
 
     def _assumed_beats(self, *, absent: bool = False) -> list[str]:
-        """Workers that were well when we last knew.
+        """Return the workers that were last known to be healthy.
 
         Args:
-            absent: only those that the last answer did not name.
+            absent: return only the workers that are missing from the last snapshot.
         """
         with self._changed:
             named = self._members() if absent else {}
@@ -379,14 +378,14 @@ class LighthouseAdapter(CommunicationAdapter):
             ]
 
     def _new_beats(self, now: float) -> list[str]:
-        """Workers whose members have beaten since the last look."""
+        """Return the workers whose members have sent a heartbeat since the last poll."""
         beats = []
         for replica_id, member in self._members().items():
             worker_ids = self._workers_of(replica_id)
             if not worker_ids or member.state is not MemberState.ALIVE or not member.ranks:
                 continue
-            at = now - max(rank.beat_age_s for rank in member.ranks)  # of the rank that is silent the longest
-            if at > self._beat_at.get(replica_id, -inf) + 1e-3:  # ages are rounded on their way
+            at = now - max(rank.beat_age_s for rank in member.ranks)  # the least recently heard rank
+            if at > self._beat_at.get(replica_id, -inf) + 1e-3:  # ages are rounded in transit
                 self._beat_at[replica_id] = at
                 beats += worker_ids
         return beats
@@ -395,12 +394,12 @@ class LighthouseAdapter(CommunicationAdapter):
         try:
             batch = decode(frame[frame.find(b"\0") + 1 :])
         except ProtocolError:
-            return  # another version's; the Snapshot will say so
+            return  # another version's format; the snapshot reports that
         if isinstance(batch, NoticeBatch):
             self._report_failures(batch.notices, tell=True)
 
     def _report_failures(self, notices: Collection[Notice], *, tell: bool) -> None:
-        """Each end once, whichever way it came."""
+        """Report each failure once, whether it came from a notification or a snapshot."""
         failures = []
         for notice in notices:
             known = self._last_ended.get(notice.replica_id)
@@ -418,11 +417,11 @@ class LighthouseAdapter(CommunicationAdapter):
         if failures and callback is not None:
             try:
                 callback(failures)
-            except Exception:  # noqa: BLE001  # the guard's own; the log has it with its traceback
+            except Exception:  # noqa: BLE001 - a failing callback must not stop the adapter
                 _log.exception("The failure callback failed for %s", [at.worker_id for at in failures])
 
     def _process_of(self, notice: Notice) -> Process:
-        """Which process that was, as far as the last look tells."""
+        """Return the process that a notification refers to, according to the last snapshot."""
         member = self._members().get(notice.replica_id)
         if member is None or member.incarnation != notice.incarnation or not member.ranks:
             return UNKNOWN
@@ -431,13 +430,12 @@ class LighthouseAdapter(CommunicationAdapter):
 
 
 def _counts_pids_as_we_do(process: Process) -> bool:
-    """False in a container of its own, on this machine or elsewhere: a pid there is another's here."""
+    """Return whether the process is in this PID namespace. Otherwise, its PID is meaningless here."""
     return process.pid_namespace in (0, proc.pid_namespace())
 
 
 def living_here(process: Process) -> bool:
-    """Whether a process lives, where that can be told: of this machine, boot and PID namespace. Others are
-    taken to."""
+    """Return whether a process is alive. Assume so if it is in another host, boot or PID namespace."""
     boot = proc.boot_id()
     if not boot or not process.start_time or (process.host, process.boot_id) != (socket.gethostname(), boot):
         return True

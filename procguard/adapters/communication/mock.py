@@ -1,10 +1,9 @@
-"""Workers' communication within one process: ``adapter_type: mock``, the default.
+"""``adapter_type: mock``, the default: an in-process adapter for tests and for plain process supervision.
 
-For guards whose workers only have to live, and for tests. Nothing is sent anywhere: a worker here is whatever
-``set_command_callback`` was given for it, and it beats when ``send_heartbeat`` is called. Commands for one
-that was given nothing are carried out by doing nothing. What was sent is kept in ``sent``.
-
-Passes the contract of the real one, on the thread of whoever calls: there is no other.
+Nothing is sent. A worker is represented by the callback passed to ``set_command_callback``, and its
+heartbeats come from ``send_heartbeat``. Commands to a worker without a callback succeed and do nothing.
+``sent`` records the commands. The adapter meets the same contract as the others, but runs everything on the
+caller's thread.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ SENT_KEPT_MAX = 1000
 
 
 class Sent(NamedTuple):
-    """A command as it was given."""
+    """A recorded command."""
 
     worker_id: str
     command: str
@@ -93,7 +92,7 @@ class MockCommunicationAdapter(CommunicationAdapter):
             return CommandAnswer(True)
         try:
             return CommandAnswer(True, json.loads(json.dumps(callback(command, given))))
-        except Exception as error:  # noqa: BLE001  # the worker's own; it goes to whoever gave the command
+        except Exception as error:  # noqa: BLE001 - returned to the command's sender
             return CommandAnswer(False, error=f"{type(error).__name__}: {error}")
 
     def send_heartbeat(self, worker_id: str) -> bool:

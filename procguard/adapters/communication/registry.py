@@ -1,8 +1,8 @@
-"""From ``communication.adapter_type`` to an adapter: one of ours by its short name, or a class by its place.
+"""Creates the adapter that ``communication.adapter_type`` names: a built-in one or a custom class.
 
-``package.module:Class`` is imported from where Python finds modules and from the working directory. It must
-be a ``CommunicationAdapter``; it is made with what stands in ``adapter_config`` as keyword arguments. What is
-wrong with it is said in the user's terms: this is the door through which foreign code comes in.
+``package.module:Class`` is imported from ``sys.path`` or the working directory. It must be a
+``CommunicationAdapter``, and it receives ``adapter_config`` as keyword arguments. Errors from custom code are
+reported as configuration errors.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ BUILT_IN = {
 
 
 def make_adapter(config: GuardConfig) -> CommunicationAdapter:
-    """The adapter that the settings ask for; not yet initialized, and without workers.
+    """Create the configured adapter, uninitialized and without workers.
 
     Raises:
-        ConfigError: the class cannot be found or made; says why and what to do.
+        ConfigError: the class cannot be found or instantiated.
     """
     communication = config.communication
     found = adapter_class(communication)
@@ -38,7 +38,7 @@ def make_adapter(config: GuardConfig) -> CommunicationAdapter:
         return found(**arguments, **{name: what for name, what in _beside(config).items() if name in taken})
     try:
         return found(**arguments)
-    except Exception as error:  # foreign code raises what it likes; the user is told
+    except Exception as error:  # custom code may raise anything
         raise ConfigError(
             f"{_named(communication)} could not be instantiated: {type(error).__name__}: {error}; check "
             "communication.adapter_config and the constructor"
@@ -46,10 +46,10 @@ def make_adapter(config: GuardConfig) -> CommunicationAdapter:
 
 
 def adapter_class(communication: CommunicationConfig) -> type[CommunicationAdapter]:
-    """The class that the settings name, and that could be made with them.
+    """Return the configured class, after checking that it accepts its arguments.
 
     Raises:
-        ConfigError: there is none, it is no adapter, or it does not take ``adapter_config``.
+        ConfigError: the class is missing, is not an adapter, or does not accept ``adapter_config``.
     """
     named = _named(communication)
     module_name, _, class_name = BUILT_IN.get(
@@ -84,7 +84,7 @@ def adapter_class(communication: CommunicationConfig) -> type[CommunicationAdapt
 
 
 def _beside(config: GuardConfig) -> dict[str, Any]:
-    """What other sections say to our own adapters; each takes what concerns it."""
+    """Return settings from other sections. Each built-in adapter receives those that it accepts."""
     return {
         "heartbeat_interval_s": config.monitoring.interval,
         "heartbeat_timeout_s": config.monitoring.heartbeat_timeout,
@@ -110,7 +110,7 @@ def _imported(module_name: str, named: str) -> Any:
         raise ConfigError(
             f"{named}: no module {error.name!r} in {here} or on sys.path; install it, or set PYTHONPATH"
         ) from None
-    except Exception as error:  # a foreign module raises what it likes; the user is told
+    except Exception as error:  # a custom module may raise anything
         raise ConfigError(f"{named}: import failed: {type(error).__name__}: {error}") from error
     finally:
         if added:
@@ -118,7 +118,7 @@ def _imported(module_name: str, named: str) -> Any:
 
 
 def _arguments(communication: CommunicationConfig) -> dict[str, Any]:
-    """What the class is made with: of a class of one's own exactly what stands in the file."""
+    """Return the constructor arguments. A custom class gets exactly what the file specifies."""
     config = communication.adapter_config
     given = config.model_dump(exclude_unset=True)
     known = ADAPTER_KEYS.get(communication.adapter_type)

@@ -1,8 +1,8 @@
-"""The connections of a guard's workers: which process speaks for which worker. No I/O.
+"""Tracks which connected process represents which worker, without I/O.
 
-Several processes may beat for one worker (its own children); a beat of any counts. Commands go to the one
-that said Hello last. Nobody is asked to prove who he is: whoever reaches the port is trusted, as on loopback
-all are.
+Several processes, such as a worker's children, may send heartbeats for one worker, and any of them counts.
+Commands go to the process that sent ``Hello`` last. There is no authentication: any client that reaches the
+port is trusted.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from procguard.wire.messages import (
 )
 
 PROCESSES_PER_WORKER_MAX = 256
-"""Those beyond have to say Hello again and again; no worker has so many that beat."""
+"""Beyond this, the oldest process is forgotten and must send ``Hello`` again."""
 
 
 class Connection(NamedTuple):
-    """A process that speaks for a worker, on its connection."""
+    """The connection of a process that represents a worker."""
 
     worker_id: str
     peer: bytes
@@ -39,8 +39,8 @@ class WorkerConnections:
     """The registered workers and their processes' connections.
 
     Args:
-        epoch: of this guard's start; greater than that of any before.
-        settings: what the workers are told.
+        epoch: identifies this guard's start. It must exceed that of every earlier guard.
+        settings: the settings to send to workers.
     """
 
     def __init__(self, epoch: int, notice_port: int, settings: Settings) -> None:
@@ -49,9 +49,8 @@ class WorkerConnections:
         self._settings = settings
         self._numbers = count(1)
         self._workers: dict[str, OrderedDict[bytes, None]] = {}
-        """The tokens of each worker's processes, the last to say Hello at the end."""
+        """The tokens of each worker's processes, with the latest ``Hello`` last."""
         self._by_token: dict[bytes, Connection] = {}
-        """By token."""
 
     def register(self, worker_id: str) -> None:
         self.unregister(worker_id)
@@ -68,12 +67,12 @@ class WorkerConnections:
         return sorted(worker_id for worker_id, tokens in self._workers.items() if tokens)
 
     def peer_of(self, worker_id: str) -> bytes | None:
-        """The connection for a command."""
+        """Return the connection that receives the worker's commands, or None."""
         tokens = self._workers.get(worker_id)
         return self._by_token[next(reversed(tokens))].peer if tokens else None
 
     def hello(self, peer: bytes, hello: Hello) -> Welcome | Rejected:
-        """What is answered; a Welcome means that this counts as a beat."""
+        """Return the reply to a ``Hello``. A ``Welcome`` means that it counts as a heartbeat."""
         if hello.job_id != JOB:
             text = "this address belongs to a guard, not a lighthouse; check the port in PROCGUARD_LIGHTHOUSE"
             return Rejected(Rejection.UNSUPPORTED, text, "", 0)
@@ -97,10 +96,10 @@ class WorkerConnections:
         return Welcome(self._epoch, incarnation, self._notice_port, 0, self._settings)
 
     def heartbeat(self, peer: bytes, beat: Heartbeat) -> str | HelloWanted:
-        """The worker that beats, or what is answered to one that is not known."""
+        """Return the sender's worker ID, or the reply for an unknown sender."""
         connection = self._by_token.get(beat.token)
         if connection is None:
             return HelloWanted(self._epoch)
-        if connection.peer != peer:  # its connection was made anew
+        if connection.peer != peer:  # it has reconnected
             self._by_token[beat.token] = connection._replace(peer=peer)
         return connection.worker_id

@@ -1,17 +1,15 @@
-"""Workers' communication over ZeroMQ: the guard listens; workers beat, and do what it says.
+"""``adapter_type: zmq``: the guard listens on a ZeroMQ port, and workers send heartbeats and run commands.
 
-Their end is ``procguard.client``.
+The worker's side is in ``procguard.client``. The guard uses the lighthouse's transport and its ``Hello`` and
+``Heartbeat`` messages (see ``guard_messages``), so workers reuse the same client code and get the same
+behavior: a heartbeat is one frame with no reply, lost connections are restored automatically, and no frame
+can stop the guard.
 
-To its workers the guard is a small lighthouse (the same transport, the same Hello and Heartbeat, see
-``guard_messages``), so a worker's end is the same code, and what is known of one is known of the other: a
-beat is one frame without an answer, a lost connection comes back by itself, and no frame of a peer can stop
-the guard.
+One thread owns the transport. A caller puts its command in an outbox, wakes that thread, and waits for the
+answer with the same number.
 
-One thread owns the transport. Whoever gives a command leaves it in an outbox, wakes that thread, and waits
-for the answer, which is told by its number.
-
-Should that thread lose the transport, which only a bug or a full machine can do, no beat arrives any more.
-Not knowing is no silence: from then on the adapter itself beats for those that were connected.
+If the transport fails, which takes a bug or resource exhaustion, heartbeats can no longer arrive. The adapter
+then reports heartbeats for the workers that were connected, so that they are not treated as failed.
 """
 
 from __future__ import annotations
@@ -39,7 +37,7 @@ DEFAULT_PORT = 29520
 WAIT_S_MAX = 1.0
 FRAMES_COUNT_MAX = 1_000
 COMMANDS_COUNT_MAX = 10_000
-"""Given and not answered yet, by all threads together."""
+"""The maximum number of pending commands across all threads."""
 CLOSE_TIMEOUT_S = 5.0
 WARNING_INTERVAL_S = 1.0
 NAME_CHARACTERS_MAX = 255
@@ -98,13 +96,13 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         self._thread: threading.Thread | None = None
         self._closing = False
         self._ended = threading.Event()
-        """Set by ``close``, for the thread that has lost its transport; each thread has its own."""
+        """Tells the current thread to exit after it has lost its transport. Each thread gets a new event."""
         self._assumed_alive: set[str] = set()
         """Workers that were connected when the transport was lost, and have not been started again since."""
         self._address = ""
         self._outbox: deque[_Outgoing] = deque()
         self._waiting: dict[int, _Waiting] = {}
-        # Another guard's commands, given before it ended, may be answered to this one: not under our numbers.
+        # Start at a random number, because answers to a previous guard's commands may still arrive.
         self._numbers = count(int.from_bytes(os.urandom(6), "big"))
         self._legacy_workers: set[str] = set()
         self._warned_at = -WARNING_INTERVAL_S
@@ -129,7 +127,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
             )
             for worker_id in self._registered:
                 self._connections.register(worker_id)
-            self._ended.set()  # one that has lost its transport is replaced
+            self._ended.set()  # stop any previous thread that lost its transport
             self._ended = threading.Event()
             self._assumed_alive.clear()
             self._transport, self._closing = transport, False
@@ -222,7 +220,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         return {"PROCGUARD_GUARD": self.address, "PROCGUARD_WORKER_ID": worker_id}
 
     def _refusal(self, worker_id: str) -> str:
-        """Why a command cannot be given at all; empty if it can."""
+        """Return why a command cannot be sent, or an empty string if it can."""
         if self._closing:
             return "the adapter is closed"
         if self._transport is None or self._connections is None:
@@ -246,7 +244,7 @@ class ZMQCommunicationAdapter(CommunicationAdapter):
         try:
             while not self._closing:
                 self._run_once(transport, connections)
-        except Exception:  # noqa: BLE001  # a broken transport: the guard goes on without it, and says so
+        except Exception:  # noqa: BLE001 - logged; the guard continues without the transport
             _log.exception(
                 "The connection to the workers was lost; commands and heartbeat monitoring are unavailable"
             )

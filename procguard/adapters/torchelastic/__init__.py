@@ -1,11 +1,11 @@
-"""torchrun's rendezvous on a lighthouse: ``torchrun --rdzv-backend procguard --rdzv-endpoint HOST:29510``.
+"""A torchrun rendezvous backend: ``torchrun --rdzv-backend procguard --rdzv-endpoint HOST:29510``.
 
-torchrun finds ``entry`` by the entry point ``torchrun.handlers`` of this package. ``parameters`` reads its
-flags, ``backend`` has what its agent calls, ``store`` what its agents tell each other, ``stop_signals`` tells
-the other nodes at once that this one was told to end, ``restart_count`` makes all agents count alike.
+torchrun finds ``entry`` through the ``torchrun.handlers`` entry point. ``parameters`` parses its options,
+``backend`` is the rendezvous handler, and ``store`` is the agents' shared store. ``stop_signals`` notifies
+the other nodes of a stop signal, and ``restart_count`` gives all agents the same restart count.
 
-torch calls ``entry`` whenever it is imported, and takes any error of it for a missing backend. So nothing is
-imported here before the backend is used.
+torch calls ``entry`` on every import and treats any error as a missing backend, so this module defers its
+imports until the backend is used.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""``LighthouseBackend``: what torchrun's agent asks of a rendezvous, answered by a lighthouse.
+"""``LighthouseBackend``: implements torchrun's rendezvous handler with a lighthouse.
 
-The agent asks ``num_nodes_waiting`` after each look at its workers, as long as they are healthy, and starts
-them anew when it is above 0, which counts as no failure. So it is above 0 for a newcomer, and also when a
-node is gone: torch's own backends say nothing then. The answer comes from memory.
+While its workers are healthy, the agent polls ``num_nodes_waiting`` and restarts them if it is positive,
+without counting a failure. This backend returns a positive value for a new node and, unlike torch's backends,
+also for a lost one. The call does no network I/O.
 
-The workers' own store is a fresh one each round, on a port that was free. The first node's agent keeps it.
+The workers get a new store on a free port in each round. The first node's agent hosts it.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ BACKEND = "procguard"
 
 
 def connect_backend(params: RendezvousParameters) -> LighthouseBackend:
-    """Become a node of the run, and make its handler. See ``create``."""
+    """Register this node with the run, and return its handler. See ``create``."""
     found = read(params.endpoint, params.min_nodes, params.max_nodes, params.config, os.environ)
     try:
         rendezvous = connect(
@@ -61,13 +61,13 @@ def connect_backend(params: RendezvousParameters) -> LighthouseBackend:
 
 
 class LighthouseBackend(RendezvousHandler):
-    """One node's handler."""
+    """The rendezvous handler of one node."""
 
     def __init__(self, rendezvous: LighthouseRendezvous) -> None:
         self._rendezvous = rendezvous
         self._round: Round | None = None
         self._workers_store: TCPStore | None = None
-        """On the first node: where the workers of all nodes meet."""
+        """The store for the workers of all nodes. Set only on the first node."""
 
     def get_backend(self) -> str:
         return BACKEND
@@ -80,7 +80,7 @@ class LighthouseBackend(RendezvousHandler):
         return True
 
     def next_rendezvous(self) -> RendezvousInfo:
-        """Wait for the next round. Called while the present one goes on, it says that our workers failed."""
+        """Wait for the next round. A call during an active round means that the local workers failed."""
         self._workers_store = None
         if self._round is not None and not self._rendezvous.called_off():
             self._rendezvous.workers_failed("see the log of that node")
@@ -90,7 +90,7 @@ class LighthouseBackend(RendezvousHandler):
         except RendezvousClosed as error:
             if error.succeeded:
                 _log.warning("Nothing left to do: %s", error)
-                raise SystemExit(0) from None  # torch's own error for this ends in another one, and code 1
+                raise SystemExit(0) from None  # torch's error for this case would end with exit code 1
             raise RendezvousClosedError(str(error)) from None
         except RendezvousTimeout as error:
             raise RendezvousTimeoutError(str(error)) from None
@@ -110,7 +110,7 @@ class LighthouseBackend(RendezvousHandler):
         return RendezvousInfo(RoundStore(self._rendezvous, nodes), joined.group_rank, nodes, meet_at)
 
     def num_nodes_waiting(self) -> int:
-        """Above 0: start the workers anew, for the round is over."""
+        """Return 1 if the round was canceled, which makes the agent restart its workers, or else 0."""
         reason = self._rendezvous.called_off()
         if reason:
             _log.warning("Round %d was canceled: %s", self._round.number if self._round else 0, reason)
@@ -123,8 +123,8 @@ class LighthouseBackend(RendezvousHandler):
         self._rendezvous.close("closed by an agent")
 
     def shutdown(self) -> bool:
-        """Leave. The run is over for the others only if all is done, or if this node has given up."""
-        error = sys.exc_info()[1]  # torch shuts its handler down while the error that ends it is on its way
+        """Leave the run. This ends it for all nodes only if it is complete or out of restarts."""
+        error = sys.exc_info()[1]  # torch calls this while the fatal exception is propagating
         if isinstance(error, ChildFailedError):
             rank, failure = error.get_first_failure()
             why = f"workers failed on {self._rendezvous.name}: rank {rank}: exit code {failure.exitcode}"

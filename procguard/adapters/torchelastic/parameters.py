@@ -1,4 +1,4 @@
-"""What torchrun's flags say to the rendezvous. ``--rdzv-conf`` has torch's own keys, and some of ours."""
+"""Parses torchrun's rendezvous options. ``--rdzv-conf`` accepts torch's keys and some of ProcGuard's."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ LIGHTHOUSE = "PROCGUARD_LIGHTHOUSE"
 
 
 class Parameters(NamedTuple):
-    """Checked."""
+    """Validated rendezvous parameters."""
 
     lighthouse: str
     where_set: str
@@ -50,21 +50,21 @@ KEYS: dict[str, tuple[Callable[[object], float], str, float | None]] = {
     "keep_alive_max_attempt": (_count, "a non-negative integer", 3),
     "node_rank": (_count, "a non-negative integer", None),
 }
-"""Of ``--rdzv-conf``: how to read each, what to write, and what holds without it."""
+"""For each ``--rdzv-conf`` key: its parser, a description of the valid values, and its default."""
 OF_C10D = {
     *("close_timeout", "heartbeat_timeout", "is_host"),
     *("read_timeout", "store_type", "timeout", "use_libuv"),
 }
-"""Keys of torch's own backends that have no meaning here: whoever changes one flag need not change these."""
+"""Keys of torch's own backends. They are ignored, so that switching backends needs no other change."""
 
 
 def read(
     endpoint: str, min_nodes: int, max_nodes: int, conf: Mapping[str, Any], environ: Mapping[str, str]
 ) -> Parameters:
-    """Read what torchrun hands to a backend.
+    """Parse the parameters that torchrun passes to a backend.
 
     Raises:
-        UsageError: names the flag, the value and the remedy.
+        UsageError: an option is invalid or the lighthouse address is missing.
     """
     values = {name: default for name, (_, _, default) in KEYS.items()}
     for name, value in conf.items():

@@ -1,9 +1,9 @@
-"""One count of restarts for all nodes, in torch's agents.
+"""Gives torch's agents on all nodes the same restart count.
 
-Each of them counts the failures of its own workers. So TORCHELASTIC_RESTART_COUNT differs from node to node,
-and a job of ten nodes may fail ten times as often as --max-restarts says. Whoever names something by that
-variable, as ProcGuard's own replica groups do, finds that the ranks of one group disagree. torch has no way
-to tell an agent the count of the whole job, but the agent reads one private attribute each time.
+Each agent counts only its own workers' failures. ``TORCHELASTIC_RESTART_COUNT`` therefore differs between
+nodes, and a ten-node job may fail ten times as often as ``--max-restarts`` allows. Ranks also disagree on any
+name derived from that variable, as ProcGuard's replica groups use. torch has no API for setting the count, so
+this module sets a private attribute that the agent reads on each restart.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ import inspect
 from torch.distributed.elastic.agent.server.api import SimpleElasticAgent
 
 FRAMES_MAX = 10
-"""Between an agent's method and the handler that it calls, there are torch's decorators."""
+"""How many stack frames to search for the agent, since torch's decorators add frames."""
 REMAINING = "_remaining_restarts"
 
 
 def share_restart_count(count: int) -> bool:
-    """Give the agent that calls us the count of the whole job; False: none does, or it keeps it elsewhere."""
+    """Set the calling agent's count to the job's. Returns False if no compatible agent is on the stack."""
     frame = inspect.currentframe()
     for _ in range(FRAMES_MAX):
         frame = frame.f_back if frame else None

@@ -1,9 +1,9 @@
-"""Tells the other nodes at once that this one was told to end.
+"""Notifies the other nodes immediately when this node receives a stop signal.
 
-torchrun's agent takes a SIGTERM for an exception: it ends its workers, which takes up to 30 s, and never
-calls its rendezvous again. Meanwhile the workers of the other nodes fail because theirs are gone, and that
-would count as their failure. Python hands the numbers of signals to a file descriptor before anything else
-happens, and a thread waits for them there.
+torchrun's agent turns SIGTERM into an exception, spends up to 30 s stopping its workers, and never calls the
+rendezvous again. Meanwhile, the other nodes' workers fail because their peers are gone, which would count as
+their own failure. Python writes each signal number to a wakeup descriptor before it runs any handler, so a
+thread waits on that descriptor.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ STOP_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.S
 
 
 def on_stop_signal(call: Callable[[], None]) -> None:
-    """Have this called, on a thread of its own, when this process is told to end. Only in the main thread."""
+    """Run ``call`` on a background thread on each stop signal. Must be called from the main thread."""
     if threading.current_thread() is not threading.main_thread():
         _log.warning(
             "Not in the main thread: other nodes will detect a SIGTERM only after this process exits"
@@ -37,13 +37,15 @@ def on_stop_signal(call: Callable[[], None]) -> None:
 
 @cache
 def _keep_from_children() -> None:
-    """Once. A worker that was forked (``start_method="fork"``) would write its own signals to our socket, and
-    to end it would look like the end of this node."""
+    """Disable the wakeup descriptor in forked children. Registered only once.
+
+    Otherwise, a signal to a forked worker (``start_method="fork"``) would look like a stop of this node.
+    """
     os.register_at_fork(after_in_child=partial(signal.set_wakeup_fd, -1))
 
 
 def _wait(reader: socket.socket, writer: socket.socket, call: Callable[[], None]) -> None:
-    """``writer`` is held here: signals are written to it until this process ends, also after the first."""
+    """Wait for signals. Holds ``writer`` open, because signals are written to it until the process exits."""
     while number := reader.recv(1):
         if number[0] in STOP_SIGNALS:
             call()

@@ -1,11 +1,10 @@
-"""The store in which torchrun's agents tell each other, at the start of a round, who has how many workers.
+"""The store through which torchrun's agents exchange their worker counts at the start of a round.
 
-It is the round's store at the lighthouse. torch's agent has no way back once it reads from it: an error ends
-the node. So when a node dies at that very moment, the survivors read stand-ins instead of what the dead one
-would have said. They start their workers, learn with their next look that the round is over, and go on to the
-next one.
+It is backed by the round's store at the lighthouse. torch's agent exits on any error from the store, so if a
+node fails during the exchange, the survivors read placeholder values instead. They start their workers, see
+on the next poll that the round was canceled, and join the next one.
 
-Its barrier at the end of the run is the lighthouse's: it passes only when every node has succeeded.
+The lighthouse also implements the exit barrier, which passes only when every node has succeeded.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ TIMEOUT = timedelta(seconds=300)
 
 
 class RoundStore(Store):
-    """Of one round, as one node sees it."""
+    """One node's view of a round's store."""
 
     def __init__(self, rendezvous: LighthouseRendezvous, world_size: int) -> None:
         super().__init__()
@@ -74,7 +73,7 @@ class RoundStore(Store):
     def add(self, key: str, amount: int) -> int:
         if key.startswith(EXIT_BARRIER):
             self._rendezvous.finished(for_good=True)
-            return 0  # never the number of all nodes: the lighthouse counts
+            return 0  # never the node count, because the lighthouse tracks the barrier
         try:
             return self._ask(StoreOperation.ADD, [key], amount=amount)[1]
         except RoundOver as over:
@@ -118,7 +117,7 @@ class RoundStore(Store):
             raise DistStoreError(str(error)) from None
 
     def _stand_in(self, key: str, over: RoundOver) -> bytes:
-        """What keeps torch's agent going: all nodes are like ours."""
+        """Return a placeholder that keeps torch's agent running, assuming that all nodes match this one."""
         _, _, rank = key.rpartition("/")
         workers = self._role["local_world_size"]
         if key.startswith(ROLE):

@@ -22,7 +22,7 @@ USAGE = "usage: torchrun ... -m procguard.adapters.torchft (TRAIN.py | -m MODULE
 
 
 def main(argv: list[str]) -> None:
-    """Install, then run the script as Python itself would."""
+    """Call ``install``, and then run the script as Python would."""
     if argv[:1] in (["-h"], ["--help"]):
         print(USAGE)
         return

@@ -42,12 +42,12 @@ INTO_OUTPUTS = (
     "reduce_scatter",
     "reduce_scatter_tensor_coalesced",
 )
-"""Both kinds have the tensors that they write to as their first argument."""
+"""In both kinds of collective, the first argument holds the output tensors."""
 WITHOUT_TENSORS = ("barrier",)
 WRAPPERS_MAX = 10
 
 _configuring = threading.local()
-"""``aborting``: the one whose process group this thread is configuring."""
+"""Its ``aborting`` attribute is the ``AbortableGroup`` that this thread is configuring."""
 
 
 class QuorumBroken(CollectiveAborted, RuntimeError):
@@ -55,13 +55,13 @@ class QuorumBroken(CollectiveAborted, RuntimeError):
 
 
 class AbortableGroup:
-    """Ends the collectives of one process group, by quorum.
+    """Aborts one process group's collectives by quorum ID.
 
     Args:
-        pg: a torchft process group, or another one that a Manager uses; its methods are replaced.
+        pg: a torchft process group, or another one that a Manager uses. Its methods are patched.
 
     Attributes:
-        begun: all-reduces so far.
+        begun: the number of all-reduces started so far.
     """
 
     def __init__(self, pg: Any, gloo: Any) -> None:
@@ -84,7 +84,7 @@ class AbortableGroup:
         pg.allreduce = partial(self._allreduce, pg.allreduce)
 
     def abort(self, quorum_id: int) -> None:
-        """End the collectives of that quorum, now and in future. From any thread."""
+        """Abort the current and future collectives of a quorum. Thread-safe."""
         with self._lock:
             self._ended = max(self._ended, quorum_id)
             quorum, running = self._quorum, self._running
@@ -95,11 +95,11 @@ class AbortableGroup:
         quorum.end(error)
         with self._lock:
             if self._quorum is quorum:
-                _abort(self._innermost, error)  # a wrapper would let go of what it wraps, for good
+                _abort(self._innermost, error)  # aborting a wrapper would permanently drop the wrapped group
         _start("abandoned", release_when, lambda: not running, held)
 
     def run_abortably(self, call: Callable[..., T], *arguments: Any) -> T:
-        """What the call returns, or ``QuorumBroken`` as soon as its quorum is; the call then ends alone."""
+        """Run a call on another thread. If the quorum breaks, abandon it and raise ``QuorumBroken``."""
         quorum, task = self._quorum, Task()
         quorum.register(task)
         if not task.future.done():
@@ -126,17 +126,19 @@ class AbortableGroup:
             raise fresh(self._quorum.error)
 
     def _allreduce(self, original: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-        """Begin an all-reduce, which is how torchft's Manager trains."""
+        """Count and start an all-reduce, the collective that torchft's Manager trains with."""
         self.begun += 1
         return original(*arguments, **named)
 
     def _errored(self, original: Callable[[], Any]) -> Any:
-        """What torchft's Manager asks before it commits: what was aborted may have left anything in its
-        tensors, and not all groups say so."""
+        """Return the group's error or the abort's. torchft's Manager checks this before it commits.
+
+        An aborted collective may leave garbage in its tensors, and not every group reports that.
+        """
         return original() or self._quorum.error
 
     def _run(self, name: str, original: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-        """Start a collective; its work can be broken."""
+        """Start a collective on private copies of its outputs, and return an abortable ``Work``."""
         tensors = () if name in WITHOUT_TENSORS else arguments[:1]
         if not _are_ours(tensors):
             return original(*arguments, **named)
@@ -169,11 +171,10 @@ class AbortableGroup:
 
 
 class NativeGroup:
-    """One of PyTorch's own groups, whose methods cannot be replaced: a failure aborts it as a whole.
+    """Wraps a native PyTorch group, whose methods cannot be patched. A failure aborts the whole group.
 
     Attributes:
-        begun: 0, whatever it does. So each step asks the lighthouse for a quorum: nothing shows here that the
-            others came to the last one.
+        begun: always 0. Nothing shows that the peers used the last quorum, so each step requests a new one.
     """
 
     begun = 0
@@ -182,12 +183,12 @@ class NativeGroup:
         self._pg = pg
 
     def abort(self, quorum_id: int) -> None:
-        """End its collectives; it can be configured again."""
+        """Abort the group's collectives. It can be reconfigured afterward."""
         self._pg.abort()
 
 
 def make_abortable(pg: Any, gloo: Any) -> AbortableGroup | NativeGroup:
-    """What failure notices are to end of a Manager's process group."""
+    """Wrap a Manager's process group so that failure notifications can abort it."""
     if hasattr(pg, "__dict__"):
         return AbortableGroup(pg, gloo)
     _log.info(
@@ -211,9 +212,9 @@ class AbortableWork(dist._Work):  # type: ignore[misc, name-defined]
         future.add_done_callback(lambda _: ended.set())  # after the torch future has run its callbacks
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Return when it has completed. Raises what went wrong, or ``TimeoutError``."""
+        """Block until the collective completes. Raises its error, or ``TimeoutError``."""
         limit_s = timeout.total_seconds() if timeout is not None else None
-        if not self._ended.wait(limit_s or None):  # 0 is torch's way to say: as long as it takes
+        if not self._ended.wait(limit_s or None):  # in torch, a zero timeout means no limit
             raise TimeoutError(f"the collective did not complete within {timeout}")
         self._outcome.result()
         return True
@@ -238,14 +239,14 @@ class AbortableWork(dist._Work):  # type: ignore[misc, name-defined]
 
 
 def create_store_client(original: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
-    """torchft's function of that name, freed by a break while a process group is being configured."""
+    """Wrap torchft's ``create_store_client`` so that it is abortable during reconfiguration."""
     aborting = getattr(_configuring, "aborting", None)
     call = partial(original, **named)
     return call(*arguments) if aborting is None else aborting.run_abortably(call, *arguments)
 
 
 def _innermost(pg: Any) -> Any:
-    """What torchft's wrappers hold in the end: the last that is a group of torchft's."""
+    """Return the innermost torchft group inside any of torchft's wrappers."""
     for _ in range(WRAPPERS_MAX):
         inner = getattr(pg, "_pg", None)
         if not hasattr(inner, "set_rank_info"):
@@ -255,26 +256,26 @@ def _innermost(pg: Any) -> Any:
 
 
 def _abort(group: Any, error: Exception) -> None:
-    """Free whoever waits in it, so that it can be configured again."""
+    """Unblock the group's waiters, so that it can be reconfigured."""
     if hasattr(group, "_future_pipe"):
         _end_process(group, error)
     elif not hasattr(group, "_comm"):
         group.abort()
-    elif hasattr(group._comm, "abort"):  # torchcomms; the group's own abort ends its communicator for good
+    elif hasattr(group._comm, "abort"):  # torchcomms: the group's abort would destroy the communicator
         group._comm.abort()
 
 
 def _end_process(group: Any, error: Exception) -> None:
-    """Kill the process in which a group works, as its ``abort`` does nothing; the next quorum starts another.
+    """Kill a group's subprocess, since the group's ``abort`` does nothing. The next quorum starts another.
 
-    Its pipes are shut down as well: while it starts we hold their other ends, too, and a child that is forked
-    then does so as long as it lives.
+    The pipes are shut down too. While the subprocess starts, this process also holds their other ends, and
+    any child forked at that time keeps them open.
     """
-    with suppress(AttributeError):  # there is none yet
+    with suppress(AttributeError):  # no subprocess yet
         group._p.kill()
     for pipe in (group._pipe, group._future_pipe):
         with (
-            suppress(AttributeError, OSError),  # there is none, or it is closed
+            suppress(AttributeError, OSError),  # the pipe is missing or closed
             socket.socket(fileno=os.dup(pipe._pipe.fileno())) as end,
         ):
             end.shutdown(socket.SHUT_RDWR)
@@ -285,7 +286,7 @@ def _end_process(group: Any, error: Exception) -> None:
 
 
 def _are_ours(tensors: Any) -> bool:
-    """Tensors on other devices have streams, which a copy at the end would have to keep in order."""
+    """Return whether all are CPU tensors. On other devices, the final copy would need stream ordering."""
     return all(isinstance(leaf, torch.Tensor) and leaf.device.type == "cpu" for leaf in tree_leaves(tensors))
 
 

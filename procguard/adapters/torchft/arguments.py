@@ -1,8 +1,7 @@
-"""What torchft's callers give and catch: checks of arguments, and errors of torchft's kinds. Pure.
+"""Validates arguments, and converts errors to the types that torchft's callers expect.
 
-``TimeoutError`` when time is over, ``RuntimeError`` for everything else. ProcGuard's own errors are richer;
-their message is kept, and the original is the cause. What torchft says of a timeout stands behind ours, for
-those who look for it in the text.
+Timeouts become ``TimeoutError``, and all other errors become ``RuntimeError``. The message is kept, and the
+original error is the cause. torchft's timeout text is appended for callers that search for it.
 """
 
 from __future__ import annotations
@@ -31,21 +30,21 @@ def as_torchft_raises() -> Iterator[None]:
 
 
 def seconds(name: str, span: object) -> float:
-    """A ``timedelta`` in seconds; ``TypeError`` for anything else, as in torchft."""
+    """Convert a ``timedelta`` to seconds. Raises ``TypeError`` for any other type, as torchft does."""
     if not isinstance(span, timedelta):
         raise TypeError(f"{name} is {span!r}; expected a datetime.timedelta, such as timedelta(seconds=5)")
     return span.total_seconds()
 
 
 def count(name: str, value: object) -> int:
-    """A whole number that the wire can carry. Raises ``UsageError``."""
+    """Validate a non-negative 63-bit integer. Raises ``UsageError``."""
     if type(value) is not int or not 0 <= value < 1 << 63:
         raise UsageError(f"{name} is {value!r}; expected a non-negative integer")
     return value
 
 
 def text(name: str, value: object) -> str:
-    """Text that the wire can carry. Raises ``UsageError``."""
+    """Validate a string against the wire protocol's length limit. Raises ``UsageError``."""
     if not isinstance(value, str) or len(value) > TEXT_CHARS_MAX:
         raise UsageError(
             f"{name} is {str(value)[:80]!r}; expected a string of at most {TEXT_CHARS_MAX} characters"
@@ -54,7 +53,7 @@ def text(name: str, value: object) -> str:
 
 
 def parse_bind(bind: str) -> tuple[str, int]:
-    """Address, without brackets, and port of ``[::]:0`` and the like. Raises ``UsageError``."""
+    """Split an address such as ``[::]:0`` into its IP address and port. Raises ``UsageError``."""
     host, colon, port = bind.rpartition(":") if isinstance(bind, str) else ("", "", "")
     with suppress(ValueError):
         address = ipaddress.ip_address(host[1:-1] if host[:1] + host[-1:] == "[]" else host)

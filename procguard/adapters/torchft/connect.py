@@ -1,8 +1,7 @@
-"""How the classes here reach a lighthouse and become members: what ``client.manager`` does for its own
-Manager.
+"""Connects the torchft-compatible classes to a lighthouse, as ``client.manager`` does for the Manager.
 
-torchft's classes take an address and a name; the job, the keys and whether notices are heard come from the
-variables that every trainer of ProcGuard obeys.
+torchft's classes take only an address and a name. The job ID, the keys and the use of failure notifications
+come from ProcGuard's usual environment variables.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from procguard.transport.zmq.key_files import member_keys
 from procguard.transport.zmq.keys import MemberKeys
 
 UNLIMITED = timedelta(days=1)
-"""For options that nothing here waits by."""
+"""A placeholder for timeouts that these classes do not use."""
 
 
 @dataclass(frozen=True)
@@ -37,10 +36,10 @@ class Endpoint:
 
 
 def endpoint_of(address: str, replica_id: str = "") -> Endpoint:
-    """How to reach a lighthouse, as the variables have it.
+    """Return the endpoint for a lighthouse address, with the job ID and keys from the environment.
 
     Raises:
-        UsageError: no address, or a variable that cannot work.
+        UsageError: the address or an environment variable is invalid.
     """
     if not isinstance(address, str):
         raise UsageError(
@@ -55,11 +54,11 @@ def endpoint_of(address: str, replica_id: str = "") -> Endpoint:
 def become_member(
     group: GroupDescription, group_rank: int, connect_timeout_s: float, observer: FailureObserver
 ) -> Membership:
-    """Take one rank's place in its replica group.
+    """Join the lighthouse as one rank of a replica group.
 
     Raises:
         LighthouseUnreachable, LighthouseRejected: it could not join within ``connect_timeout_s``.
-        UsageError: a variable that cannot work.
+        UsageError: an environment variable is invalid.
     """
     endpoint = endpoint_of(group.lighthouse, group.replica_id)
     found = TrainerSettings.read()
@@ -71,7 +70,7 @@ def become_member(
         group_rank=group_rank,
         group_world_size=group.world_size,
         group_run=group.run if group.world_size > 1 else "",
-        min_replica_size=0,  # the lighthouse's own: torchft's managers do not ask for more
+        min_replica_size=0,  # torchft's managers rely on the lighthouse's minimum
         timeout=UNLIMITED,
         quorum_timeout=UNLIMITED,
         connect_timeout=timedelta(seconds=connect_timeout_s),

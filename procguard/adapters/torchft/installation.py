@@ -1,11 +1,10 @@
-"""``install()``: torchft's own Manager, with all that stands on it, speaks to ProcGuard from now on.
+"""``install()``: makes torchft's own Manager, and everything built on it, coordinate through ProcGuard.
 
-torchft's compiled module is where its Manager gets its coordination classes from; ours take their places
-there and wherever else in torchft they were imported to. Its Manager is told two things that it does not tell
-by itself: which rank it is, so that this process joins in its main thread, and which process group a failure
-is to free. Nothing else of torchft is changed.
+ProcGuard's classes replace those in torchft's compiled module, and in every torchft module that imported
+them. torchft's Manager is wrapped to pass on its rank, so that the process joins from its main thread, and
+its process group, so that a failure can abort it. ``create_store_client`` is made abortable too.
 
-A script that has imported torchft's classes by name before ``install()`` keeps the old ones: say it first.
+Call ``install()`` first: a script that has already imported torchft's classes by name keeps the originals.
 """
 
 from __future__ import annotations
@@ -100,7 +99,7 @@ def _wrap_manager(manager: Any, groups: Any) -> None:
 
 
 def _set_variables(environ: MutableMapping[str, str]) -> None:
-    """Those that ProcGuard's trainers obey, by the names that torchft's Manager reads; in whole seconds."""
+    """Copy ProcGuard's settings to torchft's unset variables, rounding timeouts up to whole seconds."""
     found = TrainerSettings.read(environ)
     spans = {
         "TORCHFT_TIMEOUT_SEC": found.timeout,

@@ -1,9 +1,9 @@
-"""``LighthouseClient``: speaks for replicas by their name alone, as torchft's does.
+"""``LighthouseClient``: acts for replicas that are identified only by name, as in torchft.
 
-A member of a ProcGuard job is a process with a token of its own, and a second process under the same name is
-refused. Here the name is all there is: any client, in any process, may beat or ask for it. So the token is
-derived from the name, and all those clients are one and the same member to the lighthouse. Nobody watches
-over it: it lives as long as somebody beats, or waits in ``quorum``.
+A ProcGuard member is normally one process with a unique token, and a second process with the same name is
+rejected. In torchft, any client in any process may act for a name. The token is therefore derived from the
+name, so the lighthouse sees all such clients as one member. That member has no listener. It stays alive as
+long as a client sends heartbeats or waits in ``quorum``.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from procguard.wire.snapshot_messages import SnapshotRequest
 HEARTBEAT_TIMEOUT = timedelta(seconds=5)
 BEATS_PER_LEASE = 4
 _NOBODY = Incarnation(0, 0)
-"""Filled in once the lighthouse has given one."""
+"""A placeholder until the lighthouse assigns an incarnation."""
 
 
 class LighthouseClient:
@@ -57,7 +57,7 @@ class LighthouseClient:
             self._endpoint = endpoint_of(addr)
             _check_reachable(self._endpoint, seconds("connect_timeout", connect_timeout))
         self._end = weakref.finalize(self, _close_all, self._members)
-        self._end.atexit = False  # a thread that still waits in ``quorum`` must not hold up the end
+        self._end.atexit = False  # a thread that still waits in ``quorum`` must not block exit
 
     def quorum(
         self,
@@ -130,7 +130,7 @@ class LighthouseClient:
 
 
 class _Member:
-    """One name, with a connection of its own; one call at a time."""
+    """The connection for one replica name. Calls are serialized."""
 
     def __init__(self, endpoint: Endpoint, replica_id: str) -> None:
         self._lock = threading.Lock()
@@ -154,7 +154,7 @@ class _Member:
             give_up_at = time.monotonic() + timeout_s
             if not self._joined:
                 self._join(timeout_s)
-            # Any client may ask for this name, so the clock counts the rounds: theirs must not be ours.
+            # Other clients may use this name too, so round numbers come from the clock to avoid reuse.
             self._round = max(self._round + 1, time.time_ns() // 1000)
             welcome = self._client.welcome
             self._transport.start_beats(
@@ -168,8 +168,10 @@ class _Member:
                 self._transport.stop_beats()
 
     def beat(self, timeout_s: float) -> None:
-        """A Hello: it renews the lease, and unlike a heartbeat it is answered. Nothing if another call is
-        speaking for this name: ``quorum`` beats for as long as it waits."""
+        """Renew the lease with a ``Hello``, which gets a reply, unlike a heartbeat.
+
+        Does nothing while another call is in progress, because ``quorum`` sends its own heartbeats.
+        """
         if self._lock.acquire(blocking=False):
             try:
                 self._join(timeout_s)
@@ -193,7 +195,7 @@ class _Member:
 
 
 class _BeatingTransport(ZmqMemberTransport):
-    """Whoever waits for an answer lives: it sends heartbeats on the connection it waits on."""
+    """A transport that sends heartbeats while it waits for a reply."""
 
     def __init__(self, endpoint: Endpoint) -> None:
         super().__init__(endpoint.address.host, endpoint.address.port, endpoint.keys)
@@ -218,7 +220,7 @@ class _BeatingTransport(ZmqMemberTransport):
 
 
 def _check_reachable(endpoint: Endpoint, timeout_s: float) -> None:
-    """Raise ``LighthouseUnreachable`` unless a lighthouse answers. Asks about a job that nobody has."""
+    """Raise ``LighthouseUnreachable`` unless the lighthouse answers a query about a nonexistent job."""
     transport = ZmqMemberTransport(endpoint.address.host, endpoint.address.port, endpoint.keys)
     try:
         transport.send(encode(SnapshotRequest(secrets.token_hex(TOKEN_BYTES))))
@@ -226,7 +228,7 @@ def _check_reachable(endpoint: Endpoint, timeout_s: float) -> None:
         while not transport.receive(1):
             left_s = give_up_at - time.monotonic()
             if left_s <= 0:
-                transport.reconnect()  # drops what nobody took: closing need not wait for it
+                transport.reconnect()  # drop unsent frames, so that close does not linger
                 raise LighthouseUnreachable(
                     explain_unreachable(endpoint.where, timeout_s, transport.explain())
                 )

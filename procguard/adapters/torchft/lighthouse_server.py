@@ -1,10 +1,10 @@
-"""``LighthouseServer``: a lighthouse in a thread of the program that makes it.
+"""``LighthouseServer``: runs a lighthouse on a thread of the current process.
 
-For tests and small jobs, as in torchft; where a job is to outlive the program, run ``procguard-lighthouse``.
-It keeps no state on disk, so its epoch comes from the clock, and it serves no status page: ``procguard
-status`` asks it over its own port.
+As in torchft, it is meant for tests and small jobs. Use ``procguard-lighthouse`` if the job must outlive the
+process. It keeps no state on disk, so its epoch comes from the clock. It has no dashboard, but ``procguard
+status`` can query its port.
 
-``bind`` is the caller's own word: beyond this machine it listens too, without keys, and says so once.
+It accepts any ``bind`` address without authentication, and logs a warning if that is not loopback.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ _log = logging.getLogger(__name__)
 JOIN_TIMEOUT_MS = 100
 HEARTBEAT_INTERVAL_MS = 100
 HEARTBEAT_TIMEOUT_MS = 1_000
-"""Of a trainer whose listener process beats for it."""
+"""For trainers whose listener process sends the heartbeats."""
 CLIENT_TIMEOUT_MS = 5_000
-"""Of whoever beats by itself, through a ``LighthouseClient``: torchft's own figure for all."""
+"""For callers of ``LighthouseClient.heartbeat``. This is torchft's default for all members."""
 DISCONNECT_GRACE_MS = 300
 STANDING_LEASE_S = 0.0
 """Quorums are not reused, so a new replica joins in the next step, as in torchft."""
@@ -97,7 +97,7 @@ class LighthouseServer:
 
 
 class _ServerThread:
-    """The loop in its thread; the server may be collected while it turns."""
+    """Runs the lighthouse loop. It is separate so that the server object can be garbage collected."""
 
     def __init__(self, transport: ZmqLighthouseTransport, options: LighthouseOptions) -> None:
         self._transport = transport
@@ -115,7 +115,7 @@ class _ServerThread:
 
     def end(self) -> None:
         self._ending = True
-        with suppress(OSError):  # it has ended by itself
+        with suppress(OSError):  # the loop has already exited
             self._transport.wake()
         self._thread.join(END_TIMEOUT_S)
 
@@ -147,12 +147,12 @@ def _check(name: str, value: object) -> int:
 
 
 def _reached_at(host: str) -> str:
-    """The name under which others know the address that it listens on."""
+    """Return the host that clients should use to reach this bind address."""
     if not ipaddress.ip_address(host).is_unspecified:
         return host
     name = socket.gethostname()
     try:
         socket.getaddrinfo(name, None)
-    except OSError:  # a machine that does not know its own name
+    except OSError:  # the host name does not resolve
         return "127.0.0.1"
     return name

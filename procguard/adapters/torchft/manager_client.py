@@ -1,11 +1,10 @@
-"""``ManagerClient``: a rank's hand on its manager, or on that of the group it heals from.
+"""``ManagerClient``: a rank's connection to its own manager, or to that of the group it heals from.
 
-Made with an address alone, as in torchft; which rank it speaks for is said with each call, and the first such
-call makes that rank a member. ``take_seat`` does it beforehand, in the main thread, whose death
-the kernel tells of soonest.
+As in torchft, it is created with only an address, and each call names its rank. The first such call makes
+that rank a member. ``take_seat`` joins earlier, from the main thread, whose exit the kernel reports soonest.
 
-A manager that is known from a quorum is not asked where a checkpoint can be fetched: the quorum said so. So a
-rank heals by one connection less, and also where keys keep the groups' places apart.
+For a manager that was in a recent quorum, the checkpoint address comes from that quorum. This saves a
+connection when healing, and works even if keys prevent connecting to another group's server.
 """
 
 from __future__ import annotations
@@ -92,21 +91,21 @@ class ManagerClient:
         timeout: timedelta = MINUTE,
         reconfigure_handle: str = "",
     ) -> QuorumResult:
-        """Take part in the next quorum, with all ranks of the group.
+        """Join the next quorum, together with all ranks of the group.
 
         Args:
-            group_rank (int): Who asks.
+            group_rank (int): The requesting rank.
             step (int): The step this rank is at.
             checkpoint_metadata (str): Where its state can be fetched.
-            shrink_only (bool): Let no newcomer in.
-            init_sync (bool): Before the first commit all take over one replica's state.
-            commit_failures (int): Steps in a row that did not commit; more than 0 asks for a new quorum_id.
+            shrink_only (bool): If True, do not admit new replicas.
+            init_sync (bool): Before the first commit, all replicas load one replica's state.
+            commit_failures (int): Consecutive failed commits. A positive value requests a new quorum ID.
             timeout (timedelta): How long to wait.
             reconfigure_handle (str): Where its process group can be reached.
 
         Raises:
-            TimeoutError: there was none in time.
-            RuntimeError: another rank of the group has ended, or the lighthouse refused.
+            TimeoutError: no quorum formed in time.
+            RuntimeError: another rank of the group has exited, or the lighthouse rejected the request.
         """
         wait_s = seconds("timeout", timeout)
         with as_torchft_raises():
@@ -121,15 +120,15 @@ class ManagerClient:
             return self._member(group_rank).quorum(asks, wait_s)
 
     def _checkpoint_metadata(self, rank: int, timeout: timedelta) -> str:
-        """Where a rank's state can be fetched, as that rank said in the last quorum.
+        """Return the checkpoint address that a rank reported in its last quorum.
 
         Args:
             rank (int): Which rank of this manager's group.
             timeout (timedelta): How long the manager may take to answer.
 
         Raises:
-            TimeoutError: it did not answer.
-            RuntimeError: that rank was in no quorum so far.
+            TimeoutError: the manager did not respond.
+            RuntimeError: that rank has not joined a quorum yet.
         """
         wait_s = seconds("timeout", timeout)
         with as_torchft_raises():
@@ -200,7 +199,7 @@ class ManagerClient:
             return self._group
 
     def _ask(self, message: FromClient, kind: type[A], timeout_s: float) -> A:
-        """On a connection of its own: it is done once or twice in a life."""
+        """Send a request on a temporary connection, since a client makes only one or two."""
         address, _, name = (self._addr.partition("://")[2] or self._addr).partition("/")
         transport = _connected(endpoint_of(address, name))
         try:
@@ -208,7 +207,7 @@ class ManagerClient:
             while True:
                 left_s = give_up_at - time.monotonic()
                 if left_s <= 0:
-                    transport.reconnect()  # drops what nobody took: closing need not wait for it
+                    transport.reconnect()  # drop unsent frames, so that close does not linger
                     raise TimeoutError(f"the manager at {self._addr} did not respond within {timeout_s:g} s")
                 transport.send(MANAGER.encode(message))
                 transport.wait(min(RETRY_S, left_s))
@@ -228,5 +227,5 @@ def _connected(endpoint: Endpoint) -> ZmqMemberTransport:
 def _decoded(frame: bytes) -> object:
     try:
         return MANAGER.decode(frame)
-    except ProtocolError:  # of another version: the request times out and says so
+    except ProtocolError:  # another version's format; the request will time out
         return None

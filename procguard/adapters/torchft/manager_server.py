@@ -1,12 +1,11 @@
-"""``ManagerServer``: rank 0's member of the lighthouse, and the place where the other ranks learn of their
-group.
+"""``ManagerServer``: joins the lighthouse as rank 0, and describes the group to the other ranks.
 
-In torchft all that a group says goes through it. Here each rank speaks for itself (``rank_member``); what is
-left is to say which group this is, and where each rank's checkpoint can be fetched, to whoever has not heard
-that in a quorum.
+In torchft, all of a group's coordination goes through this server. Here each rank is its own member (see
+``rank_member``), so the server only answers read-only queries for the group's description and for a rank's
+checkpoint address. No query can disrupt training.
 
-It listens where ``bind`` says, as torchft's does, without keys, or with the replica's own where
-PROCGUARD_KEYS names them. Nothing that it is asked can stop a training.
+It listens on ``bind`` without authentication, as in torchft, or with the replica's key if ``PROCGUARD_KEYS``
+is set.
 """
 
 from __future__ import annotations
@@ -82,7 +81,7 @@ class ManagerServer:
             host, port = parse_bind(bind)
             place = ZmqRankServer(hostname, endpoint.keys, bind=host, port=port)
             self._address = f"http://{place.address}"
-            if endpoint.keys:  # the other ranks find the group's key by its name, which torchft tells only us
+            if endpoint.keys:  # the other ranks need the replica's name to find its key
                 self._address += f"/{replica_id}"
             described = GroupDescription(
                 lighthouse=str(endpoint.address),
@@ -99,7 +98,7 @@ class ManagerServer:
                 raise
         running = _ServerThread(place, described)
         self._end = weakref.finalize(self, running.end)
-        self._end.atexit = False  # a process that ends without shutdown() is its listener's to tell of
+        self._end.atexit = False  # the listener reports an exit without shutdown()
 
     def address(self) -> str:
         """Return the address to pass to ``ManagerClient``.
@@ -115,7 +114,7 @@ class ManagerServer:
 
 
 class _ServerThread:
-    """Its place to listen, served by a thread; the server may be collected meanwhile."""
+    """Serves the socket. It is separate so that the server object can be garbage collected."""
 
     def __init__(self, place: ZmqRankServer, described: GroupDescription) -> None:
         self._place = place

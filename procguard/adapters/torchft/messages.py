@@ -1,9 +1,7 @@
 """Messages between a ``ManagerClient`` and a ``ManagerServer``, in the codec of ``procguard.wire``.
 
-There are few: a rank takes part in quorums and votes as a member of its own right, by the ways of every
-replica group. The server says which group this is, and what torchft asks a foreign manager for.
-
-Each question is asked on a connection of its own, so an answer is the answer to it.
+Ranks join quorums and vote directly, as in any ProcGuard replica group, so only two queries remain. Each
+query uses its own connection, so responses need no request ID.
 """
 
 from __future__ import annotations
@@ -17,32 +15,32 @@ MANAGER_VERSION = 1
 
 
 class GetGroup(NamedTuple):
-    """Client: which group is this?"""
+    """Requests the group's description."""
 
     version: UInt63
-    """Of the classes' own making; 1 so far."""
+    """The client's ``MANAGER_VERSION``."""
 
 
 class GetCheckpoint(NamedTuple):
-    """Client: where can this rank's checkpoint be fetched?"""
+    """Requests a rank's checkpoint address."""
 
     group_rank: UInt63
 
 
 class GroupDescription(NamedTuple):
-    """Server: all that a rank of the group needs to become a member."""
+    """The response to ``GetGroup``: everything that a rank needs to become a member."""
 
     lighthouse: Text
     replica_id: Name
     run: Text
-    """Names one life of the server, alike for all ranks and unlike the one before."""
+    """Identifies this start of the server. It is the same for all ranks."""
     world_size: UInt63
     address: Text
     store_address: Text
 
 
 class CheckpointAddress(NamedTuple):
-    """Server: here, by the last quorum; None: it was in none so far."""
+    """The response to ``GetCheckpoint``: the address from the last quorum, or None if there was none."""
 
     metadata: Text | None
 

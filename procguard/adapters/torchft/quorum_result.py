@@ -1,9 +1,9 @@
-"""One rank's part in a quorum, by torchft's rules. Pure.
+"""Computes one rank's role in a quorum by torchft's rules, without I/O.
 
-They differ from ``client.step.heal_plan``: before the first commit torchft counts every replica as
-up to date although all but one take over a state, and a train script's learning rate is tuned to that. Up to
-date is the greatest ``(step, committed_in)`` here too, because two replicas at one step need not have the
-same weights.
+The rules differ from ``client.step.heal_plan``. Before the first commit, torchft counts every replica as up
+to date even though all but one load state from a peer, and training scripts tune their learning rate to that.
+In both modules, up to date means the greatest ``(step, committed_in)``, because two replicas at the same step
+may have different weights.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from procguard.wire.messages import Participant, Quorum
 
 
 def result_of(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool) -> QuorumResult:
-    """The part of this rank of ``replica_id``.
+    """Return the quorum as seen by this rank of ``replica_id``.
 
     Args:
-        init_sync: before the first commit all take over one replica's state.
+        init_sync: before the first commit, all replicas load one replica's state.
 
     Raises:
         ProtocolError: a member has no such rank, so no collective could be formed with it.
@@ -50,7 +50,7 @@ def result_of(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool)
 
 
 def state_of(member: Participant) -> tuple[int, int]:
-    """What tells two weights apart, and which are the newer."""
+    """Return a key that identifies a member's weights and orders them by age."""
     return member.step, member.committed_in
 
 

@@ -1,11 +1,11 @@
-"""One rank of a replica group as a member of the lighthouse: what torchft's ``ManagerClient`` asks of it.
+"""One rank's lighthouse membership, which implements the calls of torchft's ``ManagerClient``.
 
-Each rank is a member of its own right, with a token, a listener and a watcher, so the death of any of them is
-heard at once, and a notice frees each of them by itself. What all ranks must do alike goes the way of every
-ProcGuard group: one quorum request of all, one verdict of all votes (``client.group``).
+Each rank is a full member with its own token, listener and watcher, so any rank's crash is detected
+immediately and a notification unblocks each rank directly. As in every ProcGuard group, the ranks share one
+quorum request and one commit decision (see ``client.group``).
 
-torchft's callers neither count rounds nor know in which quorum a step was committed; both are derived here
-from the calls. A process has one ``RankMember`` for each rank, however many clients ask for it.
+torchft's callers do not track rounds or the quorum in which a step was committed, so both are derived from
+the calls. A process has one ``RankMember`` per rank, shared by all clients.
 """
 
 from __future__ import annotations
@@ -33,23 +33,26 @@ from procguard.wire.messages import Participant, Phase, Quorum, Rank, StopScope
 Join = Callable[[GroupDescription, int, float, FailureObserver], Membership]
 
 STANDING_STEP_MAX_S = 5.0
-"""Between two quorums. Replicas that take longer, as with LocalSGD, may come minutes apart: they wait for
-each other in a quorum, whose timeout is made for that, and not in a collective."""
+"""The longest interval between quorums for which a quorum may be reused.
+
+Slower replicas, as with LocalSGD, may arrive minutes apart. They must wait for each other in a quorum
+request, which has a suitable timeout, and not in a collective.
+"""
 
 
 class Abortable(Protocol):
-    """Collectives that can be ended, those of one quorum at a time."""
+    """Collectives that can be aborted by quorum ID."""
 
     begun: int
-    """How many there have been so far."""
+    """The number of collectives started so far."""
 
     def abort(self, quorum_id: int) -> None:
-        """End them, now and in future; of no other quorum. From any thread."""
+        """Abort the current and future collectives of this quorum only. Thread-safe."""
         ...
 
 
 class QuorumAsk(NamedTuple):
-    """What a rank says of itself when it asks for a quorum."""
+    """The arguments of a rank's quorum request."""
 
     step: int
     checkpoint_metadata: str
@@ -60,20 +63,20 @@ class QuorumAsk(NamedTuple):
 
 
 class _Entered(NamedTuple):
-    """The last quorum that a rank was given."""
+    """The last quorum that a rank entered."""
 
     quorum: Quorum
     result: QuorumResult
     begun: int
-    """Collectives before it."""
+    """The number of collectives started before it."""
     at: float
 
 
 class RankMember:
-    """One rank's place, from ``__init__`` (which joins) to ``leave``.
+    """One rank's membership, from ``__init__``, which joins, until ``leave``.
 
     Args:
-        clock: in seconds; tells how long its steps take.
+        clock: returns monotonic seconds, for measuring step times.
 
     Raises:
         LighthouseUnreachable, LighthouseRejected: it could not join within ``connect_timeout_s``.
@@ -101,7 +104,7 @@ class RankMember:
         self._membership = join(group, group_rank, connect_timeout_s, self._abort)
 
     def abort_on_failure(self, collectives: Abortable) -> None:
-        """End these collectives when a member of the quorum in use fails."""
+        """Abort these collectives when a member of the current quorum fails."""
         self._collectives = collectives
 
     def abort(self, quorum_id: int) -> None:
@@ -111,14 +114,14 @@ class RankMember:
 
     @property
     def last_quorum(self) -> Quorum | None:
-        """The last one that it was in."""
+        """The last quorum that this rank entered, or None."""
         return self._entered.quorum if self._entered is not None else None
 
     def quorum(self, asks: QuorumAsk, timeout_s: float) -> QuorumResult:
-        """Take part in the next quorum, with all ranks of the group. The last one may do, if it stands.
+        """Join the next quorum with all ranks of the group, or reuse the standing quorum.
 
         Raises:
-            QuorumTimeout, LighthouseRejected: there is none, and why.
+            QuorumTimeout, LighthouseRejected: no quorum formed.
             ReplicaGroupLost: another rank of the group has ended.
         """
         with self._lock:
@@ -184,11 +187,11 @@ class RankMember:
         return quorum
 
     def vote(self, step: int, commits: bool, timeout_s: float) -> bool:
-        """Whether the step counts for the group, given whether it does for this rank.
+        """Cast this rank's vote, and return whether the group commits the step.
 
         Raises:
             ReplicaGroupLost: another rank of the group has ended.
-            TimeoutError: not all ranks voted in time. They may be asked again.
+            TimeoutError: not all ranks voted in time. The call can be retried.
         """
         with self._lock:
             membership = self._member()
@@ -196,7 +199,7 @@ class RankMember:
                 verdict = membership.vote(self._rounds.for_vote(), commits, timeout_s)
             except VotesMissing as error:
                 group = self._group
-                raise TimeoutError(  # none has ended: it is late, and may yet vote
+                raise TimeoutError(  # no rank has exited, so the late one may still vote
                     f"not all {group.world_size} ranks of replica {group.replica_id} voted on step {step} "
                     f"within {timeout_s:g} s"
                 ) from error
@@ -208,7 +211,7 @@ class RankMember:
             return verdict
 
     def leave(self) -> None:
-        """Leave in good order. Again: no difference."""
+        """Leave gracefully. Idempotent."""
         membership, self._membership = self._membership, None
         self._entered = None
         if membership is not None:
@@ -225,10 +228,10 @@ class RankMember:
 
 
 class Rounds:
-    """Numbers a rank's rounds: at most one quorum and one verdict in each. Alike on ranks that are asked
-    alike.
+    """Numbers a rank's rounds, each with at most one quorum and one commit decision.
 
-    A call that failed has used up nothing: it can be made again, in the same round as the other ranks.
+    Ranks that receive the same calls get the same numbers. A failed call does not consume a round, so it can
+    be retried in the same round as the other ranks.
     """
 
     def __init__(self) -> None:
@@ -257,11 +260,10 @@ class Rounds:
 
 
 class StateOrigin:
-    """Of which quorum this rank's state is, which torchft's callers do not say.
+    """Tracks the quorum that committed this rank's state, which torchft's callers do not report.
 
-    A step counts from the verdict; a state that was fetched is of its source's quorum, once it is voted for
-    or the next call comes from its step. A step that comes from elsewhere (a checkpoint on disk) is of no
-    quorum.
+    A local step counts once it is committed. Fetched state takes its source's quorum once the rank votes to
+    commit or calls from that step. State from elsewhere, such as a checkpoint on disk, has no quorum.
     """
 
     def __init__(self) -> None:
@@ -271,7 +273,7 @@ class StateOrigin:
         self._quorum_id = 0
 
     def committed_in(self, step: int) -> int:
-        """The quorum in which ``step`` was committed, packed; 0: none that is known of."""
+        """Return the packed ID of the quorum that committed ``step``, or 0 if it is unknown."""
         if step != self.step and self._fetched is not None and self._fetched[0] == step:
             self._adopt()
         if step != self.step:
@@ -279,13 +281,13 @@ class StateOrigin:
         return self._committed_in
 
     def enter(self, quorum: Quorum, step: int, result: QuorumResult) -> None:
-        """A quorum stands; perhaps its state is fetched now."""
+        """Record a new quorum, and the source's state if this rank will heal."""
         self._quorum_id = quorum.quorum_id.packed
         source = result.recover_src_replica_rank
         self._fetched = None if source is None else state_of(quorum.participants[source])
 
     def judge(self, step: int, commits: bool, verdict: bool) -> None:
-        """The rank's vote and the verdict on ``step``."""
+        """Record this rank's vote and the group's commit decision for ``step``."""
         if commits and self._fetched is not None:
             self._adopt()
         if verdict:
@@ -301,7 +303,7 @@ _members_lock = threading.Lock()
 
 
 def join_rank(group: GroupDescription, group_rank: int, timeout_s: float, join: Join) -> RankMember:
-    """This process's member for that rank; joins if there is none yet."""
+    """Return this process's member for the rank, joining first if necessary."""
     with _members_lock:
         member = _members.get((group.run, group_rank))
         if member is None:
@@ -310,7 +312,7 @@ def join_rank(group: GroupDescription, group_rank: int, timeout_s: float, join: 
 
 
 def last_known_member(address: str) -> Participant | None:
-    """The member whose manager is at this address, in the last quorum that this process was in."""
+    """Return the participant with this manager address from the latest known quorum that has it."""
     with _members_lock:
         quorums = [member.last_quorum for member in _members.values() if member.last_quorum]
     for quorum in sorted(quorums, key=lambda quorum: quorum.quorum_id, reverse=True):
@@ -321,9 +323,9 @@ def last_known_member(address: str) -> Participant | None:
 
 
 def leave_ranks(run: str, *group_ranks: int) -> None:
-    """Leave those of them that this process has taken."""
+    """Make these ranks leave, if they joined from this process."""
     with _members_lock:
         members = [_members.get((run, rank)) for rank in group_ranks]
     for member in members:
         if member is not None:
-            member.leave()  # and stays in the table, so that a later call is told so and does not join again
+            member.leave()  # it stays in the table, so that a later call fails instead of rejoining

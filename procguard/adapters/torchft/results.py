@@ -1,8 +1,8 @@
-"""What torchft's classes return, made of the wire's own ``Quorum``. Pure.
+"""torchft's result types, built from the wire protocol's ``Quorum``.
 
-A ``Participant`` has no place for torchft's ``store_address``, nor for a dict: both travel in its ``data``,
-as JSON, which is also what torchft makes of the dict (so a key that is no text becomes one). What another
-kind of member put there is not ours to read: its store address is empty, and its ``data`` None.
+A ``Participant`` has no fields for torchft's ``store_address`` and data dict, so both are sent as JSON in its
+``data``. As in torchft, non-string keys become strings. Members that use another format get an empty store
+address and None as ``data``.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class QuorumResult:
 
 
 def packed(store_address: str, data: Mapping[Hashable, object] | None = None) -> bytes:
-    """Both for the wire. Raises ``UsageError`` where JSON cannot hold it, or a request cannot."""
+    """Encode both values as JSON. Raises ``UsageError`` if they are not serializable or too large."""
     try:
         text = json.dumps({"store_address": store_address, "data": data}).encode()
     except (TypeError, ValueError, RecursionError) as error:
@@ -129,13 +129,16 @@ def _unpacked(participant: Participant) -> tuple[str, dict[Hashable, object] | N
 
 
 def store_of(participant: Participant) -> str:
-    """Where a member's store is."""
+    """Return a member's store address."""
     return _unpacked(participant)[0]
 
 
 def quorum_of(formed: FormedQuorum) -> Quorum:
-    """As torchft shows it. Whoever asks through a ``LighthouseClient`` counts its rounds in microseconds
-    since 1970, so the last of these is the time of the quorum, and no other quorum has it."""
+    """Convert a quorum to torchft's format.
+
+    ``LighthouseClient`` numbers its rounds in microseconds since the Unix epoch, so the highest round serves
+    as the quorum's unique creation time.
+    """
     seconds, micros = divmod(max(participant.round for participant in formed.participants), 1_000_000)
     return Quorum(
         quorum_id=formed.quorum_id.packed,
