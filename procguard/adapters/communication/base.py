@@ -10,7 +10,8 @@ and should pass ``tests/adapters/communication/test_contract.py``, which tests t
   and a reason. ``UsageError`` is reserved for errors that the caller can fix.
 - No call blocks for longer than the adapter's timeout, or the timeout passed to it.
 - Callbacks run on an adapter thread or on the thread that calls ``send_heartbeat``. They should return
-  quickly, and their exceptions are logged. Calling ``request`` or ``send_command`` from one would deadlock.
+  quickly, and their exceptions are logged. They must not call ``request`` or ``send_command``, which wait
+  for that same thread.
 - Messages from unregistered workers are ignored.
 - Commands to one worker arrive in order, each at most once.
 - All methods are thread-safe. ``initialize`` and ``close`` may be called repeatedly.
