@@ -50,7 +50,7 @@ from procguard.process.remote_messages import (
     RemoteEvent,
     WorkerReport,
 )
-from procguard.process.restart_policy import RestartPolicy
+from procguard.process.restart_policy import DOUBLINGS_MAX, RestartPolicy
 from procguard.process.stop_signals import Terminal, stop_signals
 from procguard.process.tasks_file import tasks_environment
 from procguard.system.threads import JobThread
@@ -405,7 +405,7 @@ class Launcher:
                     self._give_way(error)
                 failures += 1
                 longest_s = RETRY_S_MAX if isinstance(error, GuardUnreachable) else REFUSED_RETRY_S
-                self._ending.wait(min(RETRY_S * 2.0**failures, longest_s) * (1 - random.random() / 2))
+                self._ending.wait(retry_delay_s(failures, longest_s))
 
     def _report_news(self) -> None:
         """Report events immediately. If that fails, the next long-poll heartbeat carries them."""
@@ -475,3 +475,8 @@ def _short_enough(report: Mapping[str, Any] | None) -> dict[str, Any] | None:
         if len(json.dumps(short)) > REPORT_BYTES_MAX // 2:
             short.pop(key, None)
     return short
+
+
+def retry_delay_s(failures: int, longest_s: float) -> float:
+    """Return an exponential backoff with jitter. The exponent is capped, or a long outage would overflow."""
+    return min(RETRY_S * 2.0 ** min(failures, DOUBLINGS_MAX), longest_s) * (1 - random.random() / 2)
