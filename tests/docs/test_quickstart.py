@@ -79,7 +79,9 @@ def test_quickstart_survives_a_kill_and_heals(terminal, tmp_path):
     assert "SIGKILL" in output_of(failures)
 
     until(lambda: steps(output, 1, 2, after=alone), "the restarted replica trains")
-    assert steps(output, 1, 1, after=together) == []
+    # It may commit one step without contributing, but only one that the survivor has taken too.
+    abstained = steps(output, 1, 1, after=together)
+    assert len(abstained) <= 1 and set(abstained) <= set(steps(output, 0, 1))
     launcher.terminate()
     launcher.wait(DEADLINE_S)
 
@@ -115,6 +117,6 @@ def test_training_guide_loop_learns_the_sum(lighthouse, keyword, step_count):
         "loss_fn": torch.nn.MSELoss(),
     }
     (block,) = [each for each in code_blocks("docs/guides/training.md", "python") if keyword in each]
-    exec(block.replace("< 1000", "< 100").replace("=512", "=32"), names)
+    exec(block.replace("steps(1000)", "steps(100)").replace("=512", "=32"), names)
     assert names["manager"].current_step() == step_count
     torch.testing.assert_close(model.weight, torch.ones(1, 4), atol=0.01, rtol=0)

@@ -56,7 +56,7 @@ def test_the_snapshot_shows_the_settings_in_use(tmp_path: Path) -> None:
     flags = ("--port=0", f"--config={config}", "--heartbeat-timeout-ms=400")
     with Lighthouse(*flags, environ=environ).listening() as lighthouse:
         settings = answers(lighthouse).settings
-        assert settings == (0.05, 0.4, 5.0, 0.3, 7.0, 45.0)
+        assert settings == (0.05, 0.4, 5.0, 0.3, 7.0, 45.0, 5.0)
 
 
 def test_every_key_is_a_flag_that_says_its_default() -> None:
@@ -96,7 +96,7 @@ def test_the_flags_of_torchft_in_its_own_spelling() -> None:
     with Lighthouse("--port=0", *flags, "--failure_tick_ms", "50").listening() as lighthouse:
         (remark,) = [line for line in lighthouse.seen if "tick_ms" in line]
         assert "--quorum_tick_ms and --failure_tick_ms ignored" in json.loads(remark)["event"]
-        assert answers(lighthouse).settings == (0.1, 0.4, 5.0, 0.3, 7.0, 45.0)
+        assert answers(lighthouse).settings == (0.1, 0.4, 5.0, 0.3, 7.0, 45.0, 5.0)
         assert lighthouse.kill(signal.SIGTERM) == 0
 
 

@@ -18,6 +18,7 @@ def test_the_settings_are_the_defaults_of_the_lighthouse() -> None:
         config.disconnect_grace_ms,
         config.join_timeout_ms,
         config.standing_lease_ms,
+        0,  # the crowd has no observers
     ]
 
 

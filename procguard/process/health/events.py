@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import TypeAlias
+from typing import TYPE_CHECKING, TypeAlias
 
-from procguard.wire.progress_messages import Report
+if TYPE_CHECKING:  # the command line imports this module, and must not load msgspec
+    from procguard.wire.progress_messages import Report
 
 
 class HealthStatus(str, Enum):

@@ -102,14 +102,20 @@ def _by_py_spy(tool: str, pid: int) -> str:
     texts = []
     for each in [pid, *descendants(pid)][:PROCESSES_MAX]:
         with suppress(OSError, subprocess.SubprocessError):
-            command, null = [tool, "dump", "--pid", str(each)], subprocess.DEVNULL
-            with fork_lock:  # subprocess.run would hold the lock until py-spy exits
-                process = subprocess.Popen(command, stdin=null, stdout=subprocess.PIPE, stderr=null)
-            with process:
-                try:
-                    output, _ = process.communicate(timeout=max(deadline - time.monotonic(), 0.1))
-                finally:
-                    process.kill()
-            if output.strip() and not process.returncode:
-                texts.append(_COMMAND_LINE.sub(r"\1\n", output.decode(errors="replace")))
+            output = _output_of([tool, "dump", "--pid", str(each)], max(deadline - time.monotonic(), 0.1))
+            if output.strip():
+                texts.append(_COMMAND_LINE.sub(r"\1\n", output))
     return "\n".join(texts)
+
+
+def _output_of(command: list[str], timeout_s: float) -> str:
+    """Return a command's output, or "" if it fails. ``subprocess.run`` would hold the lock until it exits."""
+    null = subprocess.DEVNULL
+    with fork_lock:
+        process = subprocess.Popen(command, stdin=null, stdout=subprocess.PIPE, stderr=null)
+    with process:
+        try:
+            output, _ = process.communicate(timeout=timeout_s)
+        finally:
+            process.kill()
+    return "" if process.returncode else output.decode(errors="replace")

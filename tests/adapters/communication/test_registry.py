@@ -96,9 +96,9 @@ def test_workers_are_told_how_often_to_beat() -> None:
     with adapter, closing(Heart(guard=adapter.environment("a")["PROCGUARD_GUARD"], worker_id="a")) as heart:
         adapter.register_worker("a")
         assert eventually(lambda: heart.beat() and heart.connected)
-        assert heart._session.welcome is not None
-        assert heart._session.welcome.settings.heartbeat_interval_s == 0.5
-        assert heart._session.welcome.settings.heartbeat_timeout_s == 10.0
+        assert heart._welcome is not None
+        assert heart._welcome.settings.heartbeat_interval_s == 0.5
+        assert heart._welcome.settings.heartbeat_timeout_s == 10.0
 
 
 def test_a_worker_is_the_member_that_its_env_says() -> None:

@@ -688,7 +688,8 @@ def test_importing_it_brings_zmq_and_nothing_heavy():
     ours, heavy = output.splitlines()
     parts = ("after_fork", "authenticator", "endpoints", "handshakes", "keys", "notice_sockets", "sockets")
     transport = ("transport", "transport.base", "transport.zmq", *(f"transport.zmq.{part}" for part in parts))
-    system = ("system", "system.after_fork", "system.open_files", "system.signals", "system.wakeup")
+    helpers = ("after_fork", "open_files", "progress", "signals", "wakeup")
+    system = ("system", *(f"system.{part}" for part in helpers))
     wire = [
         f"wire.{part}"
         for part in (
