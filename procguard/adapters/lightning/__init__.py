@@ -18,7 +18,7 @@ except ModuleNotFoundError as error:
     ) from None
 
 if not (2, 6) <= tuple(int(part) for part in lightning.__version__.split(".")[:2]) < (3, 0):
-    # The adapter uses counters of its loops that Lightning does not promise to keep.
+    # The adapter uses loop counters that are not part of Lightning's stable API.
     raise ImportError(
         f"procguard.adapters.lightning requires Lightning >=2.6,<3, but {lightning.__version__} is "
         "installed. Run: pip install 'procguard[lightning]'"

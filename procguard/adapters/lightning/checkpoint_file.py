@@ -1,7 +1,7 @@
-"""Checkpoints that are whole or not there, whoever dies while writing one and whoever writes the same.
+"""Atomic checkpoint files, safe against a writer that crashes and against concurrent writers.
 
-Lightning writes a file in ``/tmp`` first and moves it. Where its place is on another disk, as one that all
-replicas share, it is copied into the old one, of which nothing is left if the writer dies.
+Lightning writes a file in ``/tmp`` and then moves it. If the destination is on another file system, such as
+shared storage, the move copies over the old checkpoint, which is lost if the writer crashes.
 """
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ from lightning.pytorch.plugins import TorchCheckpointIO
 from procguard.adapters.torch.trainer_manager import is_there
 
 OURS = "procguard"
-"""In a checkpoint, the Manager's state."""
+"""The checkpoint key of the Manager's state."""
 
 
 class WholeFiles(TorchCheckpointIO):
-    """Gives a file its name when all of it is there."""
+    """Writes each checkpoint under a temporary name, and renames it when it is complete."""
 
     def save_checkpoint(self, checkpoint: dict[str, Any], path: Any, storage_options: Any = None) -> None:
-        if "://" in str(path):  # such storages do so themselves
+        if "://" in str(path):  # remote storage makes the write atomic itself
             super().save_checkpoint(checkpoint, path, storage_options)
             return
         partial = f"{path}.{uuid4().hex}.partial"
@@ -39,14 +39,14 @@ class WholeFiles(TorchCheckpointIO):
 
 
 def is_written(path: Any, state: dict[str, int]) -> bool:
-    """Whether the checkpoint there was saved in this state of the Manager."""
+    """Return whether the checkpoint at ``path`` was saved with this Manager state."""
     return is_there(Path(path)) and _state_in(str(path), os.stat(path).st_mtime_ns) == state
 
 
 @lru_cache(maxsize=16)
 def _state_in(path: str, written_at: int) -> Any:
-    """Of a file that was written then, and that a training would be resumed from. No weight is read."""
+    """Return the Manager state in a checkpoint without reading its weights. ``written_at`` keys the cache."""
     try:
         return torch.load(path, "cpu", mmap=True, weights_only=False).get(OURS)
-    except Exception:  # noqa: BLE001  # not one of ours, or another one now: then it is written again
+    except Exception:  # noqa: BLE001  # a foreign or just replaced file counts as not written
         return None

@@ -1,8 +1,8 @@
 """Everything that depends on Lightning's private names: its loops, counters, callbacks and CSV logger.
 
-Lightning restores counters from a checkpoint before training begins. A replica heals in the middle of a step,
-with all loops running. It is to have the others' counters as they were when that step began, and on top what
-it has counted itself since then.
+Lightning restores counters from a checkpoint before training begins, but a replica heals in the middle of a
+step, with all loops running. Its counters must become the peer's counters at the start of that step, plus
+what it has counted itself since then.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ from procguard.adapters.lightning.checkpoint_file import OURS, WholeFiles
 from procguard.client.checkpoint.shards import local
 
 STEPPED = "batches_that_stepped"
-"""What loggers count."""
+"""The key of the step counter that loggers use."""
 OPTIMIZER = "epoch_loop.automatic_optimization.optim_progress"
 EPOCHS = "epoch_progress"
 TRAINED = ("state_dict", "optimizer_states")
 NOT_HEALED = ("loops", "hyper_parameters", "hparams_name", "hparams_type", "datamodule_hyper_parameters")
-"""Parts of a checkpoint that each replica has of its own."""
+"""Checkpoint entries that stay local to each replica."""
 METRICS = "callback_metrics"
-"""In what heals others, the last ones: of a validation that the newcomer was not there for."""
+"""The key of the latest metrics, which may come from a validation that the healing replica missed."""
 VALIDATED = "validation_metrics"
 REPLACED = "replaced_weights"
-"""What a hook saves in place of the module's weights, as weight averaging does."""
+"""The key of the weights that a hook saves in place of the module's, as weight averaging does."""
 
 
 class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
@@ -84,7 +84,7 @@ class BaseStrategy(SingleDeviceStrategy, ParallelStrategy):
 
     @checkpoint_io.setter
     def checkpoint_io(self, plugin: Any) -> None:
-        if getattr(plugin, "checkpoint_io", plugin) is None:  # an AsyncCheckpointIO, as a rule
+        if getattr(plugin, "checkpoint_io", plugin) is None:  # usually an AsyncCheckpointIO
             plugin.checkpoint_io = WholeFiles()
         self._checkpoint_io = plugin
 
@@ -94,14 +94,14 @@ def _estimated_stepping_batches(trainer: Any, original: Any = Trainer.estimated_
     return strategy.count_steps(estimate) if isinstance(strategy, BaseStrategy) else estimate
 
 
-# Lightning derives it from the length of the loader, and gives a strategy no say.
+# Lightning derives the estimate from the length of the loader, and has no strategy hook for it.
 Trainer.estimated_stepping_batches = property(
     _estimated_stepping_batches, doc=Trainer.estimated_stepping_batches.__doc__
 )
 
 
 class TrainingLoops:
-    """Of one ``Trainer``."""
+    """Reads, restores and drives the training loops of one ``Trainer``."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -110,33 +110,33 @@ class TrainingLoops:
         self._progress = dict(_progress(self._fit))
         self._at_step = self._counters()
         self._resumed: dict[str, Any] | None = None
-        """The counters of a built-in checkpoint from within an epoch, until that epoch has begun again."""
+        """The counters of a built-in checkpoint taken within an epoch, kept until that epoch restarts."""
         self.has_validated = False
-        """Then it is known what validations log."""
+        """Whether a validation has run, so that the metrics it logs are known."""
         self._validation_metrics: set[str] = set()
 
     @property
     def epochs_done(self) -> int:
-        """Epochs that training has gone through."""
+        """The number of completed epochs."""
         done: int = self._fit.epoch_progress.current.processed
         return done
 
     def begin_step(self) -> None:
-        """The batch of a new step is about to be fetched."""
+        """Record the counters. Call this before fetching the first batch of a new step."""
         self._at_step = self._counters()
         if self._resumed is not None:
             resumed, self._resumed = self._resumed, None
             self.load_state_dict(resumed)
 
     def end_training(self) -> None:
-        """Take the final counters. An epoch that a step limit cut short continues if the limit is raised."""
+        """Record the final counters. An epoch cut short by a step limit continues if the limit is raised."""
         self._at_step = self._counters()
         if not self._epoch.batch_progress.is_last_batch:
             for counters in self._at_step[EPOCHS].values():
                 counters["processed"] = counters["completed"] = max(0, counters["started"] - 1)
 
     def begin_step_again(self) -> None:
-        """The step did not commit. Replicas that have tried it more often than others still count alike."""
+        """Rewind the ``zero_grad`` counter after a failed step, so that it stays equal on all replicas."""
         optimizer = self._epoch.automatic_optimization.optim_progress.optimizer
         optimizer.zero_grad.load_state_dict(self._at_step[OPTIMIZER]["optimizer"]["zero_grad"])
 
@@ -167,11 +167,11 @@ class TrainingLoops:
         return self.has_validated and not _logged(self._epoch.val_loop._results, metric)
 
     def state_dict(self) -> dict[str, Any]:
-        """The counters as the step began, whatever has been counted since."""
+        """Return the counters as they were when the step began."""
         return self._at_step
 
     def load_state_dict(self, theirs: dict[str, Any]) -> None:
-        """Take over another replica's, which is in the same step."""
+        """Load the counters of a replica in the same step, and add the local progress within this step."""
         counted = self._counters()
         for name, progress in self._progress.items():
             progress.load_state_dict(_sum(theirs[name], counted[name], self._at_step[name]))
@@ -181,7 +181,7 @@ class TrainingLoops:
         self._at_step = theirs
 
     def healing_state(self) -> dict[str, Any]:
-        """All that a checkpoint has, and the counters as they were when the step began."""
+        """Return the replicated checkpoint entries, the metrics, and the counters from ``state_dict``."""
         state: dict[str, Any] = self._trainer._checkpoint_connector.dump_checkpoint(weights_only=False)
         return {name: part for name, part in state.items() if name not in NOT_HEALED} | {
             OURS: self.state_dict(),
@@ -190,7 +190,7 @@ class TrainingLoops:
         }
 
     def resuming_state(self) -> dict[str, Any]:
-        """What a built-in checkpoint holds besides the model and the optimizer."""
+        """Return the state for a built-in checkpoint, without the model and the optimizer."""
         state, live = self.healing_state(), self._trainer.strategy.lightning_module_state_dict()
         replaced = {
             name: each for name, each in state["state_dict"].items() if not _is_same(each, live.get(name))
@@ -222,7 +222,7 @@ class TrainingLoops:
             self.load(state)  # it already includes what the hooks change
 
     def start_batch_again(self, batch: Any, ahead: int) -> None:
-        """Call the hooks that precede a batch, which comes so many before the present one."""
+        """Call the ``on_train_batch_start`` hooks for the batch at index ``batch_idx - ahead``."""
         arguments = "on_train_batch_start", batch, self._epoch.batch_idx - ahead
         call._call_callback_hooks(self._trainer, *arguments)
         call._call_lightning_module_hook(self._trainer, *arguments)
@@ -234,16 +234,16 @@ class TrainingLoops:
             live.update(state.get(REPLACED, {}))
             state = state | {"state_dict": live}
         trainer, connector = self._trainer, self._trainer._checkpoint_connector
-        for callback in trainer.checkpoint_callbacks:  # all write to the same place
+        for callback in trainer.checkpoint_callbacks:  # all replicas use the same directory
             if "dirpath" in (theirs := state["callbacks"].get(callback.state_key, {})):
                 callback.dirpath = theirs["dirpath"]
-            callback._last_global_step_saved = state["global_step"]  # by them, not amid a step
+            callback._last_global_step_saved = state["global_step"]  # prevents a second save mid-step
         connector._loaded_checkpoint = state
         connector.restore_datamodule()
         connector.restore_model()
         connector.restore_callbacks()
         for callback in trainer.callbacks:
-            if isinstance(callback, BaseFinetuning):  # has the others' parameter groups for the optimizer
+            if isinstance(callback, BaseFinetuning):  # restores the peer's optimizer parameter groups
                 callback.on_fit_start(trainer, trainer.lightning_module)
         connector.restore_precision_plugin_state()
         if "optimizer_states" in state:
@@ -264,7 +264,8 @@ class TrainingLoops:
         """Make the time limit, and the choice and names of checkpoints, the same on all replicas."""
 
         def save_best(callback: Any, trainer: Any, metrics: dict[str, Any]) -> None:
-            if callback._train_time_interval is None and not self.validates_by_time:  # all get here
+            # True on all replicas or on none.
+            if callback._train_time_interval is None and not self.validates_by_time:
                 average(callback, metrics, self.validation_metrics())
             type(callback)._save_topk_checkpoint(callback, trainer, metrics)
 
@@ -285,7 +286,7 @@ class TrainingLoops:
                 vars(callback).pop(name, None)
 
     def validate_within(self, context: Callable[[], AbstractContextManager[None]]) -> None:
-        """Have each validation run in one, from before its loaders start their workers."""
+        """Run each validation inside ``context()``, entered before its loaders start their workers."""
         validation = self._epoch.val_loop
 
         def run() -> Any:
@@ -295,33 +296,35 @@ class TrainingLoops:
         validation.run = run
 
     def loaders(self) -> list[Any]:
-        """What the present epoch iterates over."""
+        """Return the training loaders of the current epoch."""
         return [*self._fit._combined_loader.flattened]
 
     def do_not_read_ahead(self) -> None:
-        """Lightning reads a batch ahead where a loader has no length, to know which one is the last. Here the
-        next batch is known only after the step, and ``tell_last`` tells."""
+        """Disable the prefetching with which Lightning finds the last batch of a loader without a length.
+
+        The next batch is known only after the current step, so ``tell_last`` marks the last one instead.
+        """
         self._fit._data_fetcher.prefetch_batches = 0
 
     def tell_last(self, is_last: bool) -> None:
-        """Whether the data's epoch ends with the batch that was just fetched. Lightning's may end before."""
+        """Set whether the batch just fetched ends the data's epoch. Lightning's epoch may end earlier."""
         fetcher, progress, trainer = self._fit._data_fetcher, self._epoch.batch_progress, self._fit.trainer
-        if fetcher.length is not None:  # limit_train_batches, up to which it counts
+        if fetcher.length is not None:  # the length is limit_train_batches
             fetcher.fetched = fetcher.length if is_last else progress.current.ready
             is_last = fetcher.fetched >= fetcher.length
-            if isinstance(getattr(trainer, "val_check_interval", None), float):  # when the epoch ends
+            if isinstance(getattr(trainer, "val_check_interval", None), float):  # validate at the epoch's end
                 trainer.val_check_batch = math.inf
         fetcher.done = progress.is_last_batch = is_last
 
     def fetch(self) -> Any:
-        """The next batch, as the training loop gets it."""
+        """Fetch the next batch and transfer it to the device, as the training loop does."""
         batch, _, _ = next(self._fit._combined_loader)
         batch = self._trainer.precision_plugin.convert_input(batch)
         batch = self._trainer.lightning_module._on_before_batch_transfer(batch, dataloader_idx=0)
         return self._trainer.strategy.batch_to_device(batch, dataloader_idx=0)
 
     def accumulate(self, batch: Any, ahead: int, optimizer: Any) -> None:
-        """Run ``training_step`` and ``backward`` on a batch that comes so many before the present one."""
+        """Run ``training_step`` and ``backward`` on the batch at index ``batch_idx - ahead``."""
         batch_idx = self._epoch.batch_idx - ahead
         arguments = self._epoch._build_kwargs({}, batch, batch_idx)
         self._epoch.automatic_optimization._make_closure(arguments, optimizer, batch_idx)()
@@ -338,13 +341,13 @@ class TrainingLoops:
 
 
 class SharedMetrics(ExperimentWriter):
-    """The ``metrics.csv`` of a ``CSVLogger``, to which one replica after another adds its lines."""
+    """The ``metrics.csv`` of a ``CSVLogger``, to which successive writing replicas append."""
 
     def _check_log_dir_exists(self) -> None:
-        """Lightning's would delete what the others have written."""
+        """Do nothing, because Lightning's implementation would delete what other replicas wrote."""
 
     def save(self) -> None:
-        """Under the columns that are there, and new ones."""
+        """Append the metrics, keeping the file's existing columns and adding new ones."""
         if self.metrics and self._fs.isfile(self.metrics_file_path):
             with self._fs.open(self.metrics_file_path, "r", newline="") as file:
                 self.metrics_keys = next(csv.reader(file), [])
@@ -352,17 +355,17 @@ class SharedMetrics(ExperimentWriter):
 
 
 def share_folder(trainer: Any) -> None:
-    """Let this replica write where others do, now or later."""
+    """Let this replica share a log directory without deleting or rejecting the files of other replicas."""
     from lightning.pytorch.cli import SaveConfigCallback
 
     for logger in trainer.loggers:
         if isinstance(logger, CSVLogger) and not isinstance(logger._experiment, SharedMetrics):
             shared: Any = SharedMetrics(logger.log_dir)
-            if logger._experiment is not None:  # hyperparameters were logged before the training
+            if logger._experiment is not None:  # hyperparameters were logged before training
                 vars(shared).update(vars(logger._experiment))
             logger._experiment = shared
     for callback in trainer.callbacks:
-        if isinstance(callback, SaveConfigCallback):  # of LightningCLI; all write the same
+        if isinstance(callback, SaveConfigCallback):  # LightningCLI: all replicas write the same config
             callback.overwrite = True
 
 
@@ -397,7 +400,7 @@ def _progress(loop: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
 
 
 def _logged(results: Any, metric: str) -> list[Any]:
-    """How it was logged there, if it was. With several loaders each has names of its own."""
+    """Return the metadata of the results logged as ``metric``. With several loaders, names have a suffix."""
     logged = [each.meta for each in results.values()]
     return [each for each in logged if metric in map(partial(_named, each), (None, True, False))]
 
@@ -409,7 +412,7 @@ def _named(meta: Any, on_step: bool | None) -> str:
 
 
 def _numbers(progress: Any) -> dict[str, Any]:
-    """Its ``state_dict``, for a quarter of the time: this is asked for at each step."""
+    """Return ``progress.state_dict()`` about four times faster, because this runs in every step."""
     return {
         name: _numbers(value) if isinstance(value, _BaseProgress) else value
         for name, value in vars(progress).items()
@@ -417,7 +420,7 @@ def _numbers(progress: Any) -> dict[str, Any]:
 
 
 def _sum(theirs: Any, ours: Any, ours_before: Any) -> Any:
-    """Their counters, and what ours have grown by."""
+    """Return the peer's counters plus the increase of the local counters since ``ours_before``."""
     if isinstance(ours, dict):
         return {name: _sum(theirs[name], ours[name], ours_before[name]) for name in ours}
     if isinstance(ours, bool):

@@ -1,4 +1,4 @@
-"""What a ``Trainer`` may be given, and cannot do while replicas come and go: refused before it trains."""
+"""Rejects, before training starts, ``Trainer`` options that cannot work when replicas join and leave."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ COUNTED_IN_BATCHES = {
     "limit_train_batches": "limit_train_batches=100",
     "val_check_interval": "val_check_interval=100, check_val_every_n_epoch=None",
 }
-"""The ``Trainer``'s arguments that may be a part of an epoch elsewhere, and what to give here."""
+"""``Trainer`` arguments that must not be a fraction of an epoch here, each with a valid example."""
 FIND_IT_ONCE = "run the search once without this strategy, then use the result on all replicas"
 CALLBACKS = {
     BatchSizeFinder: f"is not supported because all replicas must use the same batch size; {FIND_IT_ONCE}",
@@ -32,11 +32,11 @@ CALLBACKS = {
         "is not supported because a restarted replica cannot restore its schedule; use EMAWeightAveraging"
     ),
 }
-"""Why not, and what instead."""
+"""For each unsupported callback, the reason and the alternative."""
 
 
 def refuse_what_cannot_work(trainer: Any) -> None:
-    """Raise ``UsageError`` where that can be told from what the trainer was given."""
+    """Raise ``UsageError`` for unsupported options that the trainer's arguments reveal."""
     for callback in trainer.callbacks:
         for kind, reason in CALLBACKS.items():
             if isinstance(callback, kind):
@@ -52,9 +52,9 @@ def refuse_what_cannot_work(trainer: Any) -> None:
 
 
 def _refuse_parts_of_an_epoch(trainer: Any) -> None:
-    """Lightning would do so later, and speak of an ``IterableDataset``."""
+    """Reject fractional intervals. Lightning would do so later, but blame an ``IterableDataset``."""
     for name, instead in COUNTED_IN_BATCHES.items():
-        value = getattr(trainer, name, 1.0)  # there is no val_check_interval where it is a time
+        value = getattr(trainer, name, 1.0)  # a time-based val_check_interval leaves this unset
         if 0 < value < 1:
             raise UsageError(
                 f"Trainer({name}={value}) is a fraction of an epoch, but the epoch length depends on the "
@@ -63,7 +63,7 @@ def _refuse_parts_of_an_epoch(trainer: Any) -> None:
 
 
 def _refuse_parts_of_a_step(trainer: Any) -> None:
-    """Lightning would take the step with the gradients that are there, which nobody has averaged yet."""
+    """Reject a batch limit that ends within a step, because Lightning would apply unaveraged gradients."""
     limit, parts = trainer.limit_train_batches, trainer.accumulate_grad_batches
     if isinstance(limit, int) and limit % parts:
         name = "fast_dev_run" if trainer.fast_dev_run else "limit_train_batches"

@@ -1,8 +1,8 @@
-"""``ProcGuardStrategy``: what Lightning's ``Trainer`` calls, with one committed step for each of its steps.
+"""``ProcGuardStrategy``: makes each optimizer step of Lightning's ``Trainer`` one committed step.
 
-Lightning counts a step when ``optimizer_step`` returns. So that is where a step which did not commit is taken
-again, in a new quorum and on the batch that is ours there. Loops, schedulers, callbacks and loggers see only
-steps that count.
+Lightning counts a step when ``optimizer_step`` returns. That method therefore retries a step that did not
+commit, in a new quorum and on the batch that this replica is assigned there. Loops, schedulers, callbacks and
+loggers see only committed steps.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
 DATA = "procguard_data"
-"""In a checkpoint, the position of each training data loader."""
+"""The checkpoint key of the training loaders' positions."""
 LOGGERS = "logger_versions"
 ESSENTIAL = [f"{DEFAULT_PART}.{name}" for name in (*TRAINED, "lr_schedulers")]
 
@@ -60,7 +60,7 @@ _log = logging.getLogger(__name__)
 
 
 class _StepVoided(Exception):
-    """The gradients are not to be applied. Raised through the optimizer, which has changed nothing yet."""
+    """The step did not commit. Raised from the closure, before the optimizer has changed anything."""
 
 
 class ProcGuardStrategy(ReplicaStrategy):
@@ -123,9 +123,9 @@ class ProcGuardStrategy(ReplicaStrategy):
         self._writer: CheckpointWriter
         self._loaders: list[TrainLoader] = []
         self._batch: Any = None
-        """What ``training_step`` is to have instead of what the loop gives it."""
+        """During a retry, the batch that replaces the one Lightning passes to ``training_step``."""
         self._is_repeating = False
-        """Whether this step has been voided, and is taken again."""
+        """Whether the current step failed to commit and is being retried."""
         self._has_healed = False
         """Whether a peer's state was loaded after the hooks of the current batch."""
         self._logged_replicas = 0
@@ -226,7 +226,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         saved, self._resumed = self._resumed, None
         if saved is None and not self._loops.epochs_done:
             return
-        if saved is None or OURS not in saved:  # of an earlier fit() or another strategy: begin an epoch
+        if saved is None or OURS not in saved:  # earlier fit() or another strategy: start an epoch
             order = self._loaders[0].loader.sampler.order
             batches = -(-self._loops.epochs_done * order.dataset_size // order.share_size)
             saved = {OURS: {"step": self._trainer.global_step, "batches_committed": batches}}
@@ -251,7 +251,7 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     def process_dataloader(self, dataloader: Any) -> Any:
         if not self._trainer.training:
-            return dataloader  # each replica validates on all there is, and finds the same
+            return dataloader  # every replica validates on the full data, so the results agree
         parts = self._trainer.accumulate_grad_batches
         has_generator = isinstance(dataloader, DataLoader) and generator_seed(dataloader) is not None
         seed = self._seed or (None if has_generator else 0)
@@ -263,7 +263,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         return TrainLoader(elastic, self._begin_epoch, self._before_batch, self._after_batch)
 
     def _begin_epoch(self) -> None:
-        self._loaders = self._loops.loaders()  # new ones, where the Trainer is to reload them
+        self._loaders = self._loops.loaders()  # the Trainer may have reloaded them
         self._loops.do_not_read_ahead()
         if self._has_global_batch and len(self._loaders) > 1:
             raise UsageError(
@@ -276,7 +276,7 @@ class ProcGuardStrategy(ReplicaStrategy):
             self._loops.begin_step()
 
     def _after_batch(self) -> None:
-        """The quorum stands: who writes and logs, and does the epoch end with this step?"""
+        """Now that the quorum is known, elect the writer and determine whether this step ends the epoch."""
         self._writer.elect()
         epochs = min(each.epochs_after_step for each in self._loaders)
         is_last_of_step = self._has_global_batch or self._has_all_batches
@@ -285,7 +285,7 @@ class ProcGuardStrategy(ReplicaStrategy):
 
     @property
     def _ends_schedule(self) -> bool:
-        """Whether this is the last step that was counted. With fewer replicas, the data would last longer."""
+        """Whether this is the last step of ``count_steps``. With fewer replicas, data would be left over."""
         return bool(self._trainer.global_step + 1 == self._last_step != self._trainer.max_steps)
 
     @property
@@ -304,7 +304,10 @@ class ProcGuardStrategy(ReplicaStrategy):
         return super().training_step(*args, **kwargs)
 
     def _log_replicas(self) -> None:
-        """When there are others, or the loggers write: ``log`` takes a fifth of a small model's step."""
+        """Log the replica count only when it changes or the loggers write.
+
+        ``log`` costs a fifth of a small model's step.
+        """
         replicas = self.manager.num_participants()
         if replicas != self._logged_replicas or self._loops.is_logging:
             self.lightning_module.log("replicas", float(replicas), prog_bar=True)
@@ -319,7 +322,7 @@ class ProcGuardStrategy(ReplicaStrategy):
     def optimizer_step(
         self, optimizer: Any, closure: Callable[[], Any], model: Any = None, **kwargs: Any
     ) -> Any:
-        """Take the step, as often as it needs to commit."""
+        """Run the optimizer step, and retry it until it commits or training stops."""
         try:
             while True:
                 try:
@@ -327,9 +330,9 @@ class ProcGuardStrategy(ReplicaStrategy):
                     return super().optimizer_step(optimizer, vote, model, **kwargs)
                 except _StepVoided:
                     self.manager.exit_if_stopped()
-                    if self.manager.should_stop():  # nobody may ever come to another one
+                    if self.manager.should_stop():  # another quorum may never form
                         self._trainer.should_stop = True
-                        raise StopIteration from None  # by which Lightning's loops end
+                        raise StopIteration from None  # ends Lightning's loops
                     self._is_repeating = True
                     self._loops.begin_step_again()
                     self._batch = self._begin_again(optimizer)
@@ -359,7 +362,7 @@ class ProcGuardStrategy(ReplicaStrategy):
         return loss
 
     def validation_step(self, *args: Any, **kwargs: Any) -> Any:
-        """What it finds is logged by the next replica where the first one has died meanwhile."""
+        """Validate, and become the logging replica if all replicas ahead of this one have failed."""
         if self._manager is not None and Succession(self._manager).is_first_alive():
             self._take_rank(0)
         return super().validation_step(*args, **kwargs)
@@ -369,7 +372,7 @@ class ProcGuardStrategy(ReplicaStrategy):
             self._loops.has_validated = True
 
     def _refuse_own_metrics(self) -> None:
-        """By what it finds on its own batches each replica would decide for itself."""
+        """Reject plateau schedulers and early stopping if replicas could reach different decisions."""
         plateaus = [each for each in self.lr_scheduler_configs if each.reduce_on_plateau]
         for each in (*plateaus, *self._trainer.early_stopping_callbacks):
             is_plateau = each in plateaus
@@ -443,8 +446,11 @@ class ProcGuardStrategy(ReplicaStrategy):
         )
 
     def _is_taken(self, filepath: Any, exists: bool) -> bool:
-        """Whether a checkpoint needs another name. Lightning asks the first replica alone, and the others
-        would take that of an earlier training's."""
+        """Return whether a checkpoint needs another name.
+
+        Lightning checks only on the first replica, so the others would reuse the name of an earlier run's
+        checkpoint.
+        """
         is_taken = str(filepath) in self._writer.requested or (exists and not self._is_written(filepath))
         return bool(is_taken if self.world_size == 1 else all_gather_values(is_taken)[0])
 
@@ -452,10 +458,10 @@ class ProcGuardStrategy(ReplicaStrategy):
         return is_written(filepath, self.manager.state_dict())
 
     def on_train_end(self) -> None:
-        """See the last checkpoint written."""
+        """Verify the final weights, and wait until the last checkpoint is written."""
         self.manager.verify_final_weights()
         self._writer.finish(self._replica.arguments.get("timeout", PATIENCE))
-        self.checkpoint_io.teardown()  # or others would hear that we left while it writes in the background
+        self.checkpoint_io.teardown()  # finish background writes before peers learn that this replica left
         self._loops.end_training()
         self.manager.finish_checkpoints()
         self.barrier()  # the first rank to leave announces that the whole replica is done

@@ -1,4 +1,4 @@
-"""What Lightning's training loop iterates over: batches without end, each one that of the present step."""
+"""The endless iterator from which Lightning's training loop takes the current step's batches."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from procguard.adapters.torch import ElasticLoader
 
 
 class TrainLoader:
-    """Has no length: how many batches an epoch takes depends on who is there.
+    """Has no length, because the number of batches per epoch depends on the number of replicas.
 
     Args:
-        loader: gives the batches, and begins the steps.
+        loader: provides the batches and starts the steps.
         begin: called when a loop begins to iterate.
         before, after: called around each batch.
     """

@@ -7,7 +7,7 @@ package, which you can also combine yourself. Requires the ``torch`` extra.
 from __future__ import annotations
 
 try:
-    import torch  # noqa: F401  # first, so that its absence is said in words
+    import torch  # noqa: F401  # imported first, to give a clear error if it is missing
 except ModuleNotFoundError as error:
     if error.name != "torch":
         raise
@@ -53,4 +53,4 @@ __all__ = [
 ]
 
 OptimizerWrapper = Optimizer
-"""By the name that torchft gives it."""
+"""torchft's name for ``Optimizer``."""

@@ -1,6 +1,6 @@
 """The Gloo backend, and the helpers that it shares with the NCCL backend.
 
-Nothing here waits inside torch for an operation to end; ``completion`` says why, and does the waiting.
+Nothing here blocks indefinitely inside PyTorch. ``completion`` waits for operations and explains why.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ DTYPES = (
     torch.int32,
     torch.int64,
 )
-"""That Gloo and NCCL can both sum."""
+"""The dtypes that both Gloo and NCCL can sum."""
 
 
 class GlooBackend:
-    """Gloo among CPUs. Its ``abort`` frees nothing: an operation whose peer is silent ends at its timeout."""
+    """Gloo on CPUs. It cannot abort: an operation with an unresponsive peer runs until its timeout."""
 
     def __init__(self, store: dist.Store, place: Place, timeout_s: float, host: str) -> None:
         options = dist.ProcessGroupGloo._Options()
@@ -68,33 +68,36 @@ class GlooBackend:
         self._watcher.close(self._abort)
 
     def _abort(self) -> None:
-        """There is no way to end it; this method only holds the backend until it has ended."""
+        """Do nothing, as Gloo cannot abort. The bound method keeps the backend alive until operations end."""
 
 
 def _all_done(flats: Sequence[torch.Tensor], futures: Sequence[torch.futures.Future[Any]]) -> bool:
-    """Keeps the tensors, too, until then: torch would otherwise free them on a thread of its own."""
+    """Return whether all futures are done.
+
+    ``flats`` keeps the tensors alive until then. PyTorch would otherwise free them on one of its own threads.
+    """
     return all(future.done() for future in futures)
 
 
 def _wait_for(works: Sequence[dist.Work], timeout_s: float) -> None:
-    """A wait that takes too long ends with an error, and the operation goes on."""
+    """Wait up to ``timeout_s`` for the operations, which keep running if the wait times out."""
     deadline = time.monotonic() + timeout_s
     for work in works:
         left_s = deadline - time.monotonic()
-        if left_s < 0.001:  # torch counts milliseconds, and 0 of them are no limit
+        if left_s < 0.001:  # PyTorch counts milliseconds, and treats 0 as no limit
             return
-        with suppress(RuntimeError):  # its own error is told by its future
+        with suppress(RuntimeError):  # the future reports the operation's own error
             work.wait(timedelta(seconds=left_s))
 
 
 def _gloo_problem(
     futures: Sequence[torch.futures.Future[Any]], place: Place, timeout_s: float
 ) -> Exception | None:
-    """What they failed with, if they did."""
+    """Return the error of the first failed future, or None."""
     for future in futures:
         try:
             future.value()
-        except Exception as error:  # noqa: BLE001  # Gloo's; the quorum ends with it
+        except Exception as error:  # noqa: BLE001  # any Gloo error fails the quorum
             if "Timed out" in str(error):
                 return timeout_error(place, timeout_s)
             return RuntimeError(first_line(error))
@@ -124,6 +127,6 @@ def _gloo_devices(host: str) -> list[Any]:
     """Use the interfaces in GLOO_SOCKET_IFNAME, as torch does, or else that of the advertised address."""
     if names := check_gloo_interfaces():
         return [dist.ProcessGroupGloo.create_device(interface=name) for name in names]
-    with suppress(RuntimeError):  # a name that only the others know, as behind NAT
+    with suppress(RuntimeError):  # the name may resolve only on the peers, as behind NAT
         return [dist.ProcessGroupGloo.create_device(hostname=host)]
     return [dist.ProcessGroupGloo.create_default_device()]

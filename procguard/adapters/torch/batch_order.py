@@ -1,11 +1,11 @@
-"""Which samples are in which batch, whoever trains on it. Pure.
+"""Maps each batch to its samples, independently of which replica trains on it. Does no I/O.
 
-The epochs stand one after the other in one endless row of samples, each epoch in an order of its own. The row
-is cut into shares of equal size: what one replica group trains on in one step. A step of n groups takes the
-next n shares, and the Manager's count of committed batches says how many were taken before. So no sample is
-left out or taken twice, whatever changes between two steps: who is there, who healed, which step counted.
+The epochs are concatenated into one endless sequence of samples, each epoch in its own order. The sequence is
+cut into equal *shares*: the samples that one replica trains on in one step. A step with n replicas takes the
+next n shares, and the Manager's count of committed batches gives the number of shares taken before. No sample
+is skipped or repeated when replicas join, leave or heal, or when a step fails.
 
-A share may begin in one epoch and end in the next, so every batch is full.
+A share may span two epochs, so every batch is full.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from typing import Any, NamedTuple
 import numpy as np
 
 ORDERS_KEPT = 2
-"""An epoch's, and the next one's, which its last batch may reach into."""
+"""Cache the current epoch's order and the next one's, because a batch may span both."""
 
 
 class Place(NamedTuple):
-    """A batch of one process."""
+    """The position of one process's batch in the job's data."""
 
     share: int
-    """Counted from the beginning of the job."""
+    """The index of the share, counted from the start of the job."""
     part: int = 0
-    """Of the batches that the process takes in one step, when it accumulates gradients."""
+    """The index of the batch within the step, with gradient accumulation."""
 
 
 class BatchOrder(NamedTuple):
-    """The same on all processes, but for ``group_rank``."""
+    """The parameters of the sample order. All except ``group_rank`` are identical on all processes."""
 
     dataset_size: int
     batch_size: int
@@ -43,11 +43,11 @@ class BatchOrder(NamedTuple):
 
     @property
     def share_size(self) -> int:
-        """Samples of one replica group in one step."""
+        """The number of samples per replica and step."""
         return self.batch_size * self.batches_per_step * self.group_world_size
 
     def epochs_before(self, share: int) -> int:
-        """Epochs of which every sample lies before this share."""
+        """Return the number of epochs that are complete before this share."""
         return share * self.share_size // self.dataset_size
 
     def number(self, place: Place) -> int:
@@ -66,7 +66,7 @@ class BatchOrder(NamedTuple):
         return found
 
     def after(self, place: Place, participants: int) -> Place:
-        """The next batch of the same process, if the same replicas go on."""
+        """Return this process's next batch, assuming that the participants do not change."""
         if place.part + 1 < self.batches_per_step:
             return Place(place.share, place.part + 1)
         return Place(place.share + participants)
@@ -81,15 +81,16 @@ class BatchOrder(NamedTuple):
 @lru_cache(maxsize=ORDERS_KEPT)
 def shuffled(size: int, seed: int, epoch: int) -> Any:
     """Return the permutation of ``range(size)`` for an epoch."""
-    # Not numpy's newer generators: those may give another order in another version, and replicas may differ.
+    # NumPy's newer generators may change their output between versions, and replicas may run different
+    # versions.
     return np.random.RandomState([seed, epoch]).permutation(size)
 
 
 class ReadAhead:
-    """The batches that a ``DataLoader`` is told to read: those that come next if nothing changes.
+    """A batch sampler that makes a ``DataLoader`` prefetch the batches needed if the quorum does not change.
 
-    It gives them in the order in which it was told. What arrives and was not asked for is the caller's to
-    keep or to drop.
+    The ``DataLoader`` returns batches in the order requested. The caller keeps or drops those it does not
+    need.
     """
 
     def __init__(self, samples: Callable[[Place], list[int]], after: Callable[[Place, int], Place]) -> None:
@@ -107,16 +108,16 @@ class ReadAhead:
             yield self._samples(place)
 
     def aim(self, wanted: Place, participants: int, kept: dict[Place, Any]) -> None:
-        """Read on from this batch, leaving out what is under way or ``kept``."""
+        """Continue prefetching at ``wanted``, skipping batches that are in flight or in ``kept``."""
         self._participants = participants
         while wanted in self._under_way or wanted in kept:
             wanted = self._after(wanted, participants)
         self._next = wanted
 
     def forget(self) -> None:
-        """What is under way will not come."""
+        """Forget the batches in flight, which will not arrive."""
         self._under_way.clear()
 
     def arrived(self) -> Place:
-        """Which batch the ``DataLoader`` has just given."""
+        """Return the position of the batch that the ``DataLoader`` has just returned."""
         return self._under_way.popleft()

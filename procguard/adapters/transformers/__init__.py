@@ -7,7 +7,7 @@ private names of Transformers.
 from __future__ import annotations
 
 try:
-    import accelerate  # noqa: F401  # without it a Trainer says so only when it is made
+    import accelerate  # noqa: F401  # without it, Trainer fails only when it is constructed
     import transformers
 except ModuleNotFoundError as error:
     if error.name not in {"transformers", "accelerate"}:
@@ -19,7 +19,7 @@ except ModuleNotFoundError as error:
     ) from None
 
 if transformers.__version__.split(".")[0] != "5":
-    # The adapter overrides methods of Trainer that Transformers does not promise to keep.
+    # The adapter overrides Trainer methods that are not part of the stable API of Transformers.
     raise ImportError(
         f"procguard.adapters.transformers requires Transformers 5, but {transformers.__version__} is "
         "installed. Run: pip install 'procguard[transformers]'"

@@ -1,7 +1,7 @@
-"""Epochs of a training that Transformers takes for a single long one.
+"""Epoch boundaries for a run that Transformers treats as a single long epoch.
 
-Its loops count batches in local variables, which no replica that heals could take over. So they are given one
-epoch for the whole training, and epochs end here, by the steps that were committed.
+Trainer's loops count batches in local variables, which a healing replica cannot restore. Trainer therefore
+runs one epoch for the whole run, and this module derives the real epochs from the committed steps.
 """
 
 from __future__ import annotations
@@ -12,15 +12,15 @@ from transformers import TrainerCallback
 
 
 class ToldBefore(Exception):
-    """The training ends with an epoch, which callbacks were told of when it ended."""
+    """Skips Trainer's final ``on_epoch_end``, which callbacks already got or will get in the resumed run."""
 
 
 class Epochs(TrainerCallback):
-    """Has the trainer's callbacks told of epochs.
+    """Sends the epoch events to the trainer's callbacks.
 
     Args:
-        trainer: whose callbacks.
-        steps: of each epoch.
+        trainer: the trainer whose callbacks are notified.
+        steps: the number of steps per epoch.
     """
 
     def __init__(self, trainer: Any, steps: int) -> None:
@@ -38,11 +38,11 @@ class Epochs(TrainerCallback):
             self._trainer.on_epoch_resumed()
 
     def state(self) -> dict[str, Any]:
-        """Return what ``healed`` takes on another replica."""
+        """Return the state to pass to ``healed`` on another replica."""
         return {"has_ended": self._has_ended}
 
     def healed(self, peer: dict[str, Any], step_before: int) -> bool:
-        """Call ``on_epoch_begin`` if the peer began an epoch that this replica has not, and return if so."""
+        """Call ``on_epoch_begin`` if the peer is in an epoch not yet begun here. Return whether it was."""
         self.needs_step_hooks = True
         if not self.has_begun:  # Trainer is about to begin the epoch
             return False
@@ -69,14 +69,14 @@ class Epochs(TrainerCallback):
             control.should_training_stop = control.should_save = True
         if (
             state.global_step % self._steps or state.global_step >= state.max_steps
-        ):  # the last one ends by itself
+        ):  # Trainer ends the last epoch itself
             return control
         control = self._trainer.callback_handler.on_epoch_end(args, state, control)
         self._has_ended = True
         return control
 
     def on_epoch_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-        """Comes before the other callbacks, which would evaluate and save once more."""
+        """Keep the other callbacks, which run after this one, from evaluating and saving a second time."""
         manager = self._trainer.manager
         is_interrupted = manager.should_stop() and state.global_step < state.max_steps
         is_interrupted = is_interrupted and state.global_step % self._steps != 0

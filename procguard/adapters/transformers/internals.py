@@ -23,9 +23,9 @@ from procguard.adapters.transformers.epochs import Epochs, ToldBefore
 from procguard.adapters.transformers.totals import JobTotals
 
 COUNTED_FROM = ("_initial_global_step", "_globalstep_last_logged")
-"""From where the trainer counts the steps over which it averages its losses."""
+"""The Trainer attributes that hold the steps from which it averages its losses."""
 OWN = {"is_local_process_zero", "is_world_process_zero", "stateful_callbacks"}
-"""Fields of ``TrainerState`` that each replica has of its own, or that are made anew for each checkpoint."""
+"""``TrainerState`` fields that are local to each replica or are rebuilt for each checkpoint."""
 
 
 class Stopped(Exception):
@@ -134,13 +134,15 @@ class BaseTrainer(Trainer):
         return self._own_folder or super()._get_output_dir(trial)
 
     def _push_from_checkpoint(self, checkpoint_folder: str) -> None:
-        """Only from its place: it is read in the background."""
+        """Push only from the final directory, because the upload reads it in the background."""
         if self._own_folder is None:
             super()._push_from_checkpoint(checkpoint_folder)
 
     def _finalize_training(self, *args: Any) -> Any:
-        """Keep the last checkpoint beside the best one. By it the others know that it was written, and a
-        training that was stopped goes on from it."""
+        """Finish training, and keep the last checkpoint in addition to the best one.
+
+        Its presence shows the other replicas that it was written, and a stopped run resumes from it.
+        """
         if self._manager is not None:
             self._manager.verify_final_weights()
         self._writer.finish(self._replica.arguments.get("timeout", PATIENCE))
@@ -155,13 +157,13 @@ class BaseTrainer(Trainer):
             self.args.save_total_limit = limit
 
     def _load_best_model(self) -> None:
-        """Unless it is the present one, whose checkpoint may be in the making."""
+        """Load the best model unless it is the current one, whose checkpoint may be incomplete."""
         if Path(self.state.best_model_checkpoint).name != f"checkpoint-{self.state.global_step}":
             super()._load_best_model()
 
 
 def progress_of(trainer: Any) -> str:
-    """As JSON, which is what Transformers keeps it in."""
+    """Return the ``TrainerState`` and the callbacks' states as JSON, the format that Transformers uses."""
     names = [each.name for each in fields(trainer.state) if each.name not in OWN]
     state = {name: getattr(trainer.state, name) for name in names}
     callbacks = [callback.state()["attributes"] for callback in _stateful(trainer)]
@@ -169,13 +171,13 @@ def progress_of(trainer: Any) -> str:
 
 
 def take_over(trainer: Any, progress: str) -> None:
-    """Go on from what ``progress_of`` gave on another replica, which has the same callbacks."""
+    """Load the result of ``progress_of`` from a replica that has the same callbacks."""
     state, callbacks = json.loads(progress)
     missed_steps = state["global_step"] - trainer.state.global_step
     for name in COUNTED_FROM:
         if name in vars(trainer):
             vars(trainer)[name] += missed_steps
-    if "_initial_num_input_tokens_seen" in vars(trainer):  # from which it computes the throughput
+    if "_initial_num_input_tokens_seen" in vars(trainer):  # the baseline for Trainer's throughput
         trainer._initial_num_input_tokens_seen += (
             state["num_input_tokens_seen"] - trainer.state.num_input_tokens_seen
         )
@@ -185,7 +187,7 @@ def take_over(trainer: Any, progress: str) -> None:
 
 
 def _plain(logged: Any) -> Any:
-    """Of a tensor, or of one of NumPy's numbers."""
+    """Convert a tensor or NumPy scalar for JSON."""
     return logged.tolist()
 
 

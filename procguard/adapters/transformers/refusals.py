@@ -1,4 +1,4 @@
-"""What Transformers' ``Trainer`` can do, and replicas that come and go cannot."""
+"""Rejects ``Trainer`` options that cannot work when replicas join and leave."""
 
 from __future__ import annotations
 
@@ -8,10 +8,7 @@ from procguard.errors import UsageError
 
 
 def refuse_what_cannot_work(trainer: Any) -> None:
-    """
-    Raises:
-        UsageError: the trainer's arguments ask for it.
-    """
+    """Raise ``UsageError`` if the trainer's arguments request an unsupported feature."""
     args = trainer.args
     refused = (
         (

@@ -11,7 +11,7 @@ class JobTotals:
     """Adds each step's work to the ``TrainerState`` when the step commits.
 
     Attributes:
-        operations: those of this rank in all replicas, until Trainer sums them over the ranks.
+        operations: the operations of this rank, summed over the replicas. Trainer sums them over the ranks.
     """
 
     def __init__(self, trainer: Any) -> None:

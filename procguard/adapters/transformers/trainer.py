@@ -1,8 +1,8 @@
-"""``ProcGuardTrainer``: Transformers' ``Trainer``, with one committed step for each of its steps.
+"""``ProcGuardTrainer``: makes each step of Transformers' ``Trainer`` one committed step.
 
-``training_step`` returns from the last batch of a step only when the step has committed. Until then it is
-taken again, in a new quorum and on the batches that are ours there. What comes after it (clipping, the
-optimizer, the schedule, callbacks, ``global_step``) needs no change.
+On the last batch of a step, ``training_step`` returns only after the step has committed. Until then it
+retries the step, in a new quorum and on the batches that this replica is assigned there. Everything that
+follows (clipping, the optimizer, the schedule, callbacks, ``global_step``) needs no change.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ from procguard.env import TrainerSettings
 from procguard.errors import UsageError
 
 PROGRESS = "progress of the trainer"
-"""Its key in what heals others; with blanks, which no part of a model has in its name."""
+"""A key in the healing state. Its spaces keep it from colliding with the name of a model's part."""
 CALLBACKS = "state of the callbacks"
 TOTALS = "totals of the job"
 EPOCHS = "state of the epoch"
@@ -126,7 +126,7 @@ class ProcGuardTrainer(BaseTrainer):
         return self._manager
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
-        """As ``Trainer.train``. ``max_steps`` counts committed steps."""
+        """Run ``Trainer.train``. ``max_steps`` counts committed steps."""
         refuse_what_cannot_work(self)
         replica, parts = self._replica, self.args.gradient_accumulation_steps
         reject_accumulation(replica.global_batch_size, "gradient_accumulation_steps", parts)
@@ -146,7 +146,8 @@ class ProcGuardTrainer(BaseTrainer):
         # ElasticLoader divides the training data, which is the first that Trainer prepares.
         self.accelerator.prepare_data_loader = lambda loader, *args, **kwargs: loader
         persistent = self.args.dataloader_persistent_workers
-        # Those of an evaluation would draw on where the last one ended, and a replica that heals made fewer.
+        # Persistent evaluation workers keep their random state between evaluations, and a replica that healed
+        # has run fewer evaluations than its peers.
         self.args.dataloader_persistent_workers = False
         try:
             return super().train(*args, **kwargs)
@@ -166,10 +167,10 @@ class ProcGuardTrainer(BaseTrainer):
     # --- data ---------------------------------------------------------------------------------------
 
     def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
-        return dataloader  # the Manager knows where it was
+        return dataloader  # the Manager restores the data position
 
     def set_initial_training_values(self, args: Any, dataloader: Any) -> tuple[Any, ...]:
-        """One epoch for the whole training; ``Epochs`` tells of the real ones."""
+        """Configure the whole run as one epoch. ``Epochs`` reports the real epochs to the callbacks."""
         self.accelerator.__dict__.pop("prepare_data_loader", None)
         replica, max_steps = self._replica, args.max_steps
         seed = args.seed if args.data_seed is None else args.data_seed
@@ -256,7 +257,7 @@ class ProcGuardTrainer(BaseTrainer):
             return loss
         loss = self._finish_batches(model, num_items_in_batch, [loss])
         while not self._commits():
-            if self.manager.should_stop():  # nobody may ever come to another one
+            if self.manager.should_stop():  # another quorum may never form
                 raise Stopped
             model.zero_grad()
             _, count = self.get_batch_samples(None, 0, self.args.device)
@@ -274,7 +275,8 @@ class ProcGuardTrainer(BaseTrainer):
         self._is_nested = True
         try:
             while left := len(self._upcoming):
-                losses.append(self.training_step(model, self._upcoming[0], count))  # as a subclass defines it
+                # May be a subclass's override.
+                losses.append(self.training_step(model, self._upcoming[0], count))
                 if len(self._upcoming) != left - 1:
                     raise UsageError(NOT_ONCE)
         finally:
@@ -305,7 +307,7 @@ class ProcGuardTrainer(BaseTrainer):
             return super().evaluate(*args, **kwargs)
 
     def log(self, *args: Any, **kwargs: Any) -> None:
-        """Another replica logs as soon as the one that did has died."""
+        """Log from the first live replica, so that logging continues as soon as the previous writer fails."""
         if self._manager is not None:
             self.state.is_world_process_zero = (
                 not self._replica.rank and Succession(self._manager).is_first_alive()

@@ -1,7 +1,7 @@
-"""The weights that a replica which heals takes over: all but quantized ones, as in QLoRA.
+"""The weights that a healing replica loads: all except quantized ones, as in QLoRA.
 
-Those are frozen, and each replica has loaded the same. Beside them bitsandbytes puts into a ``state_dict``
-what ``load_state_dict`` refuses.
+Quantized weights are frozen and identical on all replicas. bitsandbytes also adds ``state_dict`` entries for
+them that ``load_state_dict`` rejects.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from typing import Any
 from procguard.errors import UsageError
 
 QUANTIZED = ("quant_state", "SCB")
-"""What bitsandbytes' parameters of 4 and of 8 bits have, and no others."""
+"""Attributes that identify the 4-bit and 8-bit parameters of bitsandbytes."""
 
 
 class Weights:
-    """Of one model."""
+    """A model's state without its quantized weights."""
 
     def __init__(self, model: Any) -> None:
         self._model = model
@@ -31,10 +31,7 @@ class Weights:
         return {name: part for name, part in state.items() if name in plain}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """
-        Raises:
-            UsageError: it is another model's.
-        """
+        """Load the weights. Raises ``UsageError`` if the keys do not match this model's."""
         missing, unexpected = self._model.load_state_dict(state, strict=False)
         if differing := sorted({*missing, *unexpected} - self._quantized()):
             raise UsageError(
