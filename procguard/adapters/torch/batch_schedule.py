@@ -55,7 +55,7 @@ class BatchSchedule:
         global_batch: how a fixed global batch is divided, or None if it grows with the number of replicas.
         step_places: the positions of this rank's batches in the latest step.
         step_shares: the shares of all replicas in the latest step.
-        own_shares: those of this replica.
+        own_shares: the shares of this replica in the latest step.
         skips_bad_batches: leave out batches on which steps keep failing, instead of raising an error.
         is_abandoned: the step in progress is to be replaced when the next batch is taken.
         requested_epoch: the argument of ``set_epoch``, until the next pass begins.
@@ -134,7 +134,7 @@ class BatchSchedule:
         self.requested_epoch = epoch
 
     def end_updates(self) -> None:
-        """Commit a step that has had its batches, and in which only some of several optimizers stepped."""
+        """Commit a step that has taken all its batches if only some of several optimizers stepped."""
         if self.has_all_batches:
             loop_of(self.manager).end_updates()
 

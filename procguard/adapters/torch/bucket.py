@@ -1,11 +1,11 @@
-"""A bucket: gradients that are reduced at once, as views of one flat tensor that lives as long as the model.
+"""Gradient buckets: gradients that are reduced together, as views of one reusable flat tensor.
 
-So a step allocates nothing of the gradients' size, and what is reduced is the gradients themselves. When a
-reduction is given up, its backend may go on to write for a while. Then it is the gradients that move: to new
-memory, which is zeros. The old one is freed when the backend has let go of it. A train loop that keeps a
-gradient of an earlier pass keeps its memory as well: the next pass uses another.
+The reduction works on the gradients in place, so a step allocates nothing of their size. After a reduction is
+aborted, its backend may keep writing for a while, so the gradients move to new, zeroed memory. The old memory
+is freed when the backend releases it. If the training loop keeps a gradient from an earlier pass, it also
+keeps that memory, and the next pass allocates a new tensor.
 
-What is whose is told by addresses: ``parameter.grad`` is the user's, who may replace it, or what it holds.
+Ownership is determined by memory address, because user code may replace ``parameter.grad`` or its data.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from procguard.client.checkpoint.shards import distributed_like, is_dtensor, loc
 from procguard.errors import UsageError
 
 LARGEST_BLOCK_BYTES = (32 << 20) - 8192
-"""With malloc's own share less than 32 MiB."""
+"""Stays below 32 MiB including malloc's overhead."""
 ALIGNMENT = 8
-"""In elements, of each rank's part. Kernels are fastest at multiples of 16 bytes."""
+"""The alignment of each rank's part, in elements. Kernels are fastest at multiples of 16 bytes."""
 
 
 class Bucket:
@@ -44,13 +44,13 @@ class Bucket:
         self._version: int | None = None
         """Version counter of ``flat`` when its reduction started."""
         self.flat: torch.Tensor | None = None
-        """Made when it is first needed, and again when its memory is somebody else's."""
+        """Allocated on first use, and again if the training loop or an aborted reduction holds the memory."""
         self._parts: list[torch.Tensor] = []
         self._given: dict[int, weakref.ref[torch.Tensor]] = {}
-        """The gradients that parameters were given, by place."""
+        """The gradient tensors that were assigned to the parameters, by index."""
 
     def begin(self) -> None:
-        """A backward pass is about to fill it: leave memory that the train loop still holds."""
+        """Prepare for a backward pass. Abandon the memory if the training loop kept an earlier gradient."""
         self._unused, self._version = [], None
         for index, given in self._given.items():
             kept = given()
@@ -59,9 +59,10 @@ class Bucket:
                 return
 
     def take(self, index: int, scale: float, *, gives_frozen: bool = False) -> None:
-        """Bring the gradient of a parameter into the bucket, multiplied by ``scale``; where there is none,
-        zeros. A parameter that is frozen by now is left without one, unless ``gives_frozen``: optimizers pass
-        it over then."""
+        """Copy a parameter's gradient into the bucket, multiplied by ``scale``, or zeros if it has none.
+
+        A frozen parameter gets no gradient, so that optimizers skip it, unless ``gives_frozen`` is set.
+        """
         parameter = self.parameters[index]
         gradient = parameter.grad
         if gradient is not None and gradient.layout is not torch.strided:
@@ -137,7 +138,7 @@ class Bucket:
             self.flat, self._parts = None, []
 
     def lose(self, flat: torch.Tensor) -> None:
-        """A reduction of this memory was given up: gradients that lie in it become zeros elsewhere."""
+        """Abandon ``flat`` after its reduction was aborted, and replace the gradients in it with zeros."""
         if self.flat is flat:
             self.flat = self._version = None
         lost = flat.untyped_storage().data_ptr()
@@ -152,10 +153,10 @@ class Bucket:
         if first.device.type == "cpu":
             keep_freed_memory()
         sizes = [*(shard.numel() for shard in shards), self.size - self._uses_at]
-        with torch.inference_mode(False):  # it outlives whatever mode this pass is in
+        with torch.inference_mode(False):  # the tensor outlives the mode of this pass
             self.flat = torch.empty(sum(sizes), dtype=first.dtype, device=first.device)
             self._parts = [
-                # Laid out as the parameter is (channels last, say), which optimizers are fast with.
+                # Use the parameter's strides (such as channels last), with which optimizers are fastest.
                 part.as_strided(parameter.size(), torch.empty_like(parameter, device="meta").stride())
                 for parameter, part in zip(shards, self.flat.split(sizes)[:-1], strict=True)
             ]
@@ -164,12 +165,12 @@ class Bucket:
 
 @cache
 def keep_freed_memory() -> None:
-    """Have glibc keep up to 64 MiB of what is freed.
+    """Make glibc keep up to 64 MiB of freed memory.
 
-    Each gradient that autograd makes is freed as soon as it is in its bucket. By default glibc then gives its
-    pages back to the kernel, which has to clear them for the next one: a tenth of a step (measured). How much
-    it keeps follows from the largest block of up to 32 MiB that was ever freed; see ``M_MMAP_THRESHOLD`` in
-    mallopt(3). This one is never written to, so it takes no memory.
+    Each gradient that autograd creates is freed once it is in its bucket. By default glibc returns those
+    pages to the kernel, which must zero them for the next gradient, at a cost of about a tenth of a step.
+    glibc derives how much it keeps from the largest block of up to 32 MiB that was ever freed; see
+    ``M_MMAP_THRESHOLD`` in mallopt(3). The block allocated here is never written, so it uses no memory.
     """
     torch.empty(LARGEST_BLOCK_BYTES, dtype=torch.uint8)
 
@@ -181,11 +182,11 @@ def buckets_of(
     tracks_use: bool = False,
     notes: int = 0,
 ) -> list[Bucket]:
-    """In the order in which gradients come: the last layer's first.
+    """Divide the parameters into buckets in the order of the backward pass, last layer first.
 
     Args:
-        first_bytes: size of the first bucket, small so that the network has work soon.
-        cap_bytes: size of the others. A parameter that is larger has a bucket of its own.
+        first_bytes: size of the first bucket, which is small so that communication starts early.
+        cap_bytes: size of the other buckets. A larger parameter gets its own bucket.
     """
     buckets: list[list[torch.Tensor]] = []
     free_bytes = 0.0
@@ -201,10 +202,10 @@ def buckets_of(
 
 
 def pad(buckets: Sequence[Bucket], ranks: int) -> None:
-    """Let each bucket divide evenly among the ranks, and give it a size that no other has.
+    """Pad each bucket so that it divides evenly among the ranks and has a unique size.
 
-    Process groups compare sizes, so replicas that disagreed about the order would then fail the step instead
-    of adding the gradients of different layers.
+    Process groups compare sizes, so replicas that disagree about the order fail the step instead of adding
+    the gradients of different layers.
     """
     multiple = ranks * ALIGNMENT
     taken: set[int] = set()
@@ -220,5 +221,5 @@ def _kind(parameter: torch.Tensor) -> tuple[torch.dtype, torch.device]:
 
 
 def layout_of(parameters: Sequence[torch.Tensor]) -> list[tuple[object, ...]]:
-    """What buckets depend on: ``module.double()``, ``.cuda()`` and ``.to(memory_format=...)`` change it."""
+    """Return the properties that buckets depend on, which calls such as ``module.to()`` may change."""
     return [(parameter.dtype, parameter.device, parameter.stride()) for parameter in parameters]

@@ -26,7 +26,7 @@ class Buffer:
         self.slot = slot
         self.chunks: tuple[Chunk, ...] | None = None
         self.views: dict[str, torch.Tensor] = {}
-        """By key. A chunk that shares the memory of another has no view."""
+        """The tensors by key. A chunk that shares the memory of another has no view."""
         self._unpin: Callable[[], Any] = lambda: None
 
     def arrange(

@@ -38,7 +38,7 @@ class Form(NamedTuple):
 
 
 class Source(NamedTuple):
-    """Where the values of a ``Form`` are."""
+    """The tensor that holds the values of a ``Form``."""
 
     tensor: torch.Tensor
     """The tensor of the state, whose version counts in-place changes."""
@@ -55,7 +55,7 @@ class _Sharding(NamedTuple):
 
 
 class _Described(NamedTuple):
-    """What is known about a tensor for as long as it keeps its memory."""
+    """The cached description of a tensor, valid while its memory stays the same."""
 
     memory: tuple[Any, ...]
     node: list[Any]
@@ -73,7 +73,7 @@ class Capture(NamedTuple):
 
 
 class Capturer:
-    """Reads the states of one rank. It remembers each tensor's description, because this blocks training."""
+    """Captures one rank's state. It caches tensor descriptions, because a capture blocks training."""
 
     def __init__(self, model: ModelState, rank: int) -> None:
         self._model, self._own = model, (rank,)
@@ -81,7 +81,7 @@ class Capturer:
         self._described: dict[KeyPath, _Described] = {}
 
     def capture(self, state: dict[str, Any]) -> Capture:
-        """Raises ``UnsupportedState``."""
+        """Split a state into its structure and tensors. Raises ``UnsupportedState`` for other values."""
         self._forms: list[Form] = []
         self._sources: dict[str, Source] = {}
         self._seen: dict[Any, Form] = {}

@@ -1,4 +1,4 @@
-"""What a checkpoint holds of a Manager: everything that heals, under names that are part of the format."""
+"""The Manager's part of a checkpoint: all state that heals, under names that are part of the format."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ class ManagerState:
     ) -> None:
         self.model, self._sampler, self._replaced = model, sampler, replaced
         self._resumed: Resumed | None = None
-        """Until the first step, because parts may still be registered."""
+        """The resumed checkpoint, kept until the first step ends because parts may still be registered."""
         self._unclaimed: set[str] = set()
 
     def attach(self, state: TrainState, replica: str, may_differ: Collection[str]) -> None:

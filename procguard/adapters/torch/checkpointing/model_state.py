@@ -96,7 +96,7 @@ class ModelState:
         (self._weights or self.model).load_state_dict(values)
 
     def load_optimizer(self, state: dict[str, Any]) -> None:
-        """Raises ``UsageError`` if the saved optimizer trained other parameters."""
+        """Load the optimizer's state. Raises ``UsageError`` if it was saved for other parameters."""
         saved = state["optimizer"]
         theirs = [group["params"] for group in saved["param_groups"]]
         self._add_groups(theirs[len(self.optimizer.param_groups) :], dict(state[ADDED] or ()))
