@@ -1,13 +1,13 @@
-"""Hearing of the end of torch's collectives, and of the moment when a backend can be destroyed.
+"""Detects when PyTorch collectives complete, and when a backend can be destroyed.
 
-By waiting on a thread of our own, a moment at a time, not by torch's callbacks: those run on threads of C++
-that take the GIL, and a process in which one does so while the interpreter ends is terminated ("terminate
-called without an active exception"). That is no rare accident here: survivors of a failure end together, and
-each one's end is the error of the others' abandoned operations.
+A Python thread waits for each operation in short intervals. PyTorch's callbacks are not used, because they
+run on C++ threads that take the GIL, which aborts the process during interpreter shutdown ("terminate called
+without an active exception"). That case is common here: the survivors of a failure exit together, and each
+exit fails the abandoned operations of the others.
 
-A backend whose operations have not all ended is kept: its destructor would wait for them (measured with Gloo:
-as long as the operation's timeout, whatever ``abort`` says). At the interpreter's end it is not destroyed at
-all. Nothing here may call into torch where torch lets go of the GIL while the interpreter ends.
+A backend is kept alive until all its operations have completed, because its destructor waits for them (with
+Gloo, up to the operation's timeout, even after ``abort``). During interpreter shutdown it is never destroyed,
+and nothing here may call a PyTorch function that releases the GIL.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from typing import Any, NamedTuple
 from procguard.errors import without_frames
 
 WAIT_S = 0.05
-"""Inside torch, in one go. The interpreter's end may have to wait for it."""
+"""The longest single wait inside PyTorch, which may delay interpreter shutdown."""
 HURRY_S = 0.005
-"""Of a thread that needs the result: an abort sets it free so much later at most."""
+"""The longest wait inside PyTorch by a thread that needs the result. An abort is delayed by at most this."""
 POLL_S_MIN, POLL_S_MAX = 0.00005, 0.001
 POLL_GROWTH = 1.2
-"""So an operation is seen to have ended at most a fifth of its time, or a millisecond, late."""
+"""Polling detects completion late by at most a fifth of the operation's duration, or one millisecond."""
 ABANDONED_POLL_S = 0.05
 EXIT_TIMEOUT_S = 1.0
 STALL_S = 1.0
@@ -39,30 +39,32 @@ computation."""
 _log = logging.getLogger(__name__)
 
 Ended = Callable[[Exception | None], None]
-"""Told how an operation has ended: None is well. Two threads may do so at once."""
+"""Receives an operation's error, or None on success. Two threads may call it concurrently."""
 Waiting = Callable[[], AbstractContextManager[None]]
 """Marks a block as a wait for peers, from any thread."""
 
 
 class Operation(NamedTuple):
-    """A collective that a backend has begun."""
+    """A collective that a backend has started."""
 
     has_ended: Callable[[], bool]
-    """Must not let go of the GIL."""
+    """Whether the operation has completed or failed. Must not release the GIL."""
     problem: Callable[[], Exception | None]
-    """What it failed with, once it has ended."""
+    """Returns the error of a finished operation, or None."""
     ended: Ended
     is_free: Callable[[], bool]
-    """Whether the backend has let go of its tensors: later than the end, if that was a timeout. Like
-    ``has_ended`` it must not let go of the GIL."""
+    """Whether the backend has released the tensors, which is later than ``has_ended`` after a timeout.
+
+    Must not release the GIL.
+    """
     wait: Callable[[float], None]
-    """Blocks until it has ended, or that many seconds have passed."""
+    """Blocks until the operation finishes, for at most the given number of seconds."""
     is_on_device: Callable[[], bool] = lambda: False
     """Whether a device has reached it. The host may then block in any call that needs that device."""
 
 
 class CompletionWatcher:
-    """One thread that looks after the operations of one backend, in the order in which they began."""
+    """A thread that waits for the operations of one backend, in the order in which they started."""
 
     def __init__(
         self, name: str, on_start: Callable[[], None] = lambda: None, waiting: Waiting = nullcontext
@@ -83,12 +85,15 @@ class CompletionWatcher:
             yield
 
     def add(self, operation: Operation) -> None:
-        """Have its end told, on the watcher's thread."""
+        """Have the watcher's thread call ``operation.ended`` when the operation finishes."""
         self._begun.put(operation)
 
     def close(self, abort: Callable[[], None]) -> None:
-        """Nobody cares any more. ``abort`` is called on the thread, and kept until all operations have ended:
-        with it the backend that it is a method of."""
+        """Stop reporting results, and call ``abort`` on the watcher's thread.
+
+        ``abort`` is a bound method of the backend. Holding it keeps the backend alive until all operations
+        have finished.
+        """
         self._abort = abort
         self._is_closed = True
         self._begun.put(None)
@@ -100,11 +105,11 @@ class CompletionWatcher:
             left = [each for each in left if not each.is_free()]
             if self._is_closed or not self._await(operation) or not operation.is_free():
                 left.append(operation)
-            del operation  # and its tensors, before the next one comes
+            del operation  # release its tensors before waiting for the next one
         with interpreter_exit.hold_off():
             try:
                 self._abort()
-            except Exception:  # noqa: BLE001  # torch's own; nobody uses it any more
+            except Exception:  # noqa: BLE001  # a PyTorch error from a backend that is no longer used
                 _log.debug("aborting a torch backend failed", exc_info=True)
         with self._launching:
             left += filter(None, [self._begun.get() for _ in range(self._begun.qsize())])
@@ -112,7 +117,7 @@ class CompletionWatcher:
         release_when(lambda: all(operation.is_free() for operation in left), held)
 
     def _await(self, operation: Operation) -> bool:
-        """Tell of its end; False when the backend was closed before that."""
+        """Wait for an operation and report its result. Return False if the backend was closed first."""
         has_ended = self._wait_until(operation, operation.is_on_device)
         stalls_at = time.monotonic() + STALL_S
         has_ended = has_ended or self._wait_until(operation, lambda: time.monotonic() > stalls_at)
@@ -145,14 +150,16 @@ def _tell(operation: Operation) -> None:
     with interpreter_exit.hold_off():
         try:
             problem = operation.problem()
-        except Exception as error:  # noqa: BLE001  # torch's own; the quorum ends with it
+        except Exception as error:  # noqa: BLE001  # any PyTorch error fails the quorum
             problem = without_frames(error)
         operation.ended(problem)
 
 
 def hurry(operation: Operation) -> None:
-    """Wait here for its end, for a moment, and tell of it. So torch itself wakes the thread that needs the
-    result, and not the watcher's, which would wake that one."""
+    """Wait briefly for an operation on the calling thread, and report its result if it finishes.
+
+    PyTorch then wakes the thread that needs the result directly, rather than through the watcher's thread.
+    """
     if not operation.has_ended():
         with interpreter_exit.hold_off():
             operation.wait(HURRY_S)
@@ -161,7 +168,7 @@ def hurry(operation: Operation) -> None:
 
 
 def polled(has_ended: Callable[[], bool], timeout_s: float) -> None:
-    """Wait for what can only be asked."""
+    """Poll ``has_ended`` at growing intervals, for at most ``timeout_s``."""
     deadline, pause_s = time.monotonic() + timeout_s, POLL_S_MIN
     while not has_ended() and time.monotonic() < deadline:
         time.sleep(pause_s)
@@ -169,7 +176,7 @@ def polled(has_ended: Callable[[], bool], timeout_s: float) -> None:
 
 
 class InterpreterExit:
-    """The end of the interpreter, as the threads of this adapter have to know of it."""
+    """Coordinates this adapter's threads with interpreter shutdown."""
 
     def __init__(self) -> None:
         self._changed = threading.Condition()
@@ -179,8 +186,11 @@ class InterpreterExit:
 
     @contextmanager
     def hold_off(self) -> Iterator[None]:
-        """Within it the interpreter's end waits, for a while. Where that has begun already, the thread stays
-        here until the process is gone, and with it what it holds."""
+        """Delay interpreter shutdown during the block, by at most ``EXIT_TIMEOUT_S``.
+
+        If shutdown has already begun, the calling thread blocks until the process exits, which also keeps its
+        objects from being destroyed.
+        """
         with self._changed:
             is_too_late = self._is_near
             self._busy += not is_too_late
@@ -194,14 +204,14 @@ class InterpreterExit:
                 self._changed.notify_all()
 
     def register(self, act: Callable[[], None]) -> None:
-        """Call it first of all when the interpreter is about to end."""
+        """Call ``act`` at the start of interpreter shutdown, before threads are blocked."""
         self._endings[act] = None
 
     def unregister(self, act: Callable[[], None]) -> None:
         self._endings.pop(act, None)
 
     def begin(self) -> None:
-        """Called once, by the interpreter."""
+        """Start the shutdown. ``atexit`` calls this once."""
         for act in tuple(self._endings):
             act()
         with self._changed:

@@ -19,7 +19,7 @@ from procguard.adapters.torch.seeding import derived_seed, seeded
 from procguard.errors import UsageError
 
 ENDLESS, LENGTH_MAX = 1 << 28, 1 << 32
-"""Above the first, samples with replacement are drawn as needed. Above the second, an epoch is too large."""
+"""Above ``ENDLESS``, samples with replacement are drawn on demand. Other epochs end at ``LENGTH_MAX``."""
 BLOCK = 1 << 12
 
 

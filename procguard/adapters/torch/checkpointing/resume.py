@@ -28,7 +28,7 @@ class Candidate(NamedTuple):
 
 
 class Resumed(NamedTuple):
-    """What was read."""
+    """The result of a successful resume."""
 
     reader: Reader
     state: dict[str, Any]
@@ -39,10 +39,10 @@ class Resumed(NamedTuple):
 
 
 class Resumption:
-    """All ranks make the same calls, and raise the same errors.
+    """Selects and reads the state to resume. All ranks make the same calls and raise the same errors.
 
     Args:
-        slots: those of all ranks on this node.
+        slots: the slots of all ranks on this node.
     """
 
     def __init__(self, directory: CheckpointDirectory, ranks: RankGroup, slots: list[Slot]) -> None:

@@ -87,12 +87,12 @@ class _Taken(NamedTuple):
 
 
 class Snapshotter:
-    """All ranks must create it.
+    """Takes one rank's snapshots and writes its checkpoints. All ranks must create it.
 
     Args:
         read: returns the state other than the model, the optimizer and the random number generators.
         job: None if this replica is the whole job.
-        exits_on_restart: SIGTERM requests a stop, so this process must exit by itself before a restart.
+        exits_on_restart: SIGTERM only requests a stop, so this process must exit explicitly before a restart.
 
     Attributes:
         files: holds the files of the resumed checkpoint open.
@@ -131,7 +131,7 @@ class Snapshotter:
         self._own_vote = Vote()
         self._rounds = 0
         self._committed_round = 0
-        """Names the state, equally on all ranks. 0 until a step commits."""
+        """Identifies the current state, identically on all ranks. It is 0 until a step commits."""
         self._cost_s: float | None = None
         self._disk = DiskStatus(self.directory, STALL_S)
 
@@ -261,7 +261,7 @@ class Snapshotter:
     # --- each step ----------------------------------------------------------------------------------
 
     def wait(self) -> None:
-        """Return when the tensors of the state may change."""
+        """Block until the state's tensors can be modified safely."""
         taken, self._taken = self._taken, None
         if taken is not None:
             began = time.perf_counter()
@@ -495,7 +495,7 @@ class Snapshotter:
         """
         self.wait()
         if has_failed and self._link is not None:
-            return  # a restart needs only the snapshot, and procguard-run writes that if there is none
+            return  # a restart uses the snapshot, and without a restart procguard-run writes it
         if has_failed:
             step = None
         elif waits and self._votes is not None:
