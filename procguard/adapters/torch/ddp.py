@@ -1,12 +1,13 @@
-"""``DistributedDataParallel``: gradients averaged over all replicas, bucket by bucket, during ``backward``.
+"""``DistributedDataParallel``: averages gradients over all replicas, bucket by bucket, during ``backward``.
 
-With hooks of our own on the gradients, not torch's DDP and its communication hook: that one wants a working
-process group for its first collectives, and changes its buckets after the first step, when a replica that
-heals later still has the first ones. Here the buckets follow from the parameters alone. They are reduced in
-one order on all replicas, whatever order the gradients come in; see ``launch_order``.
+It uses its own gradient hooks instead of PyTorch's DDP with a communication hook. PyTorch's DDP needs a
+working process group for its initial collectives, and it rebuilds its buckets after the first step, so a
+replica that heals later would still have the initial buckets. Here the buckets depend only on the parameters.
+All replicas reduce them in the same order, regardless of the order in which gradients arrive; see
+``launch_order``.
 
-Nothing is raised into autograd that a peer can cause: what fails is reported to the Manager, and
-``should_commit`` says False. The gradients of a bucket whose reduction failed are zeros then.
+Errors that a peer can cause are never raised into autograd. They are reported to the Manager,
+``should_commit`` returns False, and the gradients of a bucket whose reduction failed are zeros.
 """
 
 from __future__ import annotations
@@ -42,16 +43,17 @@ from procguard.errors import UsageError
 
 FIRST_BUCKET_MB = 1.0
 BUCKET_CAP_MB = 25.0
-"""Both as in torch: large enough that a reduction's start does not count, small enough that the first one
-starts while most of the backward pass is still to come."""
+"""Both sizes match PyTorch's DDP. They amortize the cost of starting a reduction, and let the first one
+overlap with most of the backward pass.
+"""
 BUCKETS_WANTED, SMALL_BUCKET_MB = 8, 4.0
 """Sending the last bucket never overlaps with the backward pass, so ``prepare`` uses smaller buckets for a
 model or shard that would otherwise have only a few."""
 MEBIBYTE = 1 << 20
 _owners: Any = WeakTensorKeyDictionary()
-"""The wrapper that each parameter is in."""
+"""The wrapper that averages each parameter."""
 _wrappers: WeakKeyDictionary[Any, WeakValueDictionary[int, DistributedDataParallel]] = WeakKeyDictionary()
-"""Those of each Manager, in the order in which they were made."""
+"""The wrappers of each Manager, in order of creation."""
 
 
 class DistributedDataParallel(nn.Module):
@@ -91,10 +93,10 @@ class DistributedDataParallel(nn.Module):
         parameters = list(module.parameters())
         self._known = [weakref.ref(parameter) for parameter in parameters]
         self._frozen = [weakref.ref(parameter) for parameter in parameters if not parameter.requires_grad]
-        """At first. Weak, or one that the model gives up would stay in memory."""
+        """The initially frozen parameters. Weak references let the model free a parameter that it drops."""
         self._reduced = [parameter for parameter in parameters if parameter.requires_grad]
-        """What was trained at first, and what else is now: so replicas have the same buckets whatever they
-        have been through."""
+        """The parameters that were trainable initially or are now, so that buckets do not depend on history.
+        """
         self._own_reduced()
         loop_of(manager).device = compute_device(self._reduced[0])
         self._layout: list[tuple[object, ...]] = []
@@ -120,7 +122,7 @@ class DistributedDataParallel(nn.Module):
         self._begun_in = 0
         """The last step in which a reduction began."""
         self._gave_frozen = False
-        """Frozen layers have got the averages, too, in case that this replica heals and is to train them."""
+        """Whether frozen layers also received averages, in case this replica heals and must train them."""
         self._is_synchronizing = True
         self._statistics = RunningStatistics(module)
         self._finite: FiniteCheck | None = None
@@ -130,14 +132,14 @@ class DistributedDataParallel(nn.Module):
             description += " with on_nonfinite='exclude'" if self._finite.excludes else ""
         take_back = manager.require_alike(description)
         weakref.finalize(self, take_back).atexit = False
-        ready = weakref.WeakMethod(self._ready)  # or the model would hold this object for ever
+        ready = weakref.WeakMethod(self._ready)  # otherwise the model would keep this wrapper alive
         for parameter in parameters:
             _hook(parameter, partial(_call, ready))
         _wrappers_of(manager)[id(self)] = self
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Call the wrapped module."""
-        # Within a backward pass this is a checkpoint that computes its activations again.
+        # During a backward pass, activation checkpointing is recomputing the activations.
         if not torch.compiler.is_compiling() and current_backward() == NO_BACKWARD:
             self._before_forward()
         return self.module(*args, **kwargs)
@@ -220,7 +222,7 @@ class DistributedDataParallel(nn.Module):
         return not self._is_synchronizing
 
     def _ready(self, parameter: torch.Tensor) -> None:
-        """A gradient is complete."""
+        """Handle a parameter's accumulated gradient. Autograd calls this during ``backward``."""
         self._leftovers.used(parameter)
         if self._is_accumulating():
             return
@@ -301,8 +303,10 @@ class DistributedDataParallel(nn.Module):
             _owners[parameter] = weakref.ref(self)
 
     def _follow_unfrozen(self) -> None:
-        """Average what is trained now of the parameters that were frozen at first, unless another wrapper
-        does. In the model's order, as gradients come."""
+        """Update which initially frozen parameters are averaged: those now trainable and in no other wrapper.
+
+        The model's parameter order is kept, because gradients arrive in its reverse.
+        """
         frozen = [parameter for reference in self._frozen if (parameter := reference()) is not None]
         changed = [each for each in frozen if each.requires_grad is not (id(each) in self._places)]
         changed = [each for each in changed if wrapper_of(each) in (None, self)]
@@ -324,7 +328,7 @@ class DistributedDataParallel(nn.Module):
         self._layout = []
 
     def _arrange(self) -> None:
-        """Have buckets that fit the parameters as they are now."""
+        """Rebuild the buckets if the parameters have changed, and prepare them for a backward pass."""
         self._follow_unfrozen()
         layout = layout_of(self._reduced)
         if layout != self._layout:
@@ -364,7 +368,7 @@ class DistributedDataParallel(nn.Module):
             self._finish()
 
     def _finish(self) -> None:
-        """The backward pass is over: the gradients have to be the averages when it returns."""
+        """Complete the reduction, so that the gradients are averaged when ``backward`` returns."""
         if lacks_step(self._manager):
             begin_step_after_backward(self._manager)
         reduction, self._reduction = self._reduction or self._new_reduction(), None
@@ -379,20 +383,20 @@ class DistributedDataParallel(nn.Module):
 
 
 def wrapper_of(parameter: torch.Tensor) -> DistributedDataParallel | None:
-    """The one that averages this parameter's gradient."""
+    """Return the wrapper that averages this parameter's gradient, if any."""
     found = _owners.get(parameter)
     wrapper: DistributedDataParallel | None = found and found()
     return wrapper
 
 
 def step_counted(manager: Any) -> None:
-    """Tell all wrappers of a Manager that its step has been committed."""
+    """Notify all wrappers of a Manager that its step has committed."""
     for wrapper in _wrappers.get(manager, {}).values():
         wrapper.step_counted()
 
 
 def _wrappers_of(manager: Reduces) -> WeakValueDictionary[int, DistributedDataParallel]:
-    """To be added to. Who heals trains the same layers as the others."""
+    """Return a Manager's mutable wrapper registry. The first call makes ``requires_grad`` part of healing."""
     wrappers = _wrappers.get(manager)
     if wrappers is None:
         wrappers = _wrappers[manager] = WeakValueDictionary()
@@ -420,9 +424,11 @@ def _train_those(wrappers: WeakValueDictionary[int, DistributedDataParallel], tr
 
 
 def _hook(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:
-    """Have it called after each gradient of a parameter. Also of a frozen one, which may be trained later;
-    torch wants it to require a gradient at this moment."""
-    may_be_trained = parameter.is_floating_point() or parameter.is_complex()  # quantized ones may not
+    """Call ``hook`` after each gradient of a parameter, even a frozen one, which may be trained later.
+
+    PyTorch accepts the hook only while the parameter requires a gradient.
+    """
+    may_be_trained = parameter.is_floating_point() or parameter.is_complex()  # excludes quantized ones
     if may_be_trained and not parameter.is_inference():
         is_trained = parameter.requires_grad
         parameter.requires_grad_().register_post_accumulate_grad_hook(hook)

@@ -68,7 +68,7 @@ class DiscoveredState:
         manager.loop_state = self
 
     def resumed(self) -> None:
-        """Undo the scheduler steps that the script makes until its first step, which the state includes."""
+        """Arrange to undo scheduler steps made before the first step, as the loaded state includes them."""
         self._undoes, self._mark = True, self._marked()
 
     def state_replaced(self) -> None:
@@ -86,7 +86,7 @@ class DiscoveredState:
         self.agree()
 
     def step_began(self) -> None:
-        """Record what a discarded step goes back to."""
+        """Record the state to restore if this step is discarded."""
         self._mark = self._marked()
 
     def step_ended(self, *, committed: bool) -> None:

@@ -32,7 +32,8 @@ class _Pass:
     """The epoch for which the script has set itself up."""
     first_commit: int
     last_commit: int = -1
-    """The commits of this process when the pass began, and when it took its last batch."""
+    """``last_commit`` and ``first_commit`` count this process's commits at the last batch and at the start.
+    """
     abstains: bool = False
     is_foreign: bool = False
     """The last batch belongs to a later epoch, into which this replica has healed."""
@@ -56,7 +57,7 @@ class EpochPasses:
         self._missed = 0
         """The job's epochs for which this process has made no pass."""
         self._lent: tuple[int, object, bool] | None = None
-        """If the last batch may have been only a peek: its step, its iterator, and whether by ``next()``."""
+        """If the last batch may have been a peek: its step, its iterator, and whether ``next()`` took it."""
 
     def epochs(self, count: int) -> Iterator[int]:
         """See ``ElasticLoader.epochs``."""

@@ -25,9 +25,9 @@ NONFINITE = 1e30
 class FinalWeights:
     """The parameters that ``optimizers`` train.
 
-    A script may load its best or averaged weights on one replica after training. That replica is left out of
-    the comparison, which is why a few values are recorded after each update. Changes that the loop makes
-    after every update, such as a clamp, are part of the training.
+    A script may load its best or averaged weights on one replica after training. To detect that and leave the
+    replica out of the comparison, a few values are recorded after each update. Changes that the loop makes
+    after every update, such as a clamp, count as part of training.
     """
 
     def __init__(self, model: nn.Module, optimizers: Sequence[Any]) -> None:

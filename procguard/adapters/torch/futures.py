@@ -1,8 +1,8 @@
-"""A future as torch's users know it, of one that the Manager gives.
+"""Wraps the Manager's futures as ``torch.futures.Future`` objects.
 
-The Manager's futures never fail, bound each wait, and show the lighthouse that the trainer waits in a
-collective rather than computes. ``torch.futures.Future`` knows nothing of that, so this one hands its own
-``wait`` on to the Manager's; all else, ``then`` and ``value`` and ``torch.futures.collect_all``, is torch's.
+The Manager's futures never fail, limit each wait, and report to the lighthouse that the trainer is waiting in
+a collective. To preserve that, ``wait`` delegates to the Manager's future. Everything else, such as ``then``,
+``value`` and ``torch.futures.collect_all``, is PyTorch's implementation.
 """
 
 from __future__ import annotations
@@ -16,18 +16,18 @@ import torch
 
 
 class ManagedFuture(torch.futures.Future[Any]):
-    """Settled as soon as ``awaited`` is."""
+    """A PyTorch future that completes when ``awaited`` does."""
 
     def __init__(self, awaited: Future[Any], devices: list[torch.device]) -> None:
         super().__init__(devices=devices)
-        self._awaited: Future[Any] | None = awaited  # None once it is settled: the two would hold each other
+        self._awaited: Future[Any] | None = awaited  # cleared on completion to break the reference cycle
         awaited.add_done_callback(self._settle)
 
     def wait(self) -> Any:
-        """The value; waits in the collective, as far as the Manager is concerned, and no longer than it."""
+        """Return the value. The Manager counts this as a wait in a collective, and limits its duration."""
         awaited = self._awaited
         if awaited is not None:
-            with suppress(Exception):  # the same error comes out of torch's own wait
+            with suppress(Exception):  # PyTorch's wait raises the same error below
                 awaited.result()
         return super().wait()
 
@@ -41,10 +41,10 @@ class ManagedFuture(torch.futures.Future[Any]):
 
 
 def torch_future(awaited: Future[Any], value: Any) -> ManagedFuture:
-    """A future of torch's kind.
+    """Wrap a future of the Manager as a PyTorch future.
 
     Args:
-        value: what it will hold, or something like it: torch wants to know the CUDA devices beforehand.
+        value: the future result, or a value on the same devices. PyTorch needs the CUDA devices in advance.
     """
     return ManagedFuture(awaited, sorted(_cuda_devices(value), key=str))
 

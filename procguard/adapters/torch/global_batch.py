@@ -19,7 +19,7 @@ class GlobalBatch(NamedTuple):
 
     @classmethod
     def of(cls, size: int, order: BatchOrder) -> GlobalBatch:
-        """Raises ``UsageError`` unless ``size`` samples make a whole number of shares."""
+        """Create a global batch of ``size`` samples. Raises ``UsageError`` unless they form whole shares."""
         if isinstance(size, bool) or not isinstance(size, int) or size < 1:
             raise UsageError(f"global_batch_size is {size!r}; use a positive integer")
         if order.batches_per_step != 1:
