@@ -1,12 +1,12 @@
-"""``ProcessGroupGloo`` and ``ProcessGroupNCCL``: all-reduce of torch tensors that any thread can abort.
+"""``ProcessGroupGloo`` and ``ProcessGroupNCCL``: all-reduces of PyTorch tensors that any thread can abort.
 
-They satisfy ``ProcessGroup`` of ``client/step/process_group`` without importing it: configured anew for each
-quorum, an ``abort`` that frees a blocked ``configure`` or ``TorchWork.wait`` at once, tensors that an
-operation which was given up never touches.
+Both implement the ``ProcessGroup`` protocol of ``client/step/process_group`` without importing it. They are
+reconfigured for each quorum, ``abort`` immediately releases a blocked ``configure`` or ``TorchWork.wait``,
+and an aborted operation never writes to the caller's tensors unless it runs ``in_place``.
 
-This file is what callers see, ``fenced_group`` what it shares with the ring. ``quorum`` holds the rule
-that makes the above true, ``store`` brings the ranks together, ``backends`` speaks with Gloo and
-NCCL, ``completion`` hears of their operations' end, ``payload`` holds what is reduced.
+This module is the public interface, and ``fenced_group`` holds the code shared with the ring all-reduce.
+``quorum`` enforces the guarantees above, ``store`` connects the ranks, ``backends`` and ``nccl`` call Gloo
+and NCCL, ``completion`` detects when operations finish, and ``payload`` holds the operands.
 """
 
 from __future__ import annotations
@@ -47,15 +47,17 @@ from procguard.adapters.torch.store import await_ranks, missing, sync_stores
 from procguard.errors import CollectiveError, CollectiveTimeout, UsageError
 
 ABORT_GRACE_S = 0.3
-"""When a peer leaves while the ranks connect, its failure notice may be on its way. That ends the quorum with
-an abort, after which the Manager asks for a new one, while an error would cost the step."""
+"""How long a connection error is held back, in case a failure notification for the peer is on its way.
+
+The notification aborts the quorum, and the Manager then requests a new one. An error would fail the step.
+"""
 
 
 class TorchWork(GroupWork[TorchQuorum]):
     """An all-reduce in flight.
 
     Args:
-        begun: how to wait for it without, or beside, the future.
+        begun: the backend's ways to wait for the operation, in addition to the future.
     """
 
     def __init__(
@@ -83,23 +85,26 @@ class TorchWork(GroupWork[TorchQuorum]):
         return super().wait(timeout)
 
     def synchronize(self) -> bool:
-        """Let what the current CUDA stream does from now on come after the operation, without a wait of the
-        host; False where that cannot be."""
+        """Make the current CUDA stream wait for the operation without blocking the host.
+
+        Returns False if that is not possible.
+        """
         if self._order is not None:
             self._order()
         return self._order is not None
 
 
 class TorchProcessGroup(FencedGroup[TorchQuorum]):
-    """What Gloo and NCCL have in common.
+    """The base class of the Gloo and NCCL process groups.
 
-    ``timeout`` bounds each collective, None: as ``configure`` is bounded, so that a Manager's own ``timeout``
-    holds for both; ``host`` is the name or address at which the peers reach this machine (see ``advertise``).
-    Quorum ids grow, and each is configured once. In a forked child the group is inert.
+    ``timeout`` limits each collective. With None, the timeout of ``configure`` applies, so the Manager's
+    ``timeout`` covers both. ``host`` is the name or address at which peers reach this machine (see
+    ``advertise``). Quorum IDs must increase, and each is configured once. In a forked child the group is
+    inactive.
     """
 
     device_type: str
-    """Of the tensors that it reduces, in torch's words."""
+    """The ``torch.device.type`` of the tensors that this group reduces."""
     confirms_steps = False
     """Whether the Manager calls ``confirm`` before each commit. Must be the same on all replicas."""
     _stages_cuda = False
@@ -111,11 +116,11 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         self._at_exit = partial(_shut_down, weakref.ref(self))
         interpreter_exit.register(self._at_exit)
 
-    # --- what Gloo and NCCL do each in its way ------------------------------------------------------
+    # --- backend-specific methods -------------------------------------------------------------------
 
     @abstractmethod
     def _backend(self, store: dist.Store, place: Place, timeout_s: float) -> Backend:
-        """Connect the ranks, all of which have come to the store. Blocks."""
+        """Create the backend after all ranks have joined the quorum's ring. May block."""
 
     def _payload(self, buffers: Sequence[Any], op: str, ranks: int, in_place: bool) -> Payload:
         return Payload(
@@ -132,7 +137,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     # --- the protocol -------------------------------------------------------------------------------
 
     def handle(self) -> str:
-        """``host:port`` (``[host]:port`` for IPv6), for the peers' ``configure``."""
+        """Return the ``host:port`` (``[host]:port`` for IPv6) that peers pass to ``configure``."""
         return self._ring.handle()
 
     def advertise(self, host: str) -> None:
@@ -196,7 +201,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         """Convert a ``concurrent.futures`` future to a torch future."""
         return torch_future(future, value)
 
-    # --- inside -------------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------
 
     def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> Begun:
         """Launch once the predecessor has announced the same collective.
@@ -229,7 +234,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         interpreter_exit.unregister(self._at_exit)
 
     def _form(self, quorum: TorchQuorum, timeout: timedelta) -> None:
-        """Bring the ranks together, and their stores while torch connects them."""
+        """Wait for all ranks, then keep their stores in sync while PyTorch connects them."""
         place, store = quorum.place, dist.HashStore()
         # The ring outlasts both configure and the collectives, so that their own timeouts are reported.
         await_ranks(self._ring, place, 2 * max(timeout, timedelta(seconds=quorum.timeout_s)))
@@ -247,15 +252,15 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
         quorum.finish(quorum.forming)  # not earlier: announcements use the same ring
 
     def _start(self, quorum: TorchQuorum, connect: Callable[[], None]) -> None:
-        """Do a part of connecting on a thread that nobody has to wait for."""
+        """Run one stage of connecting on a daemon thread that can be abandoned."""
 
         def run() -> None:
             with interpreter_exit.hold_off():
                 try:
                     connect()
-                except Exception as error:  # noqa: BLE001  # torch's own; the caller of configure is told
+                except Exception as error:  # noqa: BLE001  # a PyTorch error, which configure then raises
                     if wait([quorum.forming.future], ABORT_GRACE_S).done:
-                        return  # connected, whoever has left since; or over
+                        return  # the quorum has already connected or been aborted
                     if not isinstance(error, CollectiveError):
                         error = backend_error(
                             f"the ranks of {quorum.place} cannot connect", error, quorum.place
@@ -337,6 +342,6 @@ def _announcement(payload: Payload, op: str, step: int) -> Announcement:
 
 
 def _shut_down(group: weakref.ref[TorchProcessGroup]) -> None:
-    """At the interpreter's end, of a group that nobody has shut down."""
+    """At interpreter shutdown, shut down a group that is still open."""
     if (present := group()) is not None:
         present.shutdown()

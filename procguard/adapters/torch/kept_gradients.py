@@ -10,13 +10,13 @@ from procguard.errors import UsageError
 
 
 class KeptGradients:
-    """The gradients that ``parameters`` have now."""
+    """Holds on to the current gradients of ``parameters``."""
 
     def __init__(self, parameters: Iterable[torch.Tensor] = ()) -> None:
         self._kept = [(each, each.grad, each.grad._version) for each in parameters if each.grad is not None]
 
     def restore(self) -> None:
-        """Put back those that the loop has set to None. Raises ``UsageError`` if it has zeroed them."""
+        """Restore the gradients that the loop set to None. Raises ``UsageError`` if it zeroed them."""
         for parameter, gradient, version in self._kept:
             if gradient._version != version and not gradient.any():
                 raise UsageError(

@@ -12,26 +12,26 @@ import torch
 
 
 class Leftovers:
-    """Follows the parameters of one model, by ``id``."""
+    """Tracks which gradients of one model stem from uncommitted steps, by parameter ``id``."""
 
     def __init__(self) -> None:
         self._committed: set[int] = set()
         self._uncommitted: set[int] = set()
 
     def used(self, parameter: torch.Tensor) -> None:
-        """A backward pass has produced this gradient."""
+        """Record that a backward pass has produced this parameter's gradient."""
         self._uncommitted.discard(id(parameter))
 
     def reduced(self, parameters: Sequence[torch.Tensor]) -> None:
-        """A reduction may have given each of them a gradient."""
+        """Record that a reduction may have given each of these parameters a gradient."""
         self._uncommitted = set(map(id, parameters)) - self._committed
 
     def committed(self, parameters: Sequence[torch.Tensor]) -> None:
-        """Their gradients are now those that a single process would have."""
+        """Record a commit, after which the gradients match those of a single process."""
         self._committed, self._uncommitted = {id(each) for each in parameters if each.grad is not None}, set()
 
     def drop(self, parameters: Sequence[torch.Tensor]) -> None:
-        """Call before the first reduction of a step takes the gradients that have not arrived."""
+        """Remove the leftover gradients. Call before a step's first reduction fills in missing gradients."""
         for parameter in parameters if self._uncommitted else ():
             if id(parameter) in self._uncommitted:
                 parameter.grad = None

@@ -59,7 +59,7 @@ class Loop:
         return (step := self.updates()) is not None and step.has_updates
 
     def end_updates(self) -> None:
-        """The loop's iteration is over, so commit such a step."""
+        """Commit a step in which only some optimizers stepped. Call at the end of a loop iteration."""
         if (step := self.updates()) is not None:
             step.end()
 

@@ -211,7 +211,7 @@ def _take_launcher() -> JobThread:
 
 @contextmanager
 def _environment(values: dict[str, str]) -> Iterator[None]:
-    """torch reads these settings when it constructs a group, so the user's own groups keep theirs."""
+    """Set environment variables while PyTorch constructs a group, so that other groups are unaffected."""
     with _environment_lock:
         before = {name: os.environ.get(name) for name in values}
         os.environ.update(values)

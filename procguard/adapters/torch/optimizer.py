@@ -19,7 +19,7 @@ from procguard.errors import UsageError
 
 
 class Commits(Protocol):
-    """Of the Manager, what is needed here."""
+    """The Manager methods that the optimizer uses."""
 
     def start_quorum(self) -> None: ...
 
@@ -35,7 +35,7 @@ class Commits(Protocol):
 
 
 class Schedule(Protocol):
-    """One of ``torch.optim.lr_scheduler``, or what can do the same."""
+    """A scheduler from ``torch.optim.lr_scheduler``, or any object with the same methods."""
 
     def step(self) -> None: ...
 
@@ -65,8 +65,10 @@ class Optimizer(torch.optim.Optimizer):
     """
 
     _step_supports_amp_scaling = True
-    """So ``GradScaler.step`` always calls ``step``, with ``grad_scale`` and ``found_inf`` set. Else it would
-    leave out a step that overflowed, and the Manager would never hear of its end."""
+    """Makes ``GradScaler.step`` always call ``step``, with ``grad_scale`` and ``found_inf`` set.
+
+    Otherwise the scaler would skip the call after an overflow, and the Manager would never finish the step.
+    """
 
     def __init__(
         self, manager: Commits, optim: torch.optim.Optimizer, scheduler: Schedule | None = None
@@ -132,7 +134,7 @@ class Optimizer(torch.optim.Optimizer):
         return commits
 
     def _wrappers(self) -> set[DistributedDataParallel]:
-        """What averages the gradients, as the first parameter of each group tells."""
+        """Return the wrappers that average the gradients, judging by each group's first trained parameter."""
         trained = (next((p for p in group["params"] if p.requires_grad), None) for group in self.param_groups)
         found = {wrapper_of(parameter) for parameter in trained if parameter is not None}
         return {wrapper for wrapper in found if wrapper is not None}
@@ -166,14 +168,15 @@ class Optimizer(torch.optim.Optimizer):
         found_inf, grad_scale = (self.__dict__.get(name) for name in ("found_inf", "grad_scale"))
         if found_inf is None:  # no GradScaler, or a disabled one
             self.optim.step()
-        elif getattr(self.optim, "_step_supports_amp_scaling", False):  # a fused one does all by itself
+        # A fused optimizer handles both values itself.
+        elif getattr(self.optim, "_step_supports_amp_scaling", False):
             vars(self.optim).update(found_inf=found_inf, grad_scale=grad_scale)
             try:
                 self.optim.step()
             finally:
                 del self.optim.found_inf, self.optim.grad_scale
         elif not found_inf.item():
-            if grad_scale is not None:  # None: the train loop has called GradScaler.unscale_ itself
+            if grad_scale is not None:  # None if the training loop has called GradScaler.unscale_
                 self._divide_gradients(grad_scale)
             self.optim.step()
 
@@ -195,8 +198,8 @@ class Optimizer(torch.optim.Optimizer):
         self.optim.load_state_dict(state_dict)
 
     def __getattr__(self, name: str) -> Any:
-        """``param_groups``, ``state``, ``defaults`` and whatever else the wrapped one has."""
-        if name == "optim":  # asked for before there is one, as by a copy
+        """Forward ``param_groups``, ``state``, ``defaults`` and other attributes to the wrapped optimizer."""
+        if name == "optim":  # not set yet, for example during a copy
             raise AttributeError(name)
         return getattr(self.optim, name)
 
@@ -239,10 +242,10 @@ def _is_required(parameter: inspect.Parameter) -> bool:
 
 
 _schedules: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
-"""How many each Manager has: a replica that heals finds its own by their order."""
+"""The number of schedulers of each Manager. Healing matches schedulers by their order of registration."""
 
 
 def let_heal(manager: Any, scheduler: Schedule) -> None:
-    """Make it a part of the state that others fetch."""
+    """Register a scheduler as part of the state that healing replicas load."""
     number = _schedules[manager] = _schedules.get(manager, 0) + 1
     manager.register_state_dict_fn(f"schedule {number}", scheduler.load_state_dict, scheduler.state_dict)
