@@ -1,8 +1,8 @@
-"""Applying the fence: the one place where a collective is aborted, whoever asks for it.
+"""Carries out the decisions of ``fence``: the single place where a quorum's collectives are aborted.
 
-Called on the failure thread (notices), the quorum thread (a new round), the process group's thread (an error
-of its own) and the train loop's; one lock orders them. ``abort`` itself names the quorum, so the process
-group cannot be hit by a blow meant for an earlier one.
+It is called from the failure thread (notifications), the quorum thread (new rounds), the process group's
+thread (backend errors) and the training loop, under one lock. Each abort names its quorum, so a late abort
+cannot affect a newer one.
 """
 
 from __future__ import annotations
@@ -30,14 +30,13 @@ class Abortable(Protocol):
 
 
 class FencedAbort:
-    """Ends what a failure ends, and tells those who want to know.
+    """Aborts the collectives and transfers that a failure affects, and runs the failure callbacks.
 
     Args:
-        replica_id: our own.
-        own_step: steps committed by this replica.
-        call_later: has the failure thread call something after a delay in seconds.
-        ask_again: asks for another quorum for the step in progress, which loses nothing by it; False when the
-            step was not begun in a standing quorum, or has used that.
+        own_step: returns the number of steps that this replica has committed.
+        call_later: schedules a call on the failure thread after a delay in seconds.
+        ask_again: requests another quorum for the current step without discarding the step. Returns False if
+            the step did not begin in a standing quorum, or has already used it.
     """
 
     def __init__(
@@ -69,23 +68,23 @@ class FencedAbort:
         self._callbacks.append(callback)
 
     def failures(self) -> list[Notice]:
-        """What was heard so far, oldest first."""
+        """Return the notifications received so far, oldest first."""
         with self._lock:
             return list(self._failures)
 
     def begin_round(self) -> None:
-        """The quorum in use is done with: nothing aborts it any more."""
+        """Release the current quorum, so that later failures do not abort it."""
         with self._lock:
             self._fence.begin_round()
 
     def install(self, quorum: Quorum) -> bool:
-        """Make a quorum the one in use; False when it, or a member of it, is known to be over."""
+        """Make a quorum the current one. Return False if it was invalidated or has lost a member."""
         with self._lock:
             self._was_left_out = False
             return self._fence.install(quorum, self._own_step())
 
     def goes_on(self, step: int) -> bool:
-        """Whether the quorum in use stands, and may be used for this step, too."""
+        """Return whether the current quorum is a standing quorum that is still valid for this step."""
         with self._lock:
             return self._fence.goes_on(step)
 
@@ -95,7 +94,7 @@ class FencedAbort:
             return self._was_left_out or self._fence.expects_joiner(min_size)
 
     def has_ended(self, quorum_id: int) -> bool:
-        """Whether that quorum was aborted: its process group is of no use to anybody any more."""
+        """Return whether that quorum was aborted, which makes its process group unusable."""
         with self._lock:
             return self._ended == quorum_id
 
@@ -109,18 +108,22 @@ class FencedAbort:
             self._ended = quorum_id.packed
             if self._transport is not None and not keep_transfers:
                 self._transport.abort()
-        # Outside the lock: it names its quorum, so it cannot hit another, and what it ends calls back here.
+        # The abort runs callbacks that reenter this object, so it must be outside the lock. That is safe
+        # because it names its quorum.
         try:
             self._pg.abort(quorum_id.packed)
-        except Exception:  # noqa: BLE001  # the backend's own trouble; the failure thread must live to tell the next
+        except Exception:  # noqa: BLE001 - the failure thread must survive a backend error
             _log.exception("The process group could not abort quorum %s", quorum_id)
         _log.info("Quorum %s aborted: %s", quorum_id, why)
 
     # --- FailureObserver, on the failure thread -----------------------------------------------------
 
     def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None:
-        """Peers are over. Tell before the abort: what that sets free would compete with the telling. Only a
-        step that has not used the quorum asks for another one before that, or it would use it."""
+        """Handle failures and departures of peers.
+
+        Callbacks run before the abort, because the threads that it unblocks would delay them. Only a step
+        that has not used its quorum yet requests a new one first, before it can use the invalid one.
+        """
         for notice in notices:
             verb = "Peer departure" if notice.left else "Peer failure"
             why = f"replica {notice.replica_id}, {notice.cause}"
@@ -134,8 +137,10 @@ class FencedAbort:
                 _log.warning("%s received: %s (incarnation %s)", verb, why, notice.incarnation)
 
     def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
-        """Our own incarnation is over: whoever goes on, goes on without it. Only the train loop's next step
-        joins anew: it may be what has come to a halt."""
+        """Handle the eviction of this replica.
+
+        Rejoining is left to the training loop's next step, because a hung loop may be the cause.
+        """
         why = f"this replica's incarnation {incarnation} has ended: {cause}"
         self._was_left_out = True
         outcome = self._judge(Notice(self._replica_id, incarnation, cause, self._own_step()), epoch)
@@ -144,7 +149,7 @@ class FencedAbort:
             _log.warning("This replica was marked as failed: %s", cause)
 
     def excluded(self, quorum_id: QuorumId) -> None:
-        """The others did not wait for us any longer."""
+        """Handle a quorum that formed without this replica."""
         _log.warning("A quorum formed without this replica, which did not request one in time")
         with self._lock:
             current, self._was_left_out = self._fence.current, True
@@ -152,24 +157,27 @@ class FencedAbort:
             self.end(current.quorum_id, "a quorum formed without this replica")
 
     def aborted(self, abort: Abort) -> None:
-        """The lighthouse has found that the step cannot complete."""
+        """Abort a quorum whose step the lighthouse has found cannot complete."""
         if not self.has_ended(abort.quorum_id.packed):
             _log.warning("The lighthouse aborted quorum %s: %s", abort.quorum_id, abort.reason)
         self.end(abort.quorum_id, abort.reason)
 
     def regroup(self, regroup: Regroup) -> None:
-        """The members of a standing quorum ask again. Who hears too late of it has begun a step to which the
-        others do not come; unless they merely are about to finish it."""
+        """Handle the invalidation of a standing quorum.
+
+        If this replica has already used it for a step that its peers will not join, abort that step after a
+        grace period. The peers may instead be about to finish it.
+        """
         with self._lock:
             quorum = self._fence.regroup(regroup, self._own_step())
         if quorum is not None and not self._asks_instead_of(quorum.quorum_id):
             self._call_later(DEPARTURE_GRACE_S, partial(self._end_late, quorum, self._own_step()))
 
     def _asks_instead_of(self, quorum_id: QuorumId) -> bool:
-        """Ask for another quorum for the step in progress; False when it cannot have one.
+        """Request another quorum for the current step, and return whether that was possible.
 
-        One whose quorum was aborted cannot: this replica may have been given up because its train loop hangs,
-        and the others would wait for it again.
+        It is not possible after an abort: this replica may have been evicted because its training loop hangs,
+        and its peers would wait for it again.
         """
         return not self.has_ended(quorum_id.packed) and self._ask_again()
 
@@ -195,5 +203,5 @@ class FencedAbort:
         for callback in tuple(self._callbacks):
             try:
                 callback(notice)
-            except BaseException:  # noqa: BLE001  # the user's code, sys.exit() too; the next notice must be told
+            except BaseException:  # noqa: BLE001 - even sys.exit() must not end this thread
                 _log.exception("An on_failure callback raised; to exit the process, signal its main thread")

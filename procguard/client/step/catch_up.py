@@ -18,7 +18,7 @@ from procguard.wire.messages import Directive, Participant, Quorum, QuorumId
 
 
 class Transfer(NamedTuple):
-    """The members of a transfer quorum between which state can move, and one replica's part in that."""
+    """The members of a transfer quorum that can exchange state, and this replica's plan."""
 
     quorum: Quorum
     plan: RecoveryPlan

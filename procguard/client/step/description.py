@@ -22,7 +22,7 @@ class Description(NamedTuple):
     """The decoded text."""
 
     lines: Sequence[str]
-    """From ``require_alike``."""
+    """The descriptions passed to ``require_alike``."""
     checks_steps: bool = False
     nonce: str = ""
     """This replica's contribution to the quorum's secret. Only sent over an encrypted connection."""

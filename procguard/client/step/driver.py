@@ -200,7 +200,7 @@ class StepDriver:
         self._reload(None)
         machine, step, allow_heal = self._machine, self._committed_step(), terms.allow_heal
         if machine.steps_begun == 1 and (check := getattr(self._transport, "check", None)):
-            # The optimizer has a state by now. One that cannot be sent must fail here, not when a peer heals.
+            # The optimizer has state by now. Reject a state that cannot be sent before a peer needs it.
             check({"user": self._state.parts()})
         state_sum = self._state_sum(step)
         is_valid = self._membership.may_go_on() and self._abort.goes_on(step)
@@ -368,10 +368,10 @@ class StepDriver:
         return self._machine.stop.is_agreed
 
     def shutdown(self, wait: bool = True, *, finished: bool | None = None) -> None:
-        """Leave the job in good order: the others go on without waiting for this replica.
+        """Leave the job gracefully, so that the other replicas continue without waiting for this one.
 
         Args:
-            wait: let transfers that heal others finish first.
+            wait: let transfers that heal other replicas finish first.
             finished: whether training is complete. See ``Manager.shutdown``.
         """
         if self._closed or self._is_inherited():
@@ -379,7 +379,7 @@ class StepDriver:
         self._closed = True
         self._progress.close()
         self._membership.leave(self._committed_step(), leave_reason(finished, self._machine.stop.scope))
-        self._pg.shutdown()  # frees the quorum thread, should it be configuring
+        self._pg.shutdown()  # unblocks the quorum thread if it is in configure()
         self._transport.shutdown(wait=wait)
         self._quorum_thread.close(CLOSE_TIMEOUT_S)
 
@@ -411,7 +411,7 @@ class StepDriver:
         return this is not None and this.reopen(self._request)
 
     def _fail(self, this: Round, error: Exception, *, is_reported: bool = False) -> None:
-        """This step does not commit here; whoever waits for us in it need not wait any longer."""
+        """Prevent the round from committing, and abort its quorum so that peers stop waiting."""
         if self._is_inherited() or this.concluded:
             return
         self._recorder.fail(failure_of(error, is_reported=is_reported), error)
@@ -428,7 +428,7 @@ class StepDriver:
             )
 
     def _record(self, this: Round) -> None:
-        """Prepare the report about a step that has ended, and send a sign of progress."""
+        """Prepare the report about a step that has ended, and report progress."""
         quorum, recorder = this.quorum, self._recorder
         batch, counts = None, False
         if this.has_committed:
@@ -439,7 +439,7 @@ class StepDriver:
         recorder.end(
             quorum.quorum_id.packed if quorum else 0, batch, counts=counts, has_healed=this.has_healed
         )
-        if quorum is not None and quorum.directive is not None:  # an older lighthouse has no use for them
+        if quorum is not None and quorum.directive is not None:  # older lighthouses do not use vitals
             self._membership.update_vitals(recorder.compute_us, recorder.nonfinite_steps)
 
     def _verify(self, this: Round) -> None:
@@ -497,7 +497,7 @@ class StepDriver:
                 self._fail(held, without_frames(error))
 
     def _state_replaced(self) -> None:
-        """The state came from outside a quorum."""
+        """Record that the state was loaded outside a quorum."""
         self._machine.state_replaced()
         self._phases.progressed()
         if self._heal_check is not None:
@@ -517,10 +517,10 @@ class StepDriver:
             error = last.formed.exception()
         if error is None and last.error is None:
             self._recorder.fail(Failure.LOCAL, ProcGuardError("a step that never reached should_commit"))
-        if last.quorum is not None:  # peers may wait for us in its collectives
+        if last.quorum is not None:  # peers may be waiting in its collectives
             self._abort.end(last.quorum.quorum_id, "the training loop started another step")
             for work in last.pending:
-                if isinstance(work, ManagedWork):  # has ended with the quorum; who lent its buffers is told
+                if isinstance(work, ManagedWork):  # already aborted; wait() runs the on_lost callback
                     work.wait()
         if error is None:
             self._transport.disallow_checkpoint()
@@ -563,7 +563,7 @@ class StepDriver:
         return self._membership.group_world_size == 1 and self._membership.lighthouse_is_away
 
     def _is_inherited(self) -> bool:
-        """In a forked child, where locks may be taken for ever and the status is still the parent's."""
+        """Return whether this is a forked child, which must not use its parent's locks or status."""
         return os.getpid() != self._pid
 
     def _check_owner(self) -> None:
@@ -577,7 +577,7 @@ class StepDriver:
         self._membership.check_group()
 
     def _last_round(self, what: str) -> Round:
-        """The step in progress, or the last one: asked for facts, not for work."""
+        """Return the current or most recent round. Use it for queries only, because it may have ended."""
         self._check_owner()
         if (this := self._machine.round) is None:
             raise UsageError(f"{what} needs a quorum: call start_quorum first")

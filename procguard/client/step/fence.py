@@ -1,16 +1,17 @@
-"""Which failure ends which collective: the fence between one quorum and the next. Pure.
+"""Decides which failure aborts which quorum. Pure.
 
-A notice and the quorum it concerns reach a trainer on two connections, in either order. So both are
-remembered: for each replica the end of its last life, and ``current`` (the quorum in use; None from the start
-of a round until its quorum is installed). A notice that names a member of ``current`` ends that quorum; a
-quorum that names a member known to be over is not installed. Nothing else is touched, whatever comes late.
+A failure notification and the quorum it affects arrive on different connections, in either order. The fence
+therefore stores both: the last ended incarnation of each replica, and ``current``, the quorum in use (None
+from the start of a round until its quorum is installed). A notification about a member of ``current`` aborts
+that quorum, and a quorum with a member that has already failed or left is not installed. Late notifications
+have no other effect.
 
-A quorum that stands is used for step after step. ``goes_on`` says whether it may be used for one more: not
-once a notice has named a member of it, nor from the step on at which the lighthouse wants its members to ask.
+A standing quorum is reused for many steps. ``goes_on`` returns False after a notification about one of its
+members, and from the step at which the lighthouse requires new requests.
 
-A life can come back: a lighthouse that was restarted knows nothing of the notices of the one before, and
-takes a member that claims its incarnation at its word. So a notice binds the quorums up to its own epoch and
-none of a later one; else this replica would refuse for ever what the others accept.
+An ended incarnation can return: a restarted lighthouse does not know its predecessor's notifications, and
+accepts the incarnation that a member claims. A notification therefore applies only to quorums up to its own
+epoch. Otherwise this replica would indefinitely reject quorums that its peers accept.
 """
 
 from __future__ import annotations
@@ -20,48 +21,48 @@ from typing import Any, NamedTuple
 from procguard.wire.messages import Incarnation, Notice, Quorum, QuorumId, Regroup
 
 DEPARTURE_GRACE_S = 0.3
-"""How long collectives may take to finish after a peer has left in good order."""
+"""How long collectives may take to finish after a peer has left gracefully."""
 LIVES_MAX = 10_000
 
 
 class End(NamedTuple):
-    """The end of a replica's last known life, and the epoch of the lighthouse that said so."""
+    """A replica's last ended incarnation, and the epoch of the lighthouse that reported it."""
 
     epoch: int
     incarnation: Incarnation
 
 
 class Outcome(NamedTuple):
-    """What a notice means here."""
+    """The effect of a notification on this replica."""
 
     news: bool
-    """Heard for the first time."""
+    """The notification is not a duplicate."""
     abort: QuorumId | None = None
     after_s: float = 0.0
 
 
 class Fence:
-    """One replica's view of who is over. Not thread-safe: the Manager holds its lock."""
+    """One replica's record of failures and departures. Not thread-safe: ``FencedAbort`` holds a lock."""
 
     def __init__(self) -> None:
         self.current: Quorum | None = None
         self._is_over = False
-        """The current quorum is used for the step in progress at most."""
+        """The current quorum must not be reused after the current step."""
         self._regroup: Regroup | None = None
-        """The last one."""
+        """The most recent invalidation of a standing quorum."""
         self._reformed: tuple[int, int] | None = None
-        """The last formation that the lighthouse ended of its own accord, as it does to admit a replica."""
+        """The last formation that the lighthouse ended without a failure, for example to admit a replica."""
         self._ends: dict[str, End] = {}
         self._told: dict[tuple[str, Incarnation], None] = {}
-        """Each life once: a notice is heard again after every resync."""
+        """The incarnations already reported. Every resync delivers their notifications again."""
 
     def receive(self, notice: Notice, epoch: int, own_step: int) -> Outcome:
-        """Take in a notice.
+        """Record a notification and return its effect.
 
         Args:
-            epoch: of the lighthouse that gave it.
-            own_step: steps this replica has committed. One that left with more has finished the step
-                in progress here, so its going ends nothing.
+            epoch: the epoch of the lighthouse that sent it.
+            own_step: the number of steps that this replica has committed. A peer that left gracefully with
+                more has finished the current step, so its departure aborts nothing.
         """
         news = (notice.replica_id, notice.incarnation) not in self._told
         _put_last(self._told, (notice.replica_id, notice.incarnation), None)
@@ -75,8 +76,10 @@ class Fence:
         return Outcome(news, self.current.quorum_id, DEPARTURE_GRACE_S if notice.left_in_good_order else 0.0)
 
     def regroup(self, regroup: Regroup, own_step: int) -> Quorum | None:
-        """Take in the end of a standing quorum. Returns the current one if its other members do not come to
-        the step after ``own_step``."""
+        """Record the invalidation of a standing quorum.
+
+        Return the current quorum if its other members will not join the step after ``own_step``.
+        """
         known = self._regroup
         if not regroup.is_over:
             self._reformed = regroup.order
@@ -86,7 +89,7 @@ class Fence:
         return self.current if is_in_vain else None
 
     def goes_on(self, step: int) -> bool:
-        """Whether the current quorum stands, and the step after ``step`` may be begun in it."""
+        """Return whether the current quorum is standing and valid for the step after ``step``."""
         current = self.current
         if current is None or not current.formation or self._is_over:
             return False
@@ -102,15 +105,15 @@ class Fence:
         return has_too_few or self._reformed == (current.quorum_id.epoch, current.formation)
 
     def end(self) -> None:
-        """The current quorum is used for no further step."""
+        """Prevent the current quorum from being reused."""
         self._is_over = True
 
     def begin_round(self) -> None:
-        """The step that used the current quorum is over."""
+        """Release the current quorum, whose step has ended."""
         self.current = None
 
     def install(self, quorum: Quorum, own_step: int = 0) -> bool:
-        """Make it the current quorum; False when it, or one of its members, is known to be over."""
+        """Make a quorum the current one. Return False if it was invalidated or has lost a member."""
         if self._regroup is not None and self._regroup.is_over and _ends(self._regroup, quorum, own_step):
             return False
         for member in quorum.participants:
@@ -123,21 +126,21 @@ class Fence:
 
 
 def _ends(regroup: Regroup, quorum: Quorum, step: int) -> bool:
-    """Whether the members of a quorum ask once they have committed so many steps."""
+    """Return whether ``regroup`` invalidates ``quorum`` once ``step`` steps are committed."""
     order = quorum.quorum_id.epoch, quorum.formation
     is_it = order == regroup.order and step >= regroup.at_step
     return quorum.formation > 0 and (order < regroup.order or is_it)
 
 
 def _ends_quorum(notice: Notice, epoch: int, quorum: Quorum) -> bool:
-    """Whether it names this or a later life of a member, and is not from before the quorum."""
+    """Return whether the notification is about a member's incarnation or a later one, and is not stale."""
     return epoch >= quorum.quorum_id.epoch and any(
         p.replica_id == notice.replica_id and p.incarnation <= notice.incarnation for p in quorum.participants
     )
 
 
 def _put_last(table: dict[Any, Any], key: Any, value: Any) -> None:
-    """Set the newest entry of a table; let its oldest go when there is one too many."""
+    """Insert an entry as the newest, and evict the oldest if the table exceeds ``LIVES_MAX``."""
     table.pop(key, None)
     table[key] = value
     if len(table) > LIVES_MAX:

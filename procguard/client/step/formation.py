@@ -47,8 +47,11 @@ from procguard.wire.messages import (
 _log = logging.getLogger(__name__)
 
 STALL_SHARE = 0.5
-"""Of the timeout: so long one side of a transfer may be silent. Peers wait for who heals in a collective that
-lasts one timeout, so the rest of it is theirs, to finish the step without the newcomer."""
+"""The fraction of the timeout for which a transfer may stall.
+
+Peers wait for a healing replica in a collective, for one timeout. They need the remainder to finish the step
+without it.
+"""
 OBSERVER_STALL = timedelta(seconds=10)
 """How long a source waits for an observer's transfer to begin or continue. The job is paused meanwhile."""
 
@@ -104,7 +107,7 @@ class Formation:
             abort.on_failure(lambda notice: transport.abort() if self._is_in_transfer else None)
 
     def description(self, lines: Sequence[str], *, abstains: bool = False) -> bytes:
-        """Return what this replica tells its peers about its model, data and process group."""
+        """Return the description of this replica's model, data and process group that its peers receive."""
         return Description(lines, getattr(self._pg, "checks_steps", False), self._nonce, abstains).encode()
 
     def run(self, this: Round) -> None:
@@ -139,7 +142,7 @@ class Formation:
             try:
                 self._let_heal(this, plan)
                 self._heal(this, quorum, plan)
-            except Exception as error:  # the user's state is at fault; peers must not wait for it
+            except Exception as error:  # an error in the user's state must not block the peers
                 self._abort.end(quorum.quorum_id, f"its state cannot be shared: {error}")
                 raise
         if not this.behind:
@@ -224,7 +227,7 @@ class Formation:
     def _participant(self, this: Round) -> Participant:
         progress, (stops, stop_reason) = self._state.progress, self._machine.stop.wanted
         metadata = self._transport.metadata()
-        # An earlier lighthouse cannot read such a digest, and would let a quorum stand in which one heals.
+        # An older lighthouse cannot parse this digest, and would allow a standing quorum during healing.
         verifies = this.state_sum is not None and this.state_sum.healed_at is not None
         return Participant(
             replica_id=self._membership.replica_id,
@@ -247,7 +250,7 @@ class Formation:
         )
 
     def _configure(self, this: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:
-        """Connect to the others; False when the quorum was aborted meanwhile."""
+        """Configure the process group. Return False if the quorum was aborted meanwhile."""
         quorum_id = quorum.quorum_id.packed
         if quorum_id != self._configured and self._are_alike(this, quorum, plan):
             handles = [participant.ranks[self._rank].handle for participant in quorum.participants]
@@ -279,8 +282,11 @@ class Formation:
             _log.warning("Step %d will not commit: %s", self._state.progress.step, error)
 
     def _are_alike(self, this: Round, quorum: Quorum, plan: RecoveryPlan) -> bool:
-        """Whether all train the same. Who differs from those that are up to date has to go; the others lose
-        this step, for a collective of different sizes can end the process (Gloo's does)."""
+        """Return whether all replicas have the same description.
+
+        A replica that differs from the up-to-date ones raises ``UsageError``. The others discard this step,
+        because a collective with mismatched sizes can crash the process, as it does with Gloo.
+        """
         example, ours = (quorum.participants[rank] for rank in (plan.up_to_date[0], plan.replica_rank))
         if found := difference(ours, example):
             raise UsageError(f"{found}; start all replicas with the same model, data and settings")
@@ -299,7 +305,7 @@ class Formation:
                 self._transport.send_checkpoint(list(plan.healers), plan.step, state, stall)
         except UnsupportedState:
             raise
-        except CheckpointError as error:  # the quorum was aborted, or the train loop holds its state
+        except CheckpointError as error:  # the quorum was aborted, or the training loop disallows reads
             _log.warning("No state was served: %s", error)
 
     def _heal(self, this: Round, quorum: Quorum, plan: RecoveryPlan) -> None:

@@ -44,7 +44,7 @@ class HealCheck:
         """A harmless difference was examined again at an epoch boundary."""
 
     def state_loaded(self) -> None:
-        """The state came from outside a quorum. The next request tells the other replicas."""
+        """Record that the state was loaded outside a quorum. The next request reports that to the peers."""
         self._is_loaded = True
 
     def stance(self, step: int) -> Stance | None:
@@ -76,7 +76,7 @@ class HealCheck:
             self._suspect_from(plan.step)
 
     def found_harmless(self) -> None:
-        """The state differs in a way that healing again would not prevent, and need not."""
+        """Record a harmless difference, which healing again would not remove."""
         self._is_harmless = True
 
     def found_error(self) -> bool:

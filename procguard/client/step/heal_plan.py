@@ -1,21 +1,22 @@
-"""What one replica does in a quorum: derived from the quorum and a name, alike on every replica. Pure.
+"""Derives from a quorum which replica heals from which. Pure, so all replicas get the same result.
 
-Up to date is the greatest ``(step, committed_in)``, not the greatest step: a replica that committed a step
-which its peers aborted holds other weights than they would have after repeating it, so either all follow it
-or it follows them, and nobody trains on beside another state.
+A replica is up to date if it has the greatest ``(step, committed_in)``. The step alone is not enough: a
+replica that committed a step that its peers aborted has different weights than they have after repeating it,
+so one side must heal from the other.
 
-A replica whose state differs from that of the majority (``divergence``), and that wants to be healed of it,
-is not up to date either, however far it is.
+A replica whose state differs from the majority's (``divergence``) and that has requested healing in that case
+is not up to date, whatever its step.
 
-Those who heal are spread over the sources. One whose steps keep failing moves on to the next source, because
-the way to the last one may be what is broken.
+Healing replicas are spread over the sources. A replica whose steps keep failing rotates to the next source,
+because the network path to the previous one may be broken.
 
-A thousand replicas cannot heal from one within a step. Some get through to it, and are sources in the next
-step; but of a group each rank would get through by luck, and all of them never. So the more steps have
-failed, the fewer groups heal at a time, each with all its ranks, and the others wait until it is their turn.
+One source cannot serve a thousand replicas within a step. Single-rank replicas that succeed become sources in
+the next step, but a group heals only if all its ranks succeed, which is unlikely under contention. The more
+steps have failed, the fewer groups therefore heal at a time, and the others wait for their turn.
 
-With an asynchronous quorum, a rank can only send or load a state if it read its own before the step. It does
-so when it expects healing. Otherwise it says so in its request, and healing waits for the next step.
+With an asynchronous quorum, a rank can only send or load a state if it read its own before the step, which it
+does when it expects healing. Otherwise its request is marked ``DEFERRED``, and healing waits for the next
+step.
 """
 
 from __future__ import annotations
@@ -26,9 +27,9 @@ from procguard.wire.divergence import divergence_among
 from procguard.wire.messages import BROKEN_QUORUM, Divergence, Participant, Quorum
 
 HEALERS_MAX, HEALERS_MIN = 64, 4
-"""Of one source in a step: so many connections it takes, and so many states it sends at a time."""
+"""Groups per source and step: at most its connection limit, at least its number of concurrent transfers."""
 DEFERRED = "procguard:deferred"
-"""In place of its checkpoint metadata: this rank can neither send nor load a state in this step."""
+"""Replaces the checkpoint metadata of a rank that can neither send nor load a state in this step."""
 
 
 class RecoveryPlan(NamedTuple):
@@ -37,20 +38,20 @@ class RecoveryPlan(NamedTuple):
     replica_rank: int
     replica_world_size: int
     step: int
-    """The step that all are at once those who heal have healed."""
+    """The step that all replicas are at after healing."""
     up_to_date: tuple[int, ...]
     source: int | None
-    """From whom to heal in this step; None: nothing to heal, or it is the turn of others."""
+    """The rank to heal from. None if this replica is up to date or must wait for a later step."""
     healers: tuple[int, ...]
-    """Who heals from this replica."""
+    """The ranks that heal from this replica."""
     waiting: tuple[int, ...]
-    """Who is behind, and heals in a later step."""
+    """The ranks that are behind and heal in a later step."""
     contributors: tuple[int, ...]
-    """Those whose state is right before healing is over: their gradients count while others heal."""
+    """The ranks that need no healing, whose gradients count while others heal."""
     initial: bool
-    """Nobody has committed a step yet, and all start from one replica's state."""
+    """No step has been committed yet, and all replicas start from one replica's state."""
     divergence: Divergence | None = None
-    """Replicas that should be alike and are not."""
+    """Describes the replicas whose states should be identical but differ."""
     is_deferred: bool = False
     """A replica is behind, but it or all of its sources cannot heal before the next step."""
 
@@ -66,11 +67,11 @@ class RecoveryPlan(NamedTuple):
 
 
 def recovery_plan(quorum: Quorum, replica_id: str, group_rank: int, init_sync: bool) -> RecoveryPlan:
-    """The plan of ``replica_id``.
+    """Return the plan of ``replica_id``.
 
     Args:
-        group_rank: spreads the ranks of one group over different sources, once there are several.
-        init_sync: before the first commit, all take over the state of one replica.
+        group_rank: spreads the ranks of one group over the sources, if there are several.
+        init_sync: before the first commit, all replicas load the state of one replica.
 
     Raises:
         KeyError: ``replica_id`` is not in the quorum.
@@ -113,7 +114,7 @@ def _can_heal(participant: Participant) -> bool:
 
 
 def _whose_turn(quorum: Quorum, behind: list[int], source_count: int) -> list[int]:
-    """Who heals in this quorum: all that are behind, unless they are too many groups for their sources."""
+    """Return the ranks that heal in this quorum: all of ``behind``, unless that overloads the sources."""
     participants = quorum.participants
     failures = max([participants[rank].commit_failures % BROKEN_QUORUM for rank in behind], default=0)
     most = source_count * max(HEALERS_MIN, HEALERS_MAX >> min(failures, HEALERS_MAX))

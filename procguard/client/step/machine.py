@@ -65,7 +65,7 @@ class StepOptions(NamedTuple):
 
 
 class Terms(NamedTuple):
-    """What a step asks of its quorum. Peers learn of a change only through a new request."""
+    """A step's requirements for its quorum. Peers learn of a change only through a new request."""
 
     allow_heal: bool = True
     shrink_only: bool = False
@@ -100,9 +100,9 @@ class Round:
     queued: Any = None
     """The ``QueuedWork`` that must finish before the state is read."""
 
-    # The quorum thread's until ``formed`` completes, then the training loop's.
+    # Written by the quorum thread until ``formed`` completes, then by the training loop.
     number: int = 0
-    """Numbers the quorum request, equally on all ranks of a group."""
+    """The sequence number of the quorum request, which is the same on all ranks of a group."""
     broken: int = 0
     """Quorums of this round that failed before their use."""
     quorum: Quorum | None = None
@@ -114,7 +114,7 @@ class Round:
     state: Any = None
     """Fetched and verified, not yet loaded."""
 
-    # The training loop's, including its backward pass.
+    # Written by the training loop, including its backward pass.
     is_known: bool = False
     """The quorum has formed and is in use."""
     contributors: tuple[int, ...] | None = None
@@ -123,7 +123,7 @@ class Round:
     has_healed: bool = False
     has_committed: bool = False
 
-    # Any thread's, through the four methods below.
+    # Written by any thread, through ``fail``, ``use``, ``reopen`` and ``conclude``.
     formed: Future[None] = _FORMED
     standing: bool = False
     """The step runs in the standing quorum, without a request."""
@@ -215,7 +215,7 @@ class StepMachine:
             is_valid: the last quorum's lease holds, and no notification has invalidated it.
         """
         this, last = Round(terms, timeout, state_sum), self.round
-        this.behind = last is None or last.behind  # until a quorum says otherwise
+        this.behind = last is None or last.behind  # until a quorum shows otherwise
         had_healers = last is not None and (last.plan.has_healers if last.plan else last.expects_healing)
         this.expects_healing = this.behind or had_healers or self._has_new_state or state_sum is not None
         if last is not None and last.has_committed and last.quorum is not None:
@@ -244,7 +244,7 @@ class StepMachine:
         return this
 
     def state_replaced(self) -> None:
-        """The state came from elsewhere, so the next step must request a quorum and heal if necessary."""
+        """Record an externally loaded state: the next step must request a quorum and heal if necessary."""
         self._has_new_state = True
         if self.round is not None:
             self.round.has_committed = self.round.is_held = False
@@ -263,9 +263,9 @@ class StepMachine:
         return not self.is_grouped
 
     def plan(self, this: Round, quorum: Quorum, own: tuple[int, int]) -> RecoveryPlan:
-        """Return who heals from whom, given this rank's ``(step, committed_in)``."""
+        """Return the recovery plan for a quorum, given this rank's ``(step, committed_in)``."""
         if self._last is not None and is_same_formation(quorum, self._last[0]):
-            return self._last[1]  # the group is reusing it, and is further than the quorum says
+            return self._last[1]  # the quorum is being reused, so its step numbers are outdated
         me, size = self._replica_id, self._group_size
         for participant in quorum.participants:
             if len(participant.ranks) != size:
@@ -288,7 +288,8 @@ class StepMachine:
         """Run the round in this quorum."""
         self._last = quorum, plan
         this.plan, this.behind = plan, plan.is_behind
-        this.quorum = quorum  # before the caller reads ``error``: a thread that sets that reads this next
+        # Set this before the caller reads ``error``: other threads set ``error``, then read this.
+        this.quorum = quorum
 
     def forgo(self, this: Round, ours: Participant, failures: Sequence[Notice] | None) -> None:
         """Make this round the last one, in a stand-in quorum, because a stop cannot wait for a real one.
@@ -329,7 +330,7 @@ class StepMachine:
     # --- heal ---------------------------------------------------------------------------------------
 
     def heal_first(self) -> None:
-        """The training loop assigns state during steps, so it must heal before them from now on."""
+        """Heal before each step from now on, because the training loop assigns state during steps."""
         self._heals_first = True
 
     def loaded(self, this: Round, *, succeeded: bool) -> bool:
@@ -402,10 +403,10 @@ class StepMachine:
     # --- stop, on the failure thread ----------------------------------------------------------------
 
     def abandons(self, this: Round, waited_s: float) -> bool:
-        """Return whether a replica that is stopping should give up a round with collectives pending so long.
+        """Return whether a stopping replica should abandon a round after ``waited_s`` in its collectives.
 
-        A collective is where the others wait for a peer that is saving, evaluating or hung. Giving up moves
-        that wait to a quorum request, which a stop cuts short.
+        Replicas wait in a collective for a peer that is saving, evaluating or hung. Abandoning the round
+        moves that wait to a quorum request, which a stop can interrupt.
         """
         awaits_peer = not any(work.done() for work in tuple(this.pending))
         return awaits_peer and waited_s >= STOP_DEADLINE_S + min(self._step_times_s)

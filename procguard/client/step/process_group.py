@@ -1,16 +1,14 @@
-"""What the Manager needs of a process group: collectives that another thread can abort.
+"""The interface that the Manager requires of a process group: collectives that another thread can abort.
 
-Structural types: ``adapters/collective/group`` (numpy over TCP) and ``adapters/torch`` (Gloo, NCCL) satisfy
-them without importing this module. A group opens its own endpoint and says in ``handle()`` where it can
-be reached; the quorum carries the handles to everybody, so no MASTER_ADDR is needed.
+These are structural types: ``adapters/collective/group`` (NumPy over TCP) and ``adapters/torch`` (Gloo, NCCL)
+satisfy them without importing this module. A group opens its own endpoint and returns its address from
+``handle()``. The quorum distributes the handles, so no ``MASTER_ADDR`` is needed.
 
-The fence: each quorum has one int64 id, and ``abort`` names the quorum it means. An abort is *sticky*
-(configure and collectives of that id fail from then on, also those in progress) and touches no other id,
-so a late abort cannot break the quorum that came after.
+Each quorum has an int64 ID, which ``abort`` takes. An abort is sticky: current and future ``configure`` calls
+and collectives with that ID fail. Other IDs are unaffected, so a late abort cannot break the next quorum.
 
-A group whose users have futures of their own kind may have one method more, ``foreign_future(future,
-value)``: the same as a future of that kind, which will hold ``value`` or something like it. The Manager's
-works then give out these.
+A group with its own future type may define ``foreign_future(future, value)``, which converts a future to that
+type. ``value`` is an example of the result. The Manager's works then return converted futures.
 
 A group whose ``checks_steps`` attribute is true takes ``allreduce(..., step=N)`` and fails with
 ``CollectiveMismatch`` instead of combining operands of different steps. If ``confirms_steps`` is true as
@@ -18,7 +16,7 @@ well, the group has ``confirm(step)``, whose work must succeed before the step c
 
 A group whose collectives can block a rank outside ``Work.wait``, as on a GPU, has a ``waiting`` attribute.
 The Manager sets it to a context manager for such waits. Its works may have ``wait_for_device(limit)``, which
-does the part of a wait that is this rank's own computation and returns the rest of the limit.
+waits for this rank's own computation and returns the remainder of the limit.
 
 If ``accepts_probes`` is true, peers may open and close TCP connections to the handle to test the network. A
 ``CollectiveTimeout`` from ``configure`` should name the handles that did not respond, each in parentheses.
@@ -41,7 +39,7 @@ class Work(Protocol):
         ...
 
     def get_future(self) -> Future[Any]:
-        """A future of the list of reduced buffers; it fails with the ``CollectiveError``."""
+        """Return a future that resolves to the list of reduced buffers, or fails with ``CollectiveError``."""
         ...
 
 
@@ -49,29 +47,29 @@ class ProcessGroup(Protocol):
     """Reduces buffers across replicas, and is reconfigured for each quorum."""
 
     def handle(self) -> str:
-        """Where this rank can be reached, as ``host:port`` or whatever the backend understands."""
+        """Return this rank's address, as ``host:port`` or in a backend-specific format."""
         ...
 
     def advertise(self, host: str) -> None:
-        """Set the host name or address that ``handle()`` names: the one at which the lighthouse,
-        and therefore the peers, can reach this machine."""
+        """Set the host in ``handle()`` to the address at which peers reach this machine."""
         ...
 
     def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
-        """Connect to the peers of a new quorum and forget the old one.
+        """Connect to the peers of a new quorum, replacing the previous one. Blocks.
 
-        ``handles`` has one entry a replica, in the order of the replica ranks; ``rank`` is the
-        caller's index in it. Blocks; raises ``CollectiveAborted`` when ``abort(quorum_id)`` comes
-        before or meanwhile, ``CollectiveError`` when a peer cannot be reached in ``timeout``.
+        ``handles`` has one entry per replica, ordered by replica rank, and ``rank`` is the caller's index.
+        Raises ``CollectiveAborted`` if ``abort(quorum_id)`` is called before or during this call, and
+        ``CollectiveError`` if a peer cannot be reached within ``timeout``.
         """
         ...
 
     def allreduce(self, buffers: Sequence[Any], op: str = "sum", *, in_place: bool = False) -> Work:
-        """Reduce ``buffers`` elementwise over all replicas (``op``: sum, avg, max, min), in place
-        on success; on failure the buffers are untouched.
+        """Reduce ``buffers`` elementwise across replicas. ``op`` is "sum", "avg", "max" or "min".
 
-        ``in_place`` allows to do without a copy: on failure the caller has no use for the buffers, and the
-        operation may write to them until its backend has let go."""
+        The result overwrites the buffers, and a failure leaves them unchanged. With ``in_place`` the backend
+        may skip its copy: after a failure it may keep writing to the buffers, so the caller must discard
+        them.
+        """
         ...
 
     def abort(self, quorum_id: int) -> None:
@@ -79,9 +77,9 @@ class ProcessGroup(Protocol):
         ...
 
     def errored(self) -> Exception | None:
-        """The error that ended the present quorum, if there is one."""
+        """Return the error that ended the current quorum, if any."""
         ...
 
     def shutdown(self) -> None:
-        """Close the endpoint; abort what is in flight."""
+        """Close the endpoint and abort pending operations."""
         ...

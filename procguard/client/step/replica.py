@@ -84,10 +84,10 @@ class Replica(StepDriver):
                 many if count is None else [*many, count], "sum" if op == "avg" else op, **extra
             )
         except UsageError as error:
-            # Or the step would count without what it could not reduce.
+            # Otherwise the step would commit with unreduced buffers.
             self._fail(this, UsageError(str(error)))
             raise
-        except Exception as error:  # noqa: BLE001  # the backend's own, or of buffers that cannot be set
+        except Exception as error:  # noqa: BLE001 - a backend error, or buffers that cannot be written
             self._fail(this, without_frames(error), is_reported=not isinstance(error, ProcGuardError))
             return CompletedWork(buffers, self._convert_future)
         divisor = len(self._contributors()) if op == "avg" else 1
@@ -409,7 +409,7 @@ class Replica(StepDriver):
         self._state.keep(None)
         self._state_replaced()
         if self._observed is not None and peers_of(self._observed):
-            self._rehearses_for = self._observed  # which ends with the job's step, not this one
+            self._rehearses_for = self._observed  # the rehearsal ends by loading the job's current state
 
     def require_alike(self, description: str) -> Callable[[], None]:
         """Require all replicas to pass the same ``description``, such as a model's shapes.

@@ -11,7 +11,7 @@ _log = logging.getLogger(__name__)
 
 
 def check_restart(quorum: Quorum) -> None:
-    """Log a warning if the job goes back, and raise ``JobFinished`` if it must not."""
+    """Log a warning if the job loses steps, or raise ``JobFinished`` if it has already ended."""
     directive = quorum.directive
     if directive is None or not (directive.lost_step or directive.is_late):
         return

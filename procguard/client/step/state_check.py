@@ -1,10 +1,10 @@
-"""Whether this replica's state is still the others': asked every so many steps, answered by the quorum.
+"""Periodically compares this replica's state with its peers', by sending a checksum with the quorum request.
 
-The sum is taken on the train loop's thread as a step begins: nothing changes the state then, and all of the
-last step (weights, moments, schedule) is in it. It goes out with the request for the quorum. What the quorum
-shows is told on the quorum thread; who heals then is the ``heal_plan``'s affair.
+The checksum is computed on the training thread at the start of a step, when the state is stable and includes
+all updates of the last step (weights, moments, schedule). The result is reported on the quorum thread, and
+``heal_plan`` decides which replicas heal.
 
-A step that is tried again is summed again, so that a replica which has healed meanwhile is compared too.
+A retried step is checksummed again, so that a replica that has healed meanwhile is compared too.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _log = logging.getLogger(__name__)
 
 KEPT_MAX = 1_000
 BATCH_NORM = ("running_mean", "running_var", "num_batches_tracked")
-"""Each replica has its own, of its own batches."""
+"""Batch norm statistics, which each replica computes from its own batches."""
 
 HINT = " (if part of the state is specific to each replica, list its keys in may_differ)"
 
@@ -33,13 +33,13 @@ def _host_only(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
 
 
 class StateCheck:
-    """One replica's.
+    """Computes one replica's checksums and reports divergences.
 
     Args:
-        every: committed steps from one check to the next; 0: never.
-        heals: where this replica is the odd one, it takes over another's state.
-        left_out: names of what may differ, besides batch norm's statistics; see ``state_checksum``.
-        device_sums: sums tensors that are not in host memory.
+        every: the number of committed steps between checks. 0 disables them.
+        heals: heal from a peer if this replica differs from the majority.
+        left_out: keys that may differ, in addition to batch norm statistics. See ``state_checksum``.
+        device_sums: checksums tensors that are not in host memory.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class StateCheck:
         return bool(self._every and step and step % self._every == 0)
 
     def sum_at(self, step: int, state: Callable[[], Any]) -> StateSum | None:
-        """What to say as the step after this one begins; None when no check is due."""
+        """Return the checksum to send after ``step`` committed steps, or None if no check is due."""
         if not self.is_due(step):
             return None
         return StateSum(self._heals, (self.digest(state()),))
@@ -86,7 +86,7 @@ class StateCheck:
         return list(self._told)
 
     def tell(self, divergence: Divergence | None) -> None:
-        """What a quorum showed; once, also when its step is tried again."""
+        """Log a divergence and run the callbacks, only once even if its step is retried."""
         if divergence is None or (self._told and self._told[-1] == divergence):
             return
         is_known = self._told and self._told[-1].odd == divergence.odd and not self.is_due(divergence.step)
@@ -96,5 +96,5 @@ class StateCheck:
         for callback in tuple(self._callbacks):
             try:
                 callback(divergence)
-            except Exception:  # noqa: BLE001  # the user's code; the step goes on without it
+            except Exception:  # noqa: BLE001 - a callback error must not fail the step
                 _log.exception("An on_divergence callback raised")

@@ -1,8 +1,8 @@
-"""A stop that all agree on: a rank that ends alone leaves the others hanging, so all end after the same step.
+"""Makes ranks stop after the same step, because a rank that exits alone would block the others. Pure.
 
-The wish of one goes to the lighthouse with a heartbeat, and comes to all with the quorum of a step. Everybody
-in that quorum reads the same, and stops once the step is over. The next quorum forms without them, however
-long their last checkpoint takes. Pure.
+A stop request reaches the lighthouse with a heartbeat, and is distributed with a step's quorum. All members
+read the same request there, and those it applies to stop after that step. The next quorum forms without them,
+however long their final checkpoint takes.
 """
 
 from __future__ import annotations
@@ -13,13 +13,13 @@ from procguard.errors import UsageError
 from procguard.wire.messages import Quorum, StopScope
 
 REASON_MAX = 1024
-"""Characters of a reason that are told to others."""
+"""The maximum length of a reason that is sent to peers, in characters."""
 _SCOPES = {"group": StopScope.GROUP, "job": StopScope.JOB}
 _NOTHING = (StopScope.NONE, "")
 
 
 def scope_of(name: Literal["group", "job"]) -> StopScope:
-    """By its name. Raises ``UsageError`` for another one."""
+    """Return the scope with this name. Raises ``UsageError`` if there is none."""
     if name not in _SCOPES:
         raise UsageError(f"the stop scope is {name!r}; use 'group' or 'job'")
     return _SCOPES[name]
@@ -29,15 +29,15 @@ class StopAgreement:
     """One rank's stop requests, and whether a quorum has agreed on one.
 
     Attributes:
-        is_agreed: the last step was the last one.
+        is_agreed: the step that just ended was the final one.
         scope: what stops after it.
-        reason: why, as far as anybody has said.
+        reason: the reason given with the request, if any.
     """
 
     def __init__(self, replica_id: str) -> None:
         self._replica_id = replica_id
         self._wishes = {_NOTHING}
-        """With their reasons. Only ever added to, which no signal can come between."""
+        """The requests and their reasons. The set only grows, and adding to it is signal-safe."""
         self._quorum: Quorum | None = None
         self._said = _NOTHING
         """The stop request in ``_quorum``. Cached, because many steps reuse one quorum."""
@@ -46,12 +46,12 @@ class StopAgreement:
         self.reason = ""
 
     def want(self, scope: StopScope, reason: str = "") -> None:
-        """From now on; a wish is never taken back. From any thread, and from the handler of a signal."""
+        """Add a stop request, which cannot be withdrawn. Safe in any thread or signal handler."""
         self._wishes.add((scope, reason[:REASON_MAX]))
 
     @property
     def wanted(self) -> tuple[StopScope, str]:
-        """What this rank wants to end, and why. Once that is agreed on, whoever trains on wants nothing."""
+        """The scope and reason of the pending request. Empty once agreed, in case training continues."""
         return _NOTHING if self.is_agreed else max(self._wishes)
 
     def step_over(self, quorum: Quorum, is_alone: bool) -> bool:
@@ -71,7 +71,7 @@ class StopAgreement:
         return True
 
     def _said_in(self, quorum: Quorum) -> tuple[StopScope, str]:
-        """What all ranks of this replica read in it, and the reason."""
+        """Return the widest stop request in the quorum that applies to this replica, with its reason."""
         heard = [
             (participant.stops, participant.stop_reason)
             for participant in quorum.participants

@@ -1,4 +1,4 @@
-"""The state of a train loop: the parts that healing carries over, how far the replica is, what it is doing.
+"""The training loop's state: the parts that healing copies, the step counters and the current phase.
 
 ``state_dict`` functions may change the model (FSDP reshards it), so they never run during a forward or
 backward pass: the training loop either waits for the quorum thread or takes a snapshot before the step.
@@ -26,23 +26,23 @@ Snapshot = dict[str, Any] | Exception
 
 
 class StateFns(NamedTuple):
-    """How to take over and give out one part of the train loop's state."""
+    """The functions that load and save one part of the state."""
 
     load: Callable[[Any], None]
     save: Callable[[], Any]
 
 
 class Progress(NamedTuple):
-    """How far a replica is."""
+    """A replica's step counters."""
 
     step: int = 0
-    """Steps committed, those healed over included."""
+    """The number of committed steps, including those skipped by healing."""
     committed_in: int = 0
-    """Packed id of the quorum in which the last one was."""
+    """The packed ID of the quorum in which the last step was committed."""
     batches: int = 0
-    """Batches that went into them, over all replicas."""
+    """The number of batches in the committed steps, summed over replicas."""
     commit_failures: int = 0
-    """Steps in a row that did not commit."""
+    """The number of consecutive steps that did not commit."""
 
 
 class TrainState:
@@ -61,7 +61,7 @@ class TrainState:
         self._unloaded: set[str] = set()
 
     def register(self, key: str, load: Callable[[Any], None], save: Callable[[], Any]) -> None:
-        """Add or replace a part. Raises ``UsageError`` for what cannot be called."""
+        """Add or replace a part. Raises ``UsageError`` if a function is not callable."""
         for what, function in (("load_state_dict", load), ("state_dict", save)):
             if not callable(function):
                 raise UsageError(f"{what} of {key!r} is {function!r}; use a function")
@@ -73,16 +73,16 @@ class TrainState:
         return self._parts
 
     def commit(self, quorum_id: int, batches: int) -> None:
-        """A step was committed in that quorum, out of so many batches."""
+        """Record a step that was committed in this quorum with this many batches."""
         old = self.progress
         self.progress = Progress(old.step + 1, quorum_id, old.batches + batches)
 
     def fail(self) -> None:
-        """A step was not committed."""
+        """Record a step that did not commit."""
         self.progress = self.progress._replace(commit_failures=self.progress.commit_failures + 1)
 
     def save_progress(self) -> dict[str, int]:
-        """The Manager's own part, as users keep it in their checkpoints."""
+        """Return the Manager's counters as a state dict."""
         progress = self.progress
         saved = {
             "step": progress.step,
@@ -101,7 +101,7 @@ class TrainState:
         return saved | {"committed_in": ~saved.pop("order_seed")} if "order_seed" in saved else saved
 
     def load_progress(self, saved: dict[str, int]) -> None:
-        """Go on from there. Raises ``UsageError`` when it is not what ``save_progress`` gave."""
+        """Restore the counters. Raises ``UsageError`` if ``saved`` is not a Manager's state dict."""
         try:
             step, batches = int(saved["step"]), int(saved["batches_committed"])
             committed_in, seed = int(saved.get("committed_in", 0)), saved.get("order_seed")
@@ -114,7 +114,7 @@ class TrainState:
         self.progress, self.order_seed = Progress(step, committed_in, batches), seed
 
     def parts(self) -> dict[str, Any]:
-        """What the train loop gives out now, on its own thread."""
+        """Call the ``state_dict`` functions and return their packed results by key."""
         parts: dict[str, Any] = transform(self._read(), pack)
         return parts
 
@@ -141,10 +141,10 @@ class TrainState:
         return assigned_scalar(snapshot, parts, self._may_differ)
 
     def save(self, timeout_s: float = -1, snapshot: Snapshot | None = None) -> dict[str, Any]:
-        """Everything that a replica needs to heal from this one.
+        """Return everything that a peer needs to heal from this replica.
 
         Raises:
-            CheckpointError: it may not be read, for ``timeout_s`` by now (negative: waits for ever).
+            CheckpointError: reads were disallowed for ``timeout_s``. A negative timeout waits indefinitely.
         """
         if isinstance(snapshot, Exception):
             raise snapshot
@@ -160,11 +160,11 @@ class TrainState:
         return {"procguard": self.save_progress(), "user": parts}
 
     def load(self, state: dict[str, Any]) -> None:
-        """Take over another replica's: the parts first, then how far it is.
+        """Load a peer's state: first the parts, then the counters.
 
         Raises:
-            CheckpointError: a part is missing here, or would not take it over. Some parts may be the other's
-                by then, so this replica counts as never having trained, and heals whole the next time.
+            CheckpointError: a part is not registered or failed to load. Other parts may have been loaded, so
+                this replica counts as untrained until it heals completely.
             UsageError: the peer shards a tensor differently. Nothing was loaded.
         """
         state = self._localized(state)
@@ -222,13 +222,13 @@ class TrainState:
         return {**state, "user": parts}
 
     def disallow_read(self) -> None:
-        """Return once nobody is reading, and keep the next ``save`` waiting. Saying it twice is as once."""
+        """Wait for any read in progress, then block ``save`` until ``allow_read``. Idempotent."""
         if not self._is_disallowed:
             self._reading.acquire()
             self._is_disallowed = True
 
     def allow_read(self) -> None:
-        """Let it go on."""
+        """Undo ``disallow_read``."""
         if self._is_disallowed:
             self._is_disallowed = False
             self._reading.release()
@@ -240,14 +240,14 @@ def _copied(state: Any) -> Any:
 
 
 class Phases:
-    """What this trainer is doing, and a counter that moves at each sign of progress; heartbeats tell both.
+    """Tracks the trainer's phase and a progress counter, both of which are sent with heartbeats.
 
-    Several threads may be at different things at once: one waits in a collective, the quorum thread heals, a
-    checkpoint is written. Only time spent in nothing but ``COMPUTE`` counts against ``progress_timeout``, so
-    the phase told is the greatest of those under way.
+    Several phases can be active concurrently: one thread may wait in a collective while another heals or
+    writes a checkpoint. Only time spent solely in ``COMPUTE`` counts against ``progress_timeout``, so the
+    greatest active phase is reported.
 
     Args:
-        update_status: told of each change.
+        update_status: called with the phase and the counter on every change.
     """
 
     def __init__(self, update_status: Callable[[Phase, int], None]) -> None:
@@ -259,20 +259,20 @@ class Phases:
         self._expects_steps = True
 
     def progressed(self) -> None:
-        """There is progress."""
+        """Increment the progress counter."""
         with self._lock:
             self._progress_count += 1
             self._update_status(self._told, self._progress_count)
 
     def expect_steps(self, expects: bool) -> None:
-        """False after the last step: its checkpoint may take as long as it likes."""
+        """Pass False after the last step to pause hang detection for the final checkpoint."""
         if expects is not self._expects_steps:
             self._expects_steps = expects
             self._count(Phase.PAUSED, -1 if expects else 1)
 
     @contextmanager
     def during(self, phase: Phase) -> Iterator[None]:
-        """Within it this is under way; both its ends are signs of progress."""
+        """Mark a phase as active in a ``with`` block. Entering and leaving both count as progress."""
         self._count(phase, 1)
         try:
             yield

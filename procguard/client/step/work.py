@@ -1,7 +1,7 @@
-"""Collectives as the train loop sees them: they end in time, and they never raise.
+"""Work handles for the training loop, whose waits are bounded and never raise.
 
-An error inside a step is the Manager's to know (``should_commit`` says False), not something that each train
-loop has to catch around each gradient. A failed operation leaves the buffers as they were.
+Errors within a step go to the Manager, and ``should_commit`` returns False. The training loop therefore needs
+no error handling around each collective. A failed operation leaves the buffers unchanged.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from procguard.client.step.process_group import Work
 from procguard.errors import UsageError, without_frames
 
 ConvertFuture = Callable[[Future[Any], Any], Any]
-"""The same as a future of the kind that the users of a process group know; of what it holds, an example."""
+"""Converts a future to the process group's future type. The second argument is an example of its result."""
 
 
 def unconverted(future: Future[Any], value: Any) -> Any:
-    """Of a process group that has no futures of its own."""
+    """The ``ConvertFuture`` for a process group without its own future type."""
     return future
 
 
 class CompletedWork:
-    """A collective that need not be done, or cannot be."""
+    """The work of a collective that was skipped, because it is unnecessary or the step has failed."""
 
     def __init__(self, value: Any, convert: ConvertFuture = unconverted) -> None:
         self._value = value
@@ -38,10 +38,10 @@ class CompletedWork:
         return True
 
     def synchronize(self) -> None:
-        """There is nothing to come after."""
+        """Do nothing, because no operation is pending."""
 
     def give_up(self, error: Exception) -> None:
-        """There is nothing to give up."""
+        """Do nothing, because no operation is pending."""
 
     def get_future(self) -> Any:
         future: Future[Any] = Future()
@@ -50,14 +50,14 @@ class CompletedWork:
 
 
 class AwaitedFuture(Future[Any], ABC):
-    """A future that never fails, whose wait has an end, and of which it shows that somebody waits for it.
+    """A future that never fails, has bounded waits, and reports when a thread waits for it.
 
-    It is the work and its future in one. Two objects would hold each other, and with them the buffers, until
-    the cyclic collector happens to run; and that one counts objects, not gigabytes.
+    It is both the work and its future. Separate objects would form a reference cycle that keeps the buffers
+    alive until the garbage collector runs, which depends on object counts and not on memory use.
 
     Args:
-        timeout: of a wait that names none.
-        waiting: entered by each thread for as long as it waits here.
+        timeout: the default for ``wait``.
+        waiting: a context manager that each thread enters while it waits.
     """
 
     def __init__(self, timeout: timedelta, waiting: Callable[[], AbstractContextManager[None]]) -> None:
@@ -66,7 +66,7 @@ class AwaitedFuture(Future[Any], ABC):
         self._waiting = waiting
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Return when it is settled: True, whatever became of it, as torchft has it."""
+        """Block until the future is resolved. As in torchft, return True even after a failure."""
         limit = self._timeout if timeout is None else a_timedelta("timeout", timeout)
         if self._is_under_way():
             limit = self._await_own_device(limit)
@@ -75,7 +75,7 @@ class AwaitedFuture(Future[Any], ABC):
         return True
 
     def result(self, timeout: float | None = None) -> Any:
-        """The value. Without ``timeout``, in seconds, it waits as ``wait`` does."""
+        """Return the value. ``timeout`` is in seconds; without it, this blocks like ``wait``."""
         if not self.done() and timeout is None:
             self.wait()
         if self.done():
@@ -84,11 +84,11 @@ class AwaitedFuture(Future[Any], ABC):
             return super().result(timeout)
 
     def get_future(self) -> Any:
-        """Of the value. Who waits for its ``result`` is not taken for a trainer that computes."""
+        """Return this future. Time spent in its ``result`` does not count as computation."""
         return self
 
     def _is_under_way(self) -> bool:
-        """Whether there is anything left to wait for, or to do."""
+        """Return whether ``wait`` has anything left to do."""
         return not self.done()
 
     def _await_own_device(self, limit: timedelta) -> timedelta:
@@ -97,23 +97,23 @@ class AwaitedFuture(Future[Any], ABC):
 
     @abstractmethod
     def _await(self, limit: timedelta) -> None:
-        """Return when it is settled; settle it, after ``limit`` at the latest."""
+        """Block until the future is resolved, and resolve it if ``limit`` expires first."""
 
     def _settle(self, value: Any) -> None:
-        """Give it its result, unless it has one: a late completion and a timeout may meet."""
+        """Set the result unless it is already set, because completion can race with the timeout."""
         with suppress(InvalidStateError):
             self.set_result(value)
 
 
 class WrappedFuture(AwaitedFuture):
-    """Something of the user's own that a step waits for.
+    """A user's future that a step waits for.
 
     Args:
-        inner: the user's, of ``concurrent.futures`` or of ``torch.futures``.
-        default: stands for its result where it fails, or takes too long.
-        timeout: of a wait that names none.
-        on_error: told of the failure.
-        waiting: entered by each thread for as long as it waits here.
+        inner: a ``concurrent.futures`` or ``torch.futures`` future.
+        default: the result if ``inner`` fails or times out.
+        timeout: the default for ``wait``.
+        on_error: called with the error.
+        waiting: a context manager that each thread enters while it waits.
     """
 
     def __init__(
@@ -133,7 +133,7 @@ class WrappedFuture(AwaitedFuture):
     def _await(self, limit: timedelta) -> None:
         try:
             Future.result(self, limit.total_seconds())
-        except concurrent.futures.TimeoutError:  # of Python 3.10 not the built-in one
+        except concurrent.futures.TimeoutError:  # differs from the built-in TimeoutError in Python 3.10
             self._give_up(TimeoutError(f"a wrapped future has no result after {limit.total_seconds():g} s"))
 
     def _completed(self, inner: Any) -> None:
@@ -150,17 +150,16 @@ class WrappedFuture(AwaitedFuture):
 
 
 class ManagedWork(AwaitedFuture):
-    """A collective in flight, on whose failure the Manager is told and the buffers are left alone.
+    """A pending collective that reports its failure to the Manager instead of raising.
 
     Args:
-        timeout: of a wait that names none.
-        finish: applied to the buffers after success, before anyone sees them: the division of an average;
-            None: nothing is left to do.
-        on_error: told of the failure.
-        on_lost: for a collective that works on the buffers themselves. Called once after a failure, by the
-            thread that waits, before its ``wait`` returns.
-        waiting: entered by each thread for as long as it waits here.
-        convert: gives out the future.
+        timeout: the default for ``wait``.
+        finish: runs after success, before the result is visible, for example to divide an average.
+        on_error: called with the error.
+        on_lost: for a collective that works on the buffers without a copy. Called once after a failure, on
+            the waiting thread, before ``wait`` returns.
+        waiting: a context manager that each thread enters while it waits.
+        convert: converts the future that ``get_future`` returns.
     """
 
     def __init__(
@@ -176,7 +175,7 @@ class ManagedWork(AwaitedFuture):
         on_lost: Callable[[], None] | None = None,
     ) -> None:
         super().__init__(timeout, waiting)
-        self._work: Work | None = work  # None once it has ended: the two would hold each other
+        self._work: Work | None = work  # cleared on completion to break a reference cycle
         self._value = value
         self._finish = finish
         self._on_error = on_error
@@ -186,19 +185,23 @@ class ManagedWork(AwaitedFuture):
         work.get_future().add_done_callback(self._completed)
 
     def get_future(self) -> Any:
-        """A future of the buffers, reduced or, after a failure, as they were. Who waits for its ``result``
-        waits in the collective, and is not taken for a trainer that computes."""
+        """Return a future of the buffers, which are unchanged after a failure.
+
+        Time spent in its ``result`` counts as a wait in the collective, not as computation.
+        """
         return self._convert(self, self._value)
 
     def synchronize(self) -> None:
-        """Let what the current CUDA stream does from now on come after the operation; the host does not wait.
-        Where there is no stream this is ``wait``."""
+        """Make the current CUDA stream wait for the operation, without blocking the host.
+
+        Falls back to ``wait`` if there is no stream, or if ``finish`` is set.
+        """
         synchronize = getattr(self._work, "synchronize", None)
         if self._finish is not None or synchronize is None or not synchronize():
             self.wait()
 
     def give_up(self, error: Exception) -> None:
-        """Fail it, and the step it belongs to, as the caller has no use for it any more."""
+        """Fail the work and its step, unless it has already completed."""
         if not self.done():
             self._fail(error)
 
@@ -215,7 +218,7 @@ class ManagedWork(AwaitedFuture):
             if work is not None:
                 work.wait(limit)
             Future.result(self)
-        except Exception as error:  # noqa: BLE001  # the backend's; the step fails, and the Manager says why
+        except Exception as error:  # noqa: BLE001 - any backend error fails the step
             self._fail(without_frames(error))
         if self._has_failed:
             on_lost, self._on_lost = self._on_lost, None
@@ -241,12 +244,12 @@ class ManagedWork(AwaitedFuture):
 
 
 def _outcome(settled: Any, *, needs_result: bool = True) -> tuple[Any, Exception | None]:
-    """The result of a future, of ``concurrent.futures`` or of torch, or what it failed with."""
+    """Return the ``(result, error)`` of a completed ``concurrent.futures`` or torch future."""
     try:
-        if hasattr(settled, "value"):  # torch's word for it
+        if hasattr(settled, "value"):  # a torch future
             return settled.value(), None
-        error = settled.exception()  # not raised here, where it would take our frames along
-    except (Exception, concurrent.futures.CancelledError) as raised:  # noqa: BLE001  # whatever the user's work raises
+        error = settled.exception()  # raising it would add these frames to its traceback
+    except (Exception, concurrent.futures.CancelledError) as raised:  # noqa: BLE001 - user code
         return None, without_frames(raised)
     if error is None:
         return (settled.result() if needs_result else None), None
@@ -254,47 +257,47 @@ def _outcome(settled: Any, *, needs_result: bool = True) -> tuple[Any, Exception
 
 
 def scaled(buffers: Sequence[Any], divisor: int) -> None:
-    """Divide in place, integers rounded down; works for arrays and tensors alike."""
+    """Divide arrays or tensors in place, rounding integers down."""
     if divisor == 1:
         return
     for buffer in buffers:
         try:
             buffer /= divisor  # noqa: PLW2901  # in place
-        except (TypeError, RuntimeError):  # integers: in numpy's words, and in torch's
+        except (TypeError, RuntimeError):  # integer buffers, in NumPy and torch respectively
             buffer //= divisor  # noqa: PLW2901
 
 
 def changeable(buffer: Any) -> Any:
-    """The same memory; of a tensor that autograd watches, as one that may be changed in place."""
+    """Return an array as is, or a detached view of a tensor's local shard for in-place changes."""
     return local(buffer).detach() if hasattr(buffer, "detach") else buffer
 
 
 def op_name(op: Any) -> Any:
-    """``avg`` of ``"avg"`` and of torch's ``ReduceOp.AVG``; what is neither, as it is."""
+    """Return the lowercase name of a string or ``ReduceOp``, and any other value unchanged."""
     name = op if isinstance(op, str) else getattr(op, "name", None)
     return name.lower() if isinstance(name, str) else op
 
 
 def zeroed(buffers: Sequence[Any]) -> None:
-    """Set to zero in place: what a replica contributes whose state is not right yet."""
+    """Fill the buffers with zeros, which is what a nonparticipating replica contributes."""
     for buffer in buffers:
         buffer[...] = 0
 
 
 def a_timedelta(what: str, value: Any) -> timedelta:
-    """Raises ``UsageError`` for seconds given as a number, which say no unit."""
+    """Return ``value`` if it is a ``timedelta``. Otherwise raise ``UsageError``: a number has no unit."""
     if not isinstance(value, timedelta):
         raise UsageError(f"{what} is {value!r}; use a timedelta, such as timedelta(seconds=60)")
     return value
 
 
 def positive(what: str, value: Any) -> timedelta:
-    """Raises ``UsageError`` unless it is a ``timedelta`` above 0."""
+    """Return ``value`` if it is a positive ``timedelta``. Otherwise raise ``UsageError``."""
     if not isinstance(value, timedelta) or value <= timedelta(0):
         raise UsageError(f"{what} is {value!r}; use a timedelta above 0, such as timedelta(seconds=60)")
     return value
 
 
 def positive_or(default: timedelta, what: str, value: Any) -> timedelta:
-    """The default for None."""
+    """Return ``default`` if ``value`` is None, and otherwise validate it with ``positive``."""
     return default if value is None else positive(what, value)
