@@ -18,6 +18,7 @@ import hmac
 import ipaddress
 from collections import OrderedDict
 from collections.abc import Collection, Mapping
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import NamedTuple
 from urllib.parse import urlsplit
@@ -214,4 +215,7 @@ def _is_loopback(peer: str) -> bool:
 
 def _network_of(peer: str) -> str:
     """Return the rate limit key. IPv6 addresses are grouped by prefix, because one client has many."""
-    return ":".join(peer.split(":")[:4]) if ":" in peer and "." not in peer else peer
+    if ":" in peer and "." not in peer:
+        with suppress(ValueError):
+            return str(ipaddress.ip_network((peer.partition("%")[0], 64), strict=False))
+    return peer

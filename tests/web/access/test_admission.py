@@ -139,6 +139,8 @@ def test_who_has_the_token_passes_however_many_are_guessed_beside_him(admission:
 def test_a_visitor_has_one_network_of_ipv6(admission: Admission) -> None:
     for number in range(GUESSES_COUNT_MAX):
         peer = f"2001:db8:1:2:{number}:1:2:3"
+        refused(admission, visit(f"2001:db8::{number}:1", authorization=f"Bearer guess-{number}"))
         assert refused(admission, visit(peer, authorization=f"Bearer guess-{number}")) == 401
     assert refused(admission, visit("2001:db8:1:2:ffff:1:2:3", authorization="Bearer another-guess")) == 429
+    assert refused(admission, visit("2001:db8::ffff", authorization="Bearer another-guess")) == 429
     assert refused(admission, visit("2001:db8:1:3:0:1:2:3", authorization="Bearer another-guess")) == 401
