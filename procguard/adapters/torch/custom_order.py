@@ -19,7 +19,8 @@ from procguard.adapters.torch.seeding import derived_seed, seeded
 from procguard.errors import UsageError
 
 ENDLESS, LENGTH_MAX = 1 << 28, 1 << 32
-"""Above ``ENDLESS``, samples with replacement are drawn on demand. Other epochs end at ``LENGTH_MAX``."""
+"""Above ``ENDLESS`` samples per epoch, sampling with replacement is done on demand. Any other sampler is
+rejected above ``LENGTH_MAX``."""
 BLOCK = 1 << 12
 
 

@@ -31,8 +31,9 @@ class _Pass:
     epoch: int
     """The epoch for which the script has set itself up."""
     first_commit: int
+    """This process's number of commits when the pass began."""
     last_commit: int = -1
-    """``last_commit`` and ``first_commit`` count this process's commits at the last batch and at the start.
+    """This process's number of commits when the pass took its last batch.
     """
     abstains: bool = False
     is_foreign: bool = False

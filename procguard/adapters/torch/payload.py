@@ -1,8 +1,8 @@
-"""What one all-reduce carries: private copies of the caller's tensors, a flat one for each dtype and device.
+"""The operands of one all-reduce: private copies of the caller's tensors, flattened by dtype and device.
 
-Private, because a backend may work on them long after the caller has given the operation up. Flat, because a
-list of small tensors would otherwise be as many operations. A caller that has no use for its tensors after a
-failure can do without the copy (``in_place``).
+The copies are private because a backend may keep writing to them long after the caller has aborted the
+operation. They are flat because each small tensor would otherwise need its own operation. A caller that does
+not need its tensors after a failure can avoid the copy with ``in_place``.
 """
 
 from __future__ import annotations
@@ -18,18 +18,18 @@ from procguard.client.checkpoint.device import finish_writes
 from procguard.errors import UsageError
 
 OPS = {"sum": ReduceOp.SUM, "avg": ReduceOp.SUM, "max": ReduceOp.MAX, "min": ReduceOp.MIN}
-"""Averages are sums that are divided here: Gloo knows none."""
+"""Gloo has no average, so ``Payload`` divides the sum itself."""
 
 
 class Kind(NamedTuple):
-    """What a flat tensor is made of."""
+    """The dtype and device of a flat tensor."""
 
     dtype: torch.dtype
     device: torch.device
 
 
 def new_pool() -> BufferPool[torch.Tensor]:
-    """Memory for the payloads of one process group."""
+    """Return a buffer pool for the payloads of one process group."""
     return BufferPool(_flat_tensor)
 
 
@@ -37,12 +37,12 @@ class Payload:
     """The operands of one all-reduce.
 
     Args:
-        in_place: a tensor that is the only one of its dtype and device, and contiguous, is not copied.
+        in_place: do not copy a tensor that is contiguous and the only one of its dtype and device.
         stages_cuda: accept CUDA tensors and reduce copies of them in host memory.
 
     Raises:
-        UsageError: one of ``buffers`` is no dense tensor of a dtype in ``dtypes`` on a ``device_type``, or
-            ``op`` is not one of ``OPS``.
+        UsageError: a buffer is not a dense tensor on ``device_type`` with a dtype in ``dtypes``, or ``op`` is
+            not in ``OPS``.
     """
 
     def __init__(
@@ -93,7 +93,7 @@ class Payload:
         return flat
 
     def deliver(self) -> list[Any]:
-        """Write the reduced values into the caller's tensors, and return those. Once."""
+        """Write the reduced values into the caller's tensors, and return them. Call this only once."""
         with torch.no_grad():
             for flat in self.flats:
                 self._divide(flat)

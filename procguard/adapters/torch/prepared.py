@@ -99,8 +99,10 @@ class PreparedModel(DistributedDataParallel):
 
 
 class ModelCopy(nn.Module):
-    """What ``deepcopy`` and ``pickle`` make of a prepared model: a wrapper with the same ``state_dict`` keys,
-    which does not take part in the job."""
+    """A copy of a prepared model that does not take part in the job, as ``deepcopy`` and ``pickle`` create.
+
+    It has the same ``state_dict`` keys as the original.
+    """
 
     def __init__(self, module: nn.Module) -> None:
         super().__init__()

@@ -106,7 +106,7 @@ class PreparedStep:
         return True
 
     def _check_mismatch(self) -> None:
-        """Discarding such steps would silently leave out one optimizer's updates."""
+        """Raise on repeated mismatches, as discarding them would silently skip an optimizer's updates."""
         if len(self.optimizers) > 1 and isinstance(self._manager.errored(), CollectiveMismatch):
             self._mismatches += 1
             if self._mismatches > 1:  # a peer's final comparison causes one

@@ -1,9 +1,9 @@
-"""One configured quorum of a torch process group: who owns each collective, and what ended it.
+"""One configured quorum of a PyTorch process group: its pending collectives and the error that ended it.
 
-The rule is the one of ``io_thread``: whoever takes a task out of its quorum, under the quorum's lock,
-settles its future. That is either the backend that finished it, or the one who ends the quorum (abort,
-timeout, a dead peer, the next configure). Only the winner touches the caller's tensors, so what a backend
-does with an operation that was given up, and when, is nobody's concern.
+As in ``io_thread``, the thread that removes a task from its quorum, under the quorum's lock, completes the
+task's future. That is either the thread on which the backend finished the task, or the thread that ends the
+quorum (on an abort, a timeout, a failed peer or the next ``configure``). Only that thread touches the
+caller's tensors, so a backend that keeps working on the private copies of an aborted operation does no harm.
 """
 
 from __future__ import annotations
@@ -20,15 +20,15 @@ from procguard.adapters.torch.payload import Payload
 from procguard.errors import CollectiveError, DeviceConflict, without_frames
 
 StreamWait = Callable[[], None]
-"""Has the CUDA stream that is current wait for an operation, and not the host."""
+"""Makes the current CUDA stream wait for an operation, without blocking the host."""
 
 
 class Begun(NamedTuple):
-    """What can be done about an operation that is under way; None: nothing."""
+    """The ways to wait for an operation in flight. A field is None if the backend does not support it."""
 
     order: StreamWait | None = None
     hurry: Callable[[], None] | None = None
-    """Waits for its end for a moment, on the thread that needs the result."""
+    """Waits briefly for the operation, on the thread that needs the result."""
     is_computing: Callable[[], bool] | None = None
     """Whether this rank's own device has yet to produce the operands of a collective."""
 
@@ -41,11 +41,11 @@ class Backend(Protocol):
         ...
 
     def allreduce(self, payload: Payload, ended: Ended) -> Begun:
-        """Begin to reduce the payload's flat tensors in place; say how that ended, on another thread."""
+        """Start reducing the payload's flat tensors in place. Another thread then calls ``ended``."""
         ...
 
     def close(self) -> None:
-        """End what is in flight, if that is possible, without waiting for it."""
+        """Abort the operations in flight if possible, without waiting for them."""
         ...
 
 
@@ -64,7 +64,7 @@ class TorchQuorum(GroupQuorum):
         self.finish(self.forming)
 
     def attach(self, backend: Backend) -> None:
-        """Use these connections from now on, unless the quorum is over."""
+        """Use this backend from now on, or close it if the quorum has already ended."""
         with self._lock:
             is_wanted = self.error is None
             if is_wanted:
@@ -94,7 +94,7 @@ class TorchQuorum(GroupQuorum):
         return Begun()
 
     def _ended(self, task: Task, problem: Exception | None) -> None:
-        """The backend has finished with a task. If it failed so did the quorum: this rank is out of step."""
+        """Handle the outcome of a task. A failure ends the quorum, because this rank is then out of sync."""
         if problem is None:
             self.finish(task)
         elif isinstance(problem, CollectiveError):
@@ -103,13 +103,13 @@ class TorchQuorum(GroupQuorum):
             self.end(backend_error(f"allreduce of {self.place} failed", problem, self.place))
 
     def finish(self, task: Task) -> None:
-        """Give the result to the caller, unless the task has been failed meanwhile."""
+        """Deliver the result to the caller, unless the task has already failed."""
         if not self.claim(task):
             return
-        payload, task.payload = task.payload, None  # who knows the task for a while yet need not hold it
+        payload, task.payload = task.payload, None  # free the payload even if the task is still referenced
         try:
             task.future.set_result(None if payload is None else payload.deliver())
-        except Exception as problem:  # noqa: BLE001  # the caller's tensors cannot be written; it hears of it
+        except Exception as problem:  # noqa: BLE001  # the future reports the failed write
             failure = CollectiveError(f"cannot write the result: {problem}", self.place.quorum_id)
             task.future.set_exception(failure)
             self.end(failure)
@@ -118,7 +118,7 @@ class TorchQuorum(GroupQuorum):
         with self._lock:
             backend, self._backend = self._backend, None
         for task in tasks:
-            task.payload = None  # the backend may know the task for a while yet; the gradients are free
+            task.payload = None  # free the gradients even if the backend still references the task
         super()._fail(tasks, error)
         if backend is not None:
             backend.close()
@@ -134,7 +134,7 @@ def backend_error(what: str, error: BaseException, place: Place) -> CollectiveEr
 
 
 def first_line(error: BaseException) -> str:
-    """What went wrong, without torch's stack, the paths of its sources, and its advice."""
+    """Return an error's message without PyTorch's stack trace, source paths and advice."""
     text = (str(error).strip().splitlines() or [type(error).__name__])[0].partition(" This is typically ")[0]
     if reason := str(error).partition("Last error:")[2].strip():  # NCCL's own explanation
         text += f": {reason.splitlines()[0]}"

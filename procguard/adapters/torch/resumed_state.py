@@ -51,7 +51,7 @@ class ResumedState:
         self._parts: dict[str, Any] | None = None
 
     def epoch_begins(self) -> None:
-        """``loader.epochs`` is about to yield, so the script's setup is over."""
+        """Record the state to restore. Call when setup is over and ``loader.epochs`` is about to yield."""
         if self._parts is None:
             self._restore_weights()
             self._parts = self._copy_parts() if self._is_in_epoch else {}
@@ -61,14 +61,14 @@ class ResumedState:
                 self._weights = {}
 
     def epoch_replayed(self) -> None:
-        """A loop that counts from 0 is passing through an epoch that the checkpoint includes."""
+        """Undo the hyperparameter changes of a loop that counts from 0 and replays a completed epoch."""
         if self._parts is None:
             self._parts = self._copy_parts()
         self._restore_groups(self._resumed_groups)
         self._groups = self._resumed_groups if self._is_in_epoch else []
 
     def loop_replays(self) -> None:
-        """Such a loop has begun its first pass."""
+        """Handle the first pass of a loop that counts from 0."""
         if self._is_in_epoch:
             self.epoch_replayed()
 
@@ -81,7 +81,7 @@ class ResumedState:
             parts[key].load(transform(state, lambda path, value: value))
 
     def _sample(self) -> dict[str, tuple[int, bytes]]:
-        """The values show changes through ``.data``, which the version does not count."""
+        """Return each parameter's version and first bytes. The bytes reveal changes through ``.data``."""
         return {name: (each._version, _first_bytes(local(each))) for name, each in self._parameters.items()}
 
     def _restore_weights(self) -> None:
@@ -132,7 +132,7 @@ def _first_bytes(tensor: torch.Tensor) -> bytes:
 
 
 def _host_copy(path: str, value: Any) -> Any:
-    """Large device tensors go to the host, from where a heal would load them too."""
+    """Copy a value. Plain tensors are copied to the host, from where a heal would load them too."""
     if isinstance(value, torch.Tensor):
         return value.detach().clone() if is_dtensor(value) else value.detach().to("cpu", copy=True)
     return value.copy() if hasattr(value, "__array_interface__") else value

@@ -1,7 +1,7 @@
-"""The running statistics of batch norms, averaged over the replicas with the gradients of each step.
+"""Averages the running statistics of batch norms over the replicas, along with each step's gradients.
 
-Each replica sees other samples. With statistics of its own it would find something else in an evaluation than
-the others, and a trainer that decides by that, to stop or to keep a checkpoint, would leave them.
+Each replica sees different samples. With local statistics, replicas would get different evaluation results,
+and decisions based on them, such as stopping early or keeping a checkpoint, would diverge.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from torch.nn.modules.batchnorm import _NormBase
 
 
 class RunningStatistics:
-    """Those of a model; perhaps none."""
+    """The running statistics of a model's normalization layers, if it has any."""
 
     def __init__(self, module: nn.Module) -> None:
         self._norms = [each for each in module.modules() if isinstance(each, _NormBase)]
@@ -22,7 +22,7 @@ class RunningStatistics:
     def gather(self, scale: float, *, repair: bool = False) -> torch.Tensor | None:
         """Return the statistics multiplied by ``scale``, to be summed in place; None if there are none.
 
-        Also those of a norm that does not learn at present: all replicas have to reduce as much.
+        Layers in evaluation mode are included, because all replicas must reduce tensors of the same size.
 
         Args:
             repair: replace non-finite values, which a discarded step leaves behind, with earlier ones.
@@ -44,7 +44,7 @@ class RunningStatistics:
         return torch.cat(parts) if parts else None
 
     def apply(self) -> None:
-        """Take over the averages, once their step has counted."""
+        """Copy the averages into the layers that are in training mode. Call after the step has committed."""
         averages, self._averages = self._averages, None
         if averages is None:
             return

@@ -1,8 +1,8 @@
-"""``DistributedSampler``: each rank of each replica group sees a share of its own of the training set.
+"""``DistributedSampler``: gives each rank of each replica group a fixed share of the training set.
 
-The shares are those of the greatest number of groups, not of the present one: a share that changed with each
-quorum would show samples twice. While a group is away, its share is not seen; it is made up for as the epochs
-go by, when the shares are shuffled anew.
+The shares are based on the maximum number of groups, because shares that changed with each quorum would
+repeat samples. While a group is down, its share is skipped. Later epochs make up for that, because they
+reshuffle the shares.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class DistributedSampler(TorchSampler):
 
 
 def _group(rank: int | None, size: int | None) -> tuple[int, int]:
-    """This process's place in its group: as told, as torch.distributed says, or as torchrun does."""
+    """Return the rank and group size from the arguments, ``torch.distributed`` or the environment."""
     is_known = dist.is_available() and dist.is_initialized()
     if rank is None:
         rank = dist.get_rank() if is_known else int(os.environ.get("RANK", "0"))

@@ -102,8 +102,10 @@ class ShardReaders:
 
 
 class _WorkerProcess:
-    """An executor with one daemon process. A trainer that ``multiprocessing`` started would wait forever for
-    any other kind when it exits."""
+    """An executor with one daemon process.
+
+    With a non-daemon process, a trainer that ``multiprocessing`` started would hang when it exits.
+    """
 
     def __init__(self, context: Any, arguments: tuple[Any, ...]) -> None:
         started: list[Any] = []

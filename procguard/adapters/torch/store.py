@@ -1,11 +1,11 @@
-"""How torch's ranks connect: over a ring of ours, which copies what torch sets in one rank's store to all.
+"""Rendezvous for PyTorch's backends: ProcGuard's ring copies each rank's store entries to all ranks.
 
-torch connects its ranks through a store: Gloo's ranks look for each other's addresses in it, NCCL's for the
-unique id of rank 0. Here that is a ``HashStore`` in each process. A ``TCPStore`` would look up the name of
-each peer's address on the way of every recovery, and take seconds where a DNS server does not answer.
+PyTorch connects ranks through a store, in which Gloo looks up the peers' addresses and NCCL the unique ID of
+rank 0. Here each process has its own ``HashStore``. A ``TCPStore`` would do a reverse DNS lookup for each
+peer during every recovery, which takes seconds if a DNS server does not respond.
 
-torch waits in C++ for a peer that may be dead, where nothing can free it. So the ranks wait for each other
-here first, and only when all are there may torch begin to connect.
+PyTorch waits for peers in C++, where the wait cannot be interrupted if a peer has failed. The ranks therefore
+wait for each other here first, and PyTorch starts connecting only after all have arrived.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ POLL_S_MIN, POLL_S_MAX = 0.0005, 0.01
 
 
 def await_ranks(ring: RingProcessGroup, place: Place, timeout: timedelta) -> None:
-    """Return once all ranks have come; raises as the ring's ``configure`` does."""
-    ring.configure(place.handles, place.rank, place.quorum_id, timeout)  # knows of the neighbours only
+    """Block until all ranks have arrived. Raises the same errors as the ring's ``configure``."""
+    ring.configure(place.handles, place.rank, place.quorum_id, timeout)  # waits only for the two neighbors
     ring.allreduce([np.zeros(1, np.int32)], quorum_id=place.quorum_id).wait()
 
 
 def sync_stores(ring: RingProcessGroup, place: Place, store: Store, is_connected: Callable[[], bool]) -> None:
-    """Give all ranks' stores what torch sets in one of them, until all ranks are connected.
+    """Copy new entries between the stores of all ranks, until all ranks are connected.
 
     Raises ``CollectiveError`` when a rank leaves before that.
     """
@@ -58,7 +58,7 @@ def sync_stores(ring: RingProcessGroup, place: Place, store: Store, is_connected
 
 
 def _gather(ring: RingProcessGroup, place: Place, text: bytes) -> list[bytes]:
-    """Every rank's text: each adds its own to zeros, at its place in the whole."""
+    """All-gather byte strings, by summing zeroed buffers in which each rank fills its own range."""
     sizes = np.zeros(place.world_size, np.int64)
     sizes[place.rank] = len(text)
     ring.allreduce([sizes], quorum_id=place.quorum_id).wait()
@@ -83,7 +83,10 @@ def _keys(store: Store, rank: int) -> list[str]:
 
 
 def missing(place: Place) -> str:
-    """The ranks that have not come to this quorum, or do not answer; from any thread, in half a second."""
+    """List the ranks that have not joined this quorum or do not respond.
+
+    Any thread may call this. It takes at most ``ANSWER_TIMEOUT_S``.
+    """
     others = [rank for rank in range(place.world_size) if rank != place.rank]
     threads = ThreadPoolExecutor(len(others) or 1)
     answers = {rank: threads.submit(_answers, place, rank) for rank in others}
@@ -94,7 +97,10 @@ def missing(place: Place) -> str:
 
 
 def _answers(place: Place, rank: int) -> bool:
-    """A rank keeps a caller who is ahead of it waiting, and refuses one who is no neighbour."""
+    """Return whether a rank has reached this quorum, by greeting it with an invalid rank.
+
+    A rank that has reached the quorum replies with a rejection. One that is behind does not reply.
+    """
     try:
         with socket.create_connection(split_handle(place.handles[rank]), ANSWER_TIMEOUT_S) as sock:
             greet(sock, Kind.HELLO, replace(place, rank=-1))

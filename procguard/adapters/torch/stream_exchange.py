@@ -54,7 +54,7 @@ def exchange(manager: Any, ranks: int, lanes: int, own: dict[int, Update]) -> di
 
 
 def _maximum(manager: Any, ranks: int, values: torch.Tensor) -> torch.Tensor | None:
-    """The maximum, unlike the sum, tolerates tensor-parallel ranks that publish the same update."""
+    """Take the maximum over all ranks. Unlike a sum, it tolerates duplicates from tensor-parallel ranks."""
     values = values.to(loop_of(manager).device)
     manager.allreduce(values, "max").wait()
     values = torch.cat([values, values.new_tensor([manager.errored() is not None])])

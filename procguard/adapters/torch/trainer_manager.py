@@ -1,4 +1,4 @@
-"""The ``Manager`` of a replica whose train loop is a framework's ``Trainer``; who writes checkpoints."""
+"""Creates the ``Manager`` for a framework's ``Trainer``, and elects the replica that writes checkpoints."""
 
 from __future__ import annotations
 
@@ -23,8 +23,10 @@ from procguard.client.manager import Manager
 from procguard.wire.messages import STOP_DEADLINE_S
 
 PATIENCE = timedelta(minutes=10)
-"""Between two steps a trainer evaluates and writes checkpoints, and its peers wait for it. They are told of a
-death at once, whatever this is."""
+"""The default timeout. It is long because peers wait while a trainer evaluates or writes checkpoints.
+
+A crash is reported to the peers immediately, regardless of this timeout.
+"""
 POLL_S = 0.05
 EVALUATION_SEED = 0
 
@@ -42,16 +44,13 @@ def join_for_trainer(
     may_differ: Collection[str] = (),
     **arguments: Any,
 ) -> TrainingManager:
-    """Become a replica that heals before its batch is fetched, as its trainer's counters have to.
+    """Join the job as a replica that heals before it fetches a batch, as a trainer's counters require.
 
     Args:
-        pg: None: NCCL on a GPU, Gloo elsewhere.
-        each_its_own: keys of the state for what each replica finds on its own batches, such as the losses it
-            has logged. ``check_state_every`` leaves them out.
-        arguments: further ones of the ``Manager``; they win over what is set here.
-
-    Raises:
-        what ``Manager`` raises.
+        pg: the process group. Default: NCCL on a GPU and Gloo otherwise.
+        each_its_own: the state keys of values that each replica computes from its own batches, such as logged
+            losses. ``check_state_every`` ignores them.
+        arguments: additional ``Manager`` arguments, which override the defaults set here.
     """
     own: dict[str, Any] = {"timeout": PATIENCE, "use_async_quorum": False}
     manager = TrainingManager(
@@ -72,21 +71,21 @@ def process_group_for(device: torch.device) -> TorchProcessGroup:
 
 
 def resume(manager: Manager, saved: dict[str, int]) -> None:
-    """Go on from a checkpoint of ``Manager.state_dict``.
+    """Continue from a saved ``Manager.state_dict``.
 
-    Who trains already is ahead, also in the same step, and this replica heals: callbacks may have unfrozen
-    layers there, which a checkpoint does not tell.
+    A replica that is already training counts as ahead even at the same step, so this replica heals from it.
+    Callbacks may have unfrozen layers there, which a checkpoint does not record.
     """
     manager.load_state_dict(saved | {"committed_in": min(saved.get("committed_in", 0), 0)})
 
 
 @contextmanager
 def evaluation(manager: Manager, device: torch.device) -> Iterator[None]:
-    """Within it all replicas draw the same at random, and ``progress_timeout`` does not run.
+    """Give all replicas the same random numbers during an evaluation, and pause ``progress_timeout``.
 
-    What hides words or generates text draws from generators that training has moved on, in each replica
-    differently. By what is found callbacks and schedules decide, in each replica for itself. After it the
-    training draws as if there had been no evaluation.
+    Token masking and text generation use generators that training has advanced differently on each replica,
+    and each replica's callbacks and schedulers act on its own results. The generators are restored afterward,
+    so the evaluation does not affect training.
     """
     python, numpy = random.getstate(), np.random.get_state()
     with (
@@ -104,14 +103,14 @@ def evaluation(manager: Manager, device: torch.device) -> Iterator[None]:
 
 
 class Succession:
-    """Which replica writes what all have after a step: the first that had it, or the next one if that ends.
+    """Elects the replica that writes a step's output: the first member, or the next one if that exits.
 
-    Made when there is something to write. Until the next step has committed the answer may change, and what
-    there is to write does not. Only an end that was told counts: who is merely missing in the next quorum may
-    be writing.
+    Create it when there is something to write. Until the next step commits, the writer may change but the
+    output does not. Only a reported exit counts, because a replica that is merely missing from the next
+    quorum may still be writing.
 
     Args:
-        is_written: whether all of it is there. Who has left in good order may have written it or not.
+        is_written: whether the output is complete. A replica that left gracefully may not have written it.
     """
 
     def __init__(self, manager: Manager, is_written: Callable[[], bool] = lambda: False) -> None:
@@ -120,27 +119,31 @@ class Succession:
         me = manager.replica_id()
         self._before = [*takewhile(lambda each: each.replica_id != me, manager.members())]
         self.has_written = False
-        """This replica has, as who writes for it says."""
+        """Whether this replica has written the output. The caller sets it."""
 
     @property
     def rank(self) -> int:
-        """How many come before this replica."""
+        """The number of replicas ahead of this one."""
         return len(self._before)
 
     def is_ours(self) -> bool:
-        """Whether it is up to this replica: all before it have ended, and have not written it."""
+        """Return whether this replica must write, because all replicas ahead of it exited without writing."""
         if not self._before:
             return True
         return all(self._has_ended(each) for each in self._before) and not self._is_written()
 
     def is_first_alive(self) -> bool:
-        """Whether logs, and what is saved after the training, are up to this replica. Who has left in good
-        order has done that, or is at it."""
+        """Return whether this replica is responsible for logs and for files saved after training.
+
+        A replica that left gracefully keeps that responsibility, because it has saved them or is doing so.
+        """
         return self.has_written or all(self._has_ended(each, badly=True) for each in self._before)
 
     def await_writer(self, timeout: timedelta) -> None:
-        """After the last step, wait until all is written or up to this replica. Once it has left the job,
-        nobody tells it of a death."""
+        """After the last step, wait until the output is written or this replica must write it.
+
+        Call this before leaving the job, because failure notifications stop arriving then.
+        """
         if self._manager.should_stop():
             timeout = min(timeout, timedelta(seconds=STOP_DEADLINE_S))
         deadline = time.monotonic() + timeout.total_seconds()
@@ -151,7 +154,7 @@ class Succession:
                 time.sleep(POLL_S)
 
     def _has_ended(self, peer: Any, *, badly: bool = False) -> bool:
-        """In any way, or ``badly``: not in good order."""
+        """Return whether a peer has exited. With ``badly``, a graceful exit does not count."""
         for notice in self._manager.failures():
             is_its = notice.replica_id == peer.replica_id and notice.incarnation >= peer.incarnation
             if is_its and not (badly and notice.left_in_good_order):
@@ -233,8 +236,10 @@ class CheckpointWriter:
 
 
 def is_there(path: Path) -> bool:
-    """Whether another replica has put it there. The listing makes NFS look, which else remembers for up to a
-    minute that it was not."""
+    """Return whether a path exists, even if another replica has just created it on NFS.
+
+    Listing the directory bypasses NFS's cache, which may report the path as missing for up to a minute.
+    """
     try:
         return path.name in os.listdir(path.parent)
     except FileNotFoundError:
@@ -242,7 +247,7 @@ def is_there(path: Path) -> bool:
 
 
 def warn_of_nothing_saved(where: Any) -> None:
-    """After a training no replica hears of another's death."""
+    """Warn that this replica skips a save. After training, it cannot detect that the writer has failed."""
     _log.warning(
         "This replica does not write %s: the first replica that finished training does. If "
         "that replica has failed since, use the last checkpoint",

@@ -105,7 +105,7 @@ class TrainerReplica:
 
     @property
     def _is_prepared(self) -> bool:
-        """Other replicas keep the plain wrapper, so that they can share a job with the previous release."""
+        """Whether to use ``PreparedModel``. The plain wrapper can share a job with the previous release."""
         return self.ranks > 1 or self.global_batch_size is not None
 
 
