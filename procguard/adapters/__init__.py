@@ -1,6 +1,7 @@
-"""Adapters for communication between a guard and its workers.
+"""Adapters for training frameworks, and for communication between a guard and its workers.
 
-The classes are imported on first use, so that trainers do not load guard dependencies.
+This module exports the communication classes. They are imported on first use, so that trainers do not load
+the guard's dependencies.
 """
 
 from __future__ import annotations

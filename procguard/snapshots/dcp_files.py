@@ -27,7 +27,7 @@ def data_file(rank: int) -> str:
 
 
 class Stored(NamedTuple):
-    """The fields of a ``Chunk`` that say where it was written."""
+    """The fields of a ``Chunk`` that locate and verify it on disk."""
 
     start: int
     crc32: int

@@ -47,7 +47,7 @@ class _Manifest(msgspec.Struct):
 
 
 class _Sealed(msgspec.Struct):
-    """The same in all formats, so that a newer format is never mistaken for damage."""
+    """The manifest's envelope. It is identical in all formats, so a newer one is not mistaken for damage."""
 
     crc32: int
     checkpoint: msgspec.Raw
@@ -170,7 +170,7 @@ class CheckpointDirectory:
         return found
 
     def remove_staged(self, before_step: int, prefix: str = "") -> None:
-        """Delete the unpublished files of earlier steps that are abandoned or of snapshots with a prefix."""
+        """Delete unpublished files of earlier steps if abandoned or if their snapshot has ``prefix``."""
         for name in _names(self._staging):
             if (match := _STAGED.fullmatch(name)) and int(match[1]) < before_step:
                 path = self._staging / name
@@ -190,7 +190,10 @@ class CheckpointDirectory:
 
     @contextmanager
     def _new_file(self, path: Path) -> Iterator[BinaryIO]:
-        """A rank and its launcher may write the same file, so each writes its own copy outside ``path``."""
+        """Create a file atomically, from a temporary file outside its directory.
+
+        A rank and its launcher may write the same file concurrently.
+        """
         temporary = self._staging / f"{path.parent.name}.{uuid4().hex}.tmp"
         try:
             with _SyncedFile(temporary) as file:

@@ -37,7 +37,7 @@ class Job(Struct, frozen=True):
 
 
 class Chunk(Struct, frozen=True, omit_defaults=True):
-    """A box of a tensor, stored in row-major order."""
+    """A rectangular slice of a tensor, stored in row-major order."""
 
     key: str
     group: int

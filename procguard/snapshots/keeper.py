@@ -65,7 +65,7 @@ class SnapshotKeeper:
 
     @property
     def environment(self) -> dict[str, str]:
-        """The variables by which new trainers find the keeper. It replaces a socket that was deleted."""
+        """The environment variables that lead new trainers to the keeper. Recreates a deleted socket."""
         if self._path and not os.path.exists(self._path):
             self._listen()
         return {VARIABLE: self._path}
@@ -141,7 +141,7 @@ class SnapshotKeeper:
         return self._writer
 
     def _write_all(self) -> None:
-        """Write once while workers may hang until they are killed, and once more when they are gone."""
+        """Write once after a grace period, as workers may hang until killed, and again after they exit."""
         is_last = self._closing.wait(GRACE_S)
         while True:
             for path, slots in tuple(self._slots.items()):

@@ -29,14 +29,14 @@ class Vote(NamedTuple):
     lacks_memory: bool = False
     stops: bool = False
     is_discarded: bool = False
-    """The step did not commit on this rank, so the other fields are void."""
+    """The step did not commit on this rank, so the other fields are meaningless."""
 
 
 class Plan(NamedTuple):
     """What all ranks do at a step boundary."""
 
     release: int | None = None
-    """A buffer to give up."""
+    """A buffer to free."""
     copy_to: int | None = None
     writes: bool = False
     """Write a checkpoint: from ``copy_to``, or without that from the live tensors."""

@@ -1,7 +1,7 @@
-"""Snapshot buffers: anonymous files in memory that live as long as any process holds them.
+"""Snapshot buffers: anonymous in-memory files that exist as long as any process holds them open.
 
 A slot has a header page, the bytes of the chunks, and an index. The header is cleared before a copy and set
-after it, so a trainer that dies in between leaves an empty slot.
+after it, so a trainer that crashes in between leaves an empty slot.
 """
 
 from __future__ import annotations

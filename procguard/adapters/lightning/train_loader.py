@@ -9,7 +9,7 @@ from procguard.adapters.torch import ElasticLoader
 
 
 class TrainLoader:
-    """Has no length, because the number of batches per epoch depends on the number of replicas.
+    """A training loader without a length, because the batches per epoch depend on the number of replicas.
 
     Args:
         loader: provides the batches and starts the steps.

@@ -159,11 +159,11 @@ class TrainingManager(VerifyingManager):
 
     @property
     def ends_with_peer(self) -> bool:
-        """Whether a loop over ``epochs`` or ``steps`` is over, because another replica has finished."""
+        """Whether a loop over ``epochs`` or ``steps`` must end because another replica has finished."""
         return self._loop.is_counted and self._peer_finished_at == self._committed_step()
 
     def loop_must_end(self) -> bool:
-        """Return whether a loop that has iterations left ends nevertheless. May exit after a stop."""
+        """Return whether the loop must end even if it has iterations left. May exit after a stop."""
         self.exit_if_stopped()
         if self.ends_with_peer and not self._has_reported_end:
             self._has_reported_end = True
@@ -224,7 +224,7 @@ class TrainingManager(VerifyingManager):
         return {key: each for key, each in self._state.registered.items() if key not in self.own_parts}
 
     def may_have_counter(self, epoch: int) -> bool:
-        """Return whether the script's own state may tell it that the job is in this epoch."""
+        """Return whether the script's registered state may contain a counter for this epoch."""
         values = by_path([each.save() for each in self.script_parts().values() if epoch]).values()
         return any(type(each) is int and abs(each - epoch) <= 1 for each in values)
 
@@ -318,7 +318,7 @@ class TrainingManager(VerifyingManager):
             self.loop_state.state_replaced()
 
     def await_snapshot(self) -> None:
-        """Wait until the weights may change ahead of the commit."""
+        """Wait for the snapshot copy, so that the weights can be modified before the commit."""
         if self._snapshots is not None:
             self._snapshots.wait()
 

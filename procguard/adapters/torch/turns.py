@@ -1,7 +1,7 @@
 """Keeps replicas in the same turn when one Manager's optimizers train different models in separate steps.
 
-A restarted loop begins with its first model, whichever one its peers train next. If the models have the same
-shapes, their gradients would be averaged with each other.
+A turn is the step of one optimizer. A restarted loop begins with its first model, regardless of which model
+its peers train next. If the models have the same shapes, their gradients would be averaged together.
 """
 
 from __future__ import annotations

@@ -138,7 +138,7 @@ class VerifyingManager(Manager):
             text += f" in {listed(found.errors)}"
             if check.found_error():
                 self._recurrence = f"{RECURS}{text}. Likely cause: {found.likely_cause()}"
-                self.request_stop("job", self._recurrence)  # the next quorum tells all replicas
+                self.request_stop("job", self._recurrence)  # the next quorum notifies all replicas
             else:
                 _log.warning("%s, and heals again. Likely cause: %s", text, found.likely_cause())
             return
