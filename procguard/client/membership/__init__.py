@@ -1,9 +1,9 @@
-"""Membership at the lighthouse: joining, heartbeats, failure notices, the report of the trainer's own death.
+"""Membership at the lighthouse: joining, heartbeats, failure notifications and exit reports.
 
-``session`` decides what the listener says and ``requests`` what the trainer asks, both without I/O; open
-these first. ``listener`` is the process beside the trainer, ``listener_loop`` its loop, ``listener_hosts``
-starts and ends it, ``listener_supervisor`` restarts it and takes its notices, ``process_watch`` learns of the
-trainer's death from the kernel. ``membership`` holds it all together for a Manager.
+Read ``session`` (the listener's protocol) and ``requests`` (the trainer's) first. Neither does I/O.
+``listener`` is the monitor process next to the trainer, and ``listener_loop`` is its event loop.
+``listener_hosts`` starts and stops it, and ``listener_supervisor`` restarts it and receives its
+notifications. ``process_watch`` detects the trainer's exit. ``membership`` combines them for a Manager.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""How a process becomes a member over ZeroMQ, with a listener process beside it."""
+"""Creates a ``Membership`` that uses ZeroMQ and a listener process."""
 
 from __future__ import annotations
 
@@ -24,10 +24,10 @@ class Endpoint(NamedTuple):
     where: str
     """The address and where it was set, for error messages."""
     keys: MemberKeys | None
-    """None: the lighthouse asks for none."""
+    """None if the lighthouse does not require keys."""
 
     def connect(self) -> ZmqMemberTransport:
-        """Open a connection of its own."""
+        """Open a new connection."""
         return ZmqMemberTransport(self.address.host, self.address.port, self.keys)
 
 
@@ -40,14 +40,14 @@ def become_member(
     connect_timeout_s: float,
     proactive: bool = True,
 ) -> Membership:
-    """Join.
+    """Join the lighthouse and return the membership.
 
     Args:
         advertised: the address at which peers reach this machine.
-        proactive: spawn a listener process, and hear notices.
+        proactive: spawn a listener process and receive failure notifications.
 
     Raises:
-        LighthouseUnreachable, LighthouseRejected: it could not join within ``connect_timeout_s``.
+        LighthouseUnreachable, LighthouseRejected: joining failed within ``connect_timeout_s``.
     """
     host, port = endpoint.address.host, endpoint.address.port
     keys = endpoint.keys

@@ -1,7 +1,7 @@
-"""The trainer's own connection to the lighthouse: blocking calls around ``Requests``.
+"""The trainer's connection to the lighthouse: blocking calls around ``Requests``.
 
-One call at a time (a lock sees to it), from any thread. What goes wrong is said with the address, the
-variable it came from and the likely mistake.
+Any thread may call it, and a lock serializes the calls. Errors include the address, the setting it came from
+and the likely cause.
 """
 
 from __future__ import annotations
@@ -56,21 +56,21 @@ from procguard.wire.messages import (
 _log = logging.getLogger(__name__)
 
 RECEIVE_MAX = 1
-"""It is the answer, as a rule, and to look for more takes time."""
+"""Frames per read. The first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
 ROUNDS_TOLD_APART = 2
 """The lighthouse treats all higher values of ``Hello.rounds`` equally."""
 WAIT_TOLD_S = 10.0
-"""Who has waited so long for a quorum says what for, and again whenever that time has doubled."""
+"""Log the reason for a quorum wait after this time, and again whenever the waiting time has doubled."""
 
 
 class LighthouseClient:
-    """Join, ask for quorums, leave.
+    """Joins the lighthouse, requests quorums and leaves.
 
     Args:
-        where: the address and where it was set, as error messages name them.
-        on_new_incarnation: called, from the calling thread, for each incarnation the lighthouse gives.
-        on_heartbeats_lost: called likewise when the lighthouse has not heard our listener for too long.
+        where: the address and where it was set, for error messages.
+        on_new_incarnation: called on the requesting thread for each incarnation that the lighthouse assigns.
+        on_heartbeats_lost: called on the requesting thread if the listener's heartbeats have timed out.
     """
 
     def __init__(
@@ -95,7 +95,7 @@ class LighthouseClient:
 
     @property
     def welcome(self) -> Welcome:
-        """The lighthouse's last Welcome; there is one once ``join`` has returned."""
+        """The most recent ``Welcome``. Available once ``join`` has returned."""
         assert self._requests.welcome is not None
         return self._requests.welcome
 
@@ -127,16 +127,16 @@ class LighthouseClient:
                 )
 
     def join(self, timeout_s: float, topic: bytes = b"") -> Welcome:
-        """Become a member, whose end is noticed by the end of the subscription to ``topic``.
+        """Join as a member. The lighthouse watches the subscription to ``topic`` to detect a disconnect.
 
         Raises:
-            LighthouseUnreachable: nobody answered in time.
-            LighthouseRejected: the lighthouse says no, or another process holds the id.
+            LighthouseUnreachable: there was no reply in time.
+            LighthouseRejected: the lighthouse rejected the request, or another process holds the ID.
         """
         with self._lock:
             if not self._talk(self._requests.join(self._clock(), topic), timeout_s):
                 self._raise_if_refused()
-                self._transport.reconnect()  # drops what nobody took: closing need not wait for it
+                self._transport.reconnect()  # drops unsent messages, which would delay close()
                 keys = self._transport.explain()
                 raise LighthouseUnreachable(explain_unreachable(self._where, timeout_s, keys))
             return self.welcome
@@ -149,19 +149,19 @@ class LighthouseClient:
         waited_s: float = 0.0,
         stops: Callable[[], StopScope] = lambda: StopScope.NONE,
     ) -> Quorum:
-        """Ask to take part in the next quorum and wait for it.
+        """Request the next quorum and wait for it.
 
         Args:
-            over: the end of our incarnation, if the listener has received one; asked again and again,
-                for that may come while a lighthouse is being waited for.
-            waited_s: of the caller's time, before this call; for the text of an error.
-            stops: what is to end, as far as this process knows; asked again and again.
+            over: returns the end of this incarnation, if the listener has reported one. Polled during the
+                wait.
+            waited_s: the time that the caller has already waited, for the error message.
+            stops: returns the scope of this process's stop request. Polled during the wait.
 
         Raises:
-            QuorumTimeout: there was none in time; says what was missing.
-            QuorumForgone: this replica is to end, and there might be none in time.
-            LighthouseRejected: this process may not be a member any more.
-            UsageError: ``leave`` was called, before or meanwhile.
+            QuorumTimeout: no quorum formed in time. The message names what was missing.
+            QuorumForgone: this replica is stopping, and a quorum may not form in time.
+            LighthouseRejected: this process may no longer be a member.
+            UsageError: ``leave`` was called before or during the wait.
         """
         requests = self._requests
 
@@ -209,9 +209,9 @@ class LighthouseClient:
             return requests.group_address
 
     def leave(self, step: int, timeout_s: float, reason: LeaveReason = LeaveReason.UNSTATED) -> bool:
-        """Say that this member goes; False when nobody acknowledged it in time.
+        """Announce the departure, and return whether the lighthouse acknowledged it in time.
 
-        From any thread: a call in progress ends, and only ``close`` may follow.
+        Safe in any thread. It interrupts a call in progress, and only ``close`` may follow.
         """
         self._leaving = True
         self._wakeup.wake()
@@ -231,7 +231,7 @@ class LighthouseClient:
         over: Callable[[], IncarnationOver | None] = lambda: None,
         stops: Callable[[], StopScope] = lambda: StopScope.NONE,
     ) -> bool:
-        """Talk until the request is answered (True), time is over, or the answer is a lasting no."""
+        """Run a request to completion. Return False on a timeout or a permanent rejection."""
         requests = self._requests
         began_at = self._clock()
         give_up_at = began_at + timeout_s
@@ -270,7 +270,7 @@ class LighthouseClient:
         return True
 
     def _forgo(self, stops: StopScope, now: float) -> None:
-        """Wait no longer for a quorum, unless one has formed with us meanwhile."""
+        """Withdraw the quorum request and raise ``QuorumForgone``, unless a quorum has formed meanwhile."""
         requests = self._requests
         all_wait = requests.is_in_vain and not requests.is_silent
         is_answered = self._talk(requests.withdraw(stops, now), WITHDRAWAL_TIMEOUT_S)
@@ -282,7 +282,7 @@ class LighthouseClient:
             raise QuorumForgone(text, stops, reason, all_wait=all_wait)
 
     def _note_end(self, over: Callable[[], IncarnationOver | None]) -> None:
-        """To be called before anything is sent: an incarnation that is over is not claimed."""
+        """Apply the listener's report of an ended incarnation. Call before sending, to avoid claiming it."""
         end = over()
         if end is not None:
             self._perform(self._requests.incarnation_ended(end.incarnation, end.epoch))
@@ -291,7 +291,7 @@ class LighthouseClient:
         try:
             message = self._codec.decode(frame)
         except ProtocolError:
-            return  # a lighthouse of another version: the request times out and says so
+            return  # probably another protocol version; the request will time out
         earlier = self._requests.refusal
         self._perform(self._requests.receive(message, self._clock()))
         refusal = self._requests.refusal
@@ -325,7 +325,7 @@ class LighthouseClient:
 
 
 def explain_unreachable(where: str, timeout_s: float, keys: str = "") -> str:
-    """Name the likely mistake, after one look at the address; ``keys`` says so if it lies with those."""
+    """Probe the address and describe the likely cause. ``keys`` describes a key problem, if any."""
     return f"no lighthouse answered at {where} within {timeout_s:g} s: {_why_silent(where, keys)}"
 
 

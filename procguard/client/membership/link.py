@@ -1,9 +1,9 @@
-"""The link between a trainer and its listener: one end of a socket pair.
+"""The link between a trainer and its listener, over a socket pair.
 
-Each message is one frame with its length in front: four bytes, big-endian.
+Each message is one frame, prefixed with its length as four big-endian bytes.
 
-A listener that does not read is as good as gone, and a message of which only a part went out garbles all that
-follow. So a ``send`` that fails ends the link, in both directions, and both sides see its end.
+A listener that does not read is useless, and a partially sent message would corrupt all later ones. A failed
+``send`` therefore shuts down the link in both directions, which both sides detect.
 """
 
 from __future__ import annotations
@@ -24,31 +24,31 @@ RECEIVE_BYTES = 1 << 16
 FRAME_BYTES_MAX = 1 << 24
 LENGTH = struct.Struct(">I")
 SEND_TIMEOUT_S = 1.0
-"""Without any room in the socket for so long, the other end is stuck."""
+"""If the socket buffer stays full for this long, the other end is considered stuck."""
 
 
 class LinkEnd(Protocol):
-    """One end, however it is made."""
+    """One end of a link."""
 
     def fileno(self) -> int:
-        """To poll for reading."""
+        """Return the descriptor to poll for reading."""
         ...
 
     def send(self, message: LinkMessage) -> bool:
-        """False when the link is over: the other end has gone, or did not read."""
+        """Send a message. Return False if the other end has closed or stopped reading."""
         ...
 
     def receive(self) -> list[LinkMessage] | None:
-        """What has come, once ``fileno`` is readable; None at the end of the link."""
+        """Return the received messages, or None if the link has closed. Call when ``fileno`` is readable."""
         ...
 
     def close(self) -> None:
-        """End the link, in both directions."""
+        """Close the link in both directions."""
         ...
 
 
 class Link:
-    """One end over a socket. Any thread may send, one receives."""
+    """A ``LinkEnd`` over a socket. Any thread may send, but only one may receive."""
 
     def __init__(self, end: socket.socket, send_timeout_s: float = SEND_TIMEOUT_S) -> None:
         self._end = end
@@ -60,19 +60,19 @@ class Link:
         return self._end.fileno()
 
     def send(self, message: LinkMessage) -> bool:
-        """False when the link is over: the other end has gone, or did not read."""
+        """Send a message. Return False if the other end has closed or stopped reading."""
         frame = LINK.encode(message)
         with self._sending:
             try:
                 self._end.sendall(LENGTH.pack(len(frame)) + frame)
             except OSError:
-                with suppress(OSError):  # not connected any more: then it is over already
+                with suppress(OSError):  # already disconnected
                     self._end.shutdown(socket.SHUT_RDWR)
                 return False
         return True
 
     def receive(self) -> list[LinkMessage] | None:
-        """What has come, once ``fileno`` is readable; None at the end of the link."""
+        """Return the received messages, or None if the link has closed. Call when ``fileno`` is readable."""
         try:
             chunk = self._end.recv(RECEIVE_BYTES)
         except TimeoutError:
@@ -88,7 +88,7 @@ class Link:
             return None
 
     def _whole_frames(self) -> Iterator[bytes]:
-        """Takes them out of what has been received."""
+        """Remove the complete frames from the receive buffer and yield them."""
         while len(self._received) >= LENGTH.size:
             (length,) = LENGTH.unpack_from(self._received)
             if length > FRAME_BYTES_MAX:
@@ -101,8 +101,8 @@ class Link:
             yield frame
 
     def close(self) -> None:
-        with suppress(OSError):  # closed before
-            self._end.shutdown(socket.SHUT_RDWR)  # a child forked meanwhile may hold a copy
+        with suppress(OSError):  # already closed
+            self._end.shutdown(socket.SHUT_RDWR)  # a forked child may hold a copy of the descriptor
         self._end.close()
 
 
@@ -143,6 +143,6 @@ class ListenerLink(Link):
 
 
 def link_pair() -> tuple[socket.socket, socket.socket]:
-    """Two connected ends, neither inherited unless passed on."""
+    """Return two connected sockets, which child processes inherit only if they are passed explicitly."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
     return own(ours), own(theirs)

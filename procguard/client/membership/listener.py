@@ -1,11 +1,11 @@
-"""The listener process, started by its trainer (``listener_hosts.ListenerProcess``) and by nobody else.
+"""The listener process. Only its trainer starts it, through ``listener_hosts.ListenerProcess``.
 
-Immune to the trainer's GIL and to the signals that end a trainer: it has a session of its own and ignores
-INT, TERM and HUP, because its last duty comes after the trainer's end. It holds none of the trainer's
-standard streams. Its configuration comes over the link; its arguments say only which descriptors it was
-given. One of them is a pipe with the key of its replica, if the lighthouse asks for keys.
+It is independent of the trainer's GIL and must outlive the trainer to report its exit. It therefore runs in
+its own session, ignores SIGINT, SIGTERM and SIGHUP, and holds none of the trainer's standard streams. Its
+arguments give the inherited descriptors, the lighthouse's address and a topic. The remaining configuration
+arrives over the link, and the replica's key, if required, through a pipe.
 
-Imports zmq, msgspec and ProcGuard's own modules for it, nothing else: it must be there in 30 ms.
+To start within 30 ms, it imports only zmq, msgspec and the ProcGuard modules that it needs.
 """
 
 from __future__ import annotations
@@ -38,17 +38,20 @@ from procguard.wire.listener_messages import LogLine
 from procguard.wire.messages import Cause, CauseKind, NoticeBatch, Phase, StopScope
 
 PARTING_PAUSE_S = 0.05
-"""After the last message: the end of this process costs 2 ms of a CPU that the survivors need."""
+"""The delay between the last message and the exit, which takes 2 ms of CPU time that survivors need."""
 _PHASES = {int(phase): phase for phase in Phase}
 
 
 PROGRAM = "from procguard.client.membership.listener import run; run()"
-"""For ``ListenerProcess``; its arguments are the lighthouse's host and port, and 4 or 6: the IP version over
-which the trainer hears it, or nothing if it has not yet."""
+"""The program for ``ListenerProcess``.
+
+Its arguments are the lighthouse's host and port, and the IP version that worked for the trainer: "4", "6", or
+empty if unknown.
+"""
 
 
 class ProcessWatch:
-    """The process watcher's findings, as the session takes them."""
+    """Adapts a ``ProcessWatcher`` to the ``TrainerWatch`` interface."""
 
     def __init__(self, watcher: ProcessWatcher) -> None:
         self._watcher = watcher
@@ -73,14 +76,14 @@ class ProcessWatch:
 
 
 def cause_of(death: Death) -> Cause:
-    """A death, for the wire."""
+    """Convert a ``Death`` to its wire representation."""
     if death.exec:
         return Cause(CauseKind.PROCESS_REPLACED)
     return Cause(CauseKind.PROCESS_EXIT, death.exit_code, death.signal, death.core)
 
 
 class LinkLog(logging.Handler):
-    """Sends log lines to the trainer, which has somewhere to show them."""
+    """Forwards log records to the trainer, because the listener has no standard streams."""
 
     def __init__(self, link: Link) -> None:
         super().__init__(logging.INFO)
@@ -91,14 +94,14 @@ class LinkLog(logging.Handler):
 
 
 def inherited_keys(fd: int) -> MemberKeys:
-    """From the pipe that our trainer left them in: all at once, as its end may wait for a forked child's."""
+    """Read the keys from the trainer's pipe in a single read, because a forked child may delay its EOF."""
     text = os.read(fd, select.PIPE_BUF).decode("ascii")
     os.close(fd)
     return MemberKeys.from_text(text, "the key inherited from the trainer")
 
 
 def main(host: str, port: int, topic: bytes) -> None:
-    """Run one session to its end."""
+    """Run one session until it is done."""
     for number in SENT_TO_ALL:
         signal.signal(number, signal.SIG_IGN)
     run_promptly()
@@ -122,11 +125,11 @@ def main(host: str, port: int, topic: bytes) -> None:
 
 
 def run() -> None:
-    """Be the process that ``PROGRAM`` starts."""
+    """Run the listener process. ``PROGRAM`` calls this."""
     WIRE.prepare(NoticeBatch)
-    gc.freeze()  # a collection need not look at what was imported: 2 ms that a notice might wait for
+    gc.freeze()  # scanning the imported objects could delay a notification by 2 ms
     host, port, family, topic = sys.argv[2:]
     if family:
         heard_over_ipv6[host, int(port)] = family == "6"
     main(host, int(port), bytes.fromhex(topic))
-    os._exit(0)  # nothing is left to tidy up, and the interpreter's own end takes 5 ms
+    os._exit(0)  # no cleanup remains, and interpreter shutdown takes 5 ms

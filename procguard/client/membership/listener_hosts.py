@@ -1,7 +1,7 @@
-"""Starts and ends listeners: in a process of their own, or in a thread of the trainer.
+"""Starts and stops listeners, either in a separate process or in a thread of the trainer.
 
-Both kinds have a ``Link`` to the trainer and end the same way, so that ``listener_supervisor`` treats them
-alike. To make one, to close it and to ask how it ended may take a moment each.
+Both kinds have a ``Link`` to the trainer and stop the same way, so ``listener_supervisor`` treats them
+identically. Constructors, ``close`` and ``ended_with`` may block briefly.
 """
 
 from __future__ import annotations
@@ -36,43 +36,43 @@ class Listener(Protocol):
 
     @property
     def link(self) -> LinkEnd:
-        """Our end."""
+        """The trainer's end of the link."""
         ...
 
     pid: int | None
-    """Of the process of its own in which it runs; None: in a thread of this one."""
+    """The listener's process ID, or None if it runs in a thread."""
 
     @property
     def end_fd(self) -> int | None:
-        """Readable once its process has ended; None where only the end of its link can tell."""
+        """A descriptor that is readable after the process exits, or None if only the link shows that."""
         ...
 
     def close(self) -> None:
-        """Stop it; may take a moment."""
+        """Stop the listener. May block briefly."""
         ...
 
     def ended_with(self) -> str:
-        """How it ended, once its link or its process has; nothing of it is left then. May take a moment."""
+        """Clean up a listener whose link or process has ended, and describe its exit. May block briefly."""
         ...
 
 
 class ListenerProcess:
-    """A listener in a process of its own, which watches this one by the descriptors of ``watched``.
+    """A listener in a separate process, which monitors this one through the descriptors of ``watched``.
 
     Args:
-        program, arguments: a text of Python, and what it finds in ``sys.argv[2:]``, its topic last. It
-            inherits the link, the descriptors of ``watched`` and the secret (``spawn.inherited_fds``).
-        secret: handed down through a pipe, as an argument or a variable could be seen by others and a file
-            may have changed since we read it; empty: no pipe.
+        program, arguments: Python source and its ``sys.argv[2:]``, to which a topic is appended. It inherits
+            the link, the descriptors of ``watched`` and the secret (``spawn.inherited_fds``).
+        secret: passed through a pipe, if not empty. Other processes could read an argument or environment
+            variable, and a file may have changed since the trainer read it.
 
     Raises:
-        OSError: it could not be started.
+        OSError: the process could not be started.
     """
 
     def __init__(
         self, program: str, arguments: Sequence[str], watched: WatchedProcess, secret: bytes = b""
     ) -> None:
-        if getattr(sys, "frozen", False):  # by PyInstaller, say: it would run the train script again
+        if getattr(sys, "frozen", False):  # with PyInstaller, for example, this would rerun the script
             raise OSError(
                 f"{sys.executable} is a frozen program; run the trainer with a regular Python interpreter"
             )
@@ -93,7 +93,7 @@ class ListenerProcess:
             on_failure.pop_all()
         self.pid: int | None = self._process.pid
         self.link = Link(ours)
-        LINK.prepare(PeerNotices)  # while the other process starts
+        LINK.prepare(PeerNotices)  # overlaps with the listener's startup
 
     @property
     def end_fd(self) -> int | None:
@@ -116,17 +116,17 @@ class ListenerProcess:
         return f"signal {-code}" if code < 0 else f"exit code {code}"
 
     def _end(self, patience_s: float) -> bool:
-        """Leave no zombie; False: it did not go by itself."""
+        """Reap the process, killing it after ``patience_s``. Return False if it had to be killed."""
         went = self._process.wait(patience_s)
         if not went:
             self._process.kill()
-            self._process.wait(END_TIMEOUT_S)  # not for ever: the kernel may hold it
+            self._process.wait(END_TIMEOUT_S)  # bounded, because it may be stuck in the kernel
         self._process.close()
         return went
 
 
 class ListenerThread:
-    """A listener in a daemon thread: while there is no listener process, or none is wanted."""
+    """A listener in a daemon thread, used while the listener process is not ready or is disabled."""
 
     pid: int | None = None
     end_fd: int | None = None
@@ -166,7 +166,7 @@ class ListenerThread:
 
 
 class ThreadWatch:
-    """How a listener in a thread sees its trainer: never dead or stopped."""
+    """The ``TrainerWatch`` of a listener thread, whose trainer is never dead or stopped."""
 
     def __init__(self, status: SharedStatus) -> None:
         self._status = status
@@ -181,13 +181,13 @@ class ThreadWatch:
 
 
 def new_topic() -> bytes:
-    """A topic that only one listener knows."""
+    """Return a random topic for one listener."""
     return listener_topic(secrets.token_bytes(NONCE_BYTES))
 
 
 def _pipe_with(content: bytes) -> int:
-    """A descriptor from which one ``read`` takes this. Its end may not come while a forked child lives."""
-    assert len(content) <= select.PIPE_BUF  # so that writing it never waits for a reader
+    """Return a pipe with ``content``. Use a single ``read``, because a forked child may delay the EOF."""
+    assert len(content) <= select.PIPE_BUF  # so that the write cannot block
     ours, theirs = os.pipe()
     os.write(theirs, content)
     os.close(theirs)
@@ -195,7 +195,7 @@ def _pipe_with(content: bytes) -> int:
 
 
 def _environ() -> dict[str, str]:
-    """Ours, by which a guard that looks for what we have left knows the listener for what it is."""
+    """Return this environment, tagged so that a guard looking for orphans recognizes the listener."""
     environ = dict(os.environ)
     if environ.get(START_VARIABLE):
         environ[START_VARIABLE] += f":{LISTENER}"

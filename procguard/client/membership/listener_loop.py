@@ -1,7 +1,7 @@
-"""The loop that runs a ``Session``: receive, ask the session, perform. Alike in a process and in a thread.
+"""The event loop that feeds a ``Session`` and performs its effects, in a process or in a thread.
 
-No decision about the job is made here. How the trainer is comes from a ``TrainerWatch``: the process watcher
-in a listener process, the trainer's own status in a thread.
+It makes no decisions about the job. A ``TrainerWatch`` provides the trainer's state: the process watcher in a
+listener process, or the trainer's own status in a thread.
 """
 
 from __future__ import annotations
@@ -37,23 +37,22 @@ from procguard.wire.protocol import Message
 _log = logging.getLogger(__name__)
 
 FRAMES_MAX = 1
-"""Read at once, of each connection: to find out that there are no more would take a notice 0.05 ms."""
+"""Frames per read and connection. Polling for more would delay a notification by 0.05 ms."""
 REST_S = 0.005
-"""After its trainer's death was told: the survivors need the CPU for what is published now, and this process
-needs nothing of it."""
+"""The pause after reporting the trainer's exit. It leaves the CPU to the survivors, which must react."""
 PROOF_WAIT_S = 0.2
-"""After the link's end, how long the process watcher may take to say that the trainer is dead."""
+"""How long the process watcher may take to confirm the trainer's exit after the link has closed."""
 
 
 class TrainerWatch(Protocol):
-    """How the loop sees its trainer."""
+    """The loop's view of its trainer."""
 
     def fds(self) -> Sequence[int]:
-        """Readable when the trainer may have died."""
+        """Return descriptors that become readable when the trainer may have exited."""
         ...
 
     def look(self) -> tuple[TrainerStatus, Cause | None]:
-        """The trainer as it is now, and the cause if it is dead."""
+        """Return the trainer's current status and, if it has exited, the cause."""
         ...
 
 
@@ -61,9 +60,9 @@ class ListenerLoop:
     """Runs one session until it is done.
 
     Args:
-        watch: None where nothing but the link's end can tell of the trainer's death.
-        group_service: serves the trainer's replica group, should it be the rank 0 of several.
-        pause: lets so many seconds go by.
+        watch: None if only the closing of the link can reveal the trainer's exit.
+        group_service: serves the trainer's replica group if the trainer is rank 0 of several.
+        pause: sleeps for a number of seconds.
     """
 
     def __init__(
@@ -88,20 +87,20 @@ class ListenerLoop:
         self._quit_at = inf
 
     def run(self) -> None:
-        """Return when the trainer is reported dead, has left, or has no more use for this session."""
+        """Run until the trainer's exit is reported, or the trainer leaves or stops this session."""
         while not self.is_over():
             self.run_once()
 
     def is_over(self) -> bool:
-        """Whether nothing is left to do."""
+        """Return whether the loop should exit."""
         return self._session.state is SessionState.DONE or self._clock() >= self._quit_at
 
     def next_deadline(self) -> float:
-        """When ``run_once`` is due, should nothing happen before."""
+        """Return when ``run_once`` is due if no event arrives earlier."""
         return min(self._session.next_deadline(), self._group_service.next_deadline(), self._quit_at)
 
     def run_once(self) -> None:
-        """Wait for the next thing to happen and deal with it."""
+        """Wait for the next event and handle it."""
         watched = tuple(self._watch.fds()) if self._watch else ()
         fds = (*watched, *self._group_service.fds())
         if self._link_open:
@@ -109,7 +108,7 @@ class ListenerLoop:
         wait_s = self.next_deadline() - self._clock()
         ready = self._transport.wait(max(0.0, min(wait_s, 3600.0)), fds)
         now = self._clock()
-        # What the trainer said, before that it is dead: who it was, and its uncaught exception.
+        # Read the trainer's messages first: the exit report needs its identity and uncaught exception.
         if self._link_open and self._link.fileno() in ready:
             self._receive_from_trainer(now)
         if any(fd in ready for fd in watched):
@@ -126,7 +125,7 @@ class ListenerLoop:
             ProgressChannel().send(Report(os.getpid(), is_left_behind=True))
 
     def _look(self, now: float) -> TrainerStatus:
-        """See how the trainer is; its death goes to the session at once."""
+        """Return the trainer's status, and pass its exit to the session immediately."""
         if self._watch is None:
             return TrainerStatus()
         trainer, cause = self._watch.look()
@@ -144,12 +143,13 @@ class ListenerLoop:
             return
         for message in messages:
             if isinstance(message, Joined):
-                message = self._group_service.joined(message)  # noqa: PLW2901  # says where the group is served
+                # adds the group server's address
+                message = self._group_service.joined(message)  # noqa: PLW2901
             if isinstance(message, FromTrainer):
                 self._perform(self._session.receive_from_trainer(message, now))
 
     def _link_ended(self, now: float) -> None:
-        """The trainer is dead, or has dropped us for another listener: the process watcher knows which."""
+        """Handle a closed link. The process watcher shows whether the trainer has exited."""
         self._link_open = False
         if self._watch is None:
             self._perform(self._session.trainer_died(Cause(CauseKind.PROCESS_EXIT), 0, now))
@@ -164,7 +164,7 @@ class ListenerLoop:
             self._send(self._group_service.receive(message, now))
 
     def _send(self, requests: list[Message]) -> None:
-        """What the group asks of the lighthouse."""
+        """Send the group's requests to the lighthouse."""
         for request in requests:
             self._transport.send(self._codec.encode(request))
 

@@ -1,12 +1,12 @@
-"""Keeps a listener running for this trainer, and passes its notices to the Manager: the failure thread.
+"""The failure thread, which keeps a listener running and passes its notifications to the Manager.
 
-With proactive recovery the listener is a process. Starting one takes 30 ms on an idle machine and ten times
-as long on a crowded one, longer than the lighthouse waits for a lost connection. So a thread of the trainer
-runs the same session under the same token until the process is ready, and whenever it has ended.
+With proactive recovery the listener is a process. Starting it takes 30 ms on an idle machine and ten times as
+long on a loaded one, which exceeds the lighthouse's disconnect grace. A thread of the trainer therefore runs
+the same session with the same token whenever the process is not ready.
 
-The failure thread starts nothing and ends nothing, for either may take a moment: another thread does it, in
-order. It waits for nothing but what its selector shows, and for no end that a forked child could hold up: a
-process is over when its pidfd says so, if its link has not ended before.
+Starting and stopping listeners can block, so the failure thread delegates both to a worker thread, which runs
+them in order. The failure thread waits only on its selector. It detects a listener's exit by the pidfd as
+well as the link, because a forked child can keep the link open.
 """
 
 from __future__ import annotations
@@ -49,13 +49,13 @@ RESPAWN_FIRST_S = 0.0
 RESPAWN_NEXT_S = 1.0
 RESPAWN_LAST_S = 30.0
 STABLE_S = 60.0
-"""A listener that has lived so long is started anew at once when it ends."""
+"""A listener that has run for this long is restarted without a delay."""
 CLOSE_TIMEOUT_S = 5.0
-"""For the failure thread to end; a callback of the user's may hold it up."""
+"""How long to wait for the failure thread, which a user callback may block."""
 
 
 class FailureObserver(Protocol):
-    """Is told of failures, on the failure thread. ``epoch`` is that of the lighthouse."""
+    """Receives failure notifications on the failure thread. ``epoch`` is the lighthouse's."""
 
     def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None: ...
 
@@ -74,21 +74,21 @@ class ListenerSlot:
         self.start = start
         self.listener: Listener | None = None
         self.watched: tuple[int, ...] = ()
-        """Descriptors of the listener that the selector has: the link's, and its process's."""
+        """The descriptors registered with the selector: the link and, if there is one, the pidfd."""
         self.is_starting = False
         self.is_ready = False
         self.due_at = -inf
         self.problem = ""
-        """Why the last one could not be started."""
+        """The error of the last failed start."""
         self._delay_s = RESPAWN_FIRST_S
         self._since = -inf
 
     def starting(self, now: float) -> None:
-        """One is being started."""
+        """Record that a listener is being started."""
         self.is_starting, self._since = True, now
 
     def back_off(self, now: float) -> None:
-        """Start the next one at once the first time, then later and later, until one has been stable."""
+        """Schedule a restart: first immediately, then with exponential backoff until one is stable."""
         if now - self._since > STABLE_S:
             self._delay_s = RESPAWN_FIRST_S
         self.due_at = now + self._delay_s
@@ -96,7 +96,7 @@ class ListenerSlot:
 
 
 class WatchedFd(NamedTuple):
-    """Readable when this listener has sent something, or when its process has ended."""
+    """Selector data for a listener's link or, if ``is_end``, for its pidfd."""
 
     slot: ListenerSlot
     listener: Listener
@@ -112,10 +112,10 @@ class ListenerKeeper:
 
     Args:
         start_thread: starts a listener in a thread.
-        start_process: starts one in a process; None: no listener process is wanted.
-        worker: starts and ends them, but for the first ones.
-        run_promptly: called by the failure thread at its start, to be run promptly when it wakes.
-        selector: tells which links can be read.
+        start_process: starts a listener process. None disables it.
+        worker: starts and stops the listeners, except for the initial start.
+        run_promptly: called by the failure thread at startup to reduce its scheduling latency.
+        selector: reports which links are readable.
     """
 
     def __init__(
@@ -141,14 +141,14 @@ class ListenerKeeper:
         self._in_quorum: InQuorum | None = None
         self._incarnation_over: IncarnationOver | None = None
         self._heard_at = -inf
-        """All that the lighthouse had published by then has come here."""
+        """Everything that the lighthouse published before this time has been received."""
         self.lighthouse_is_away = False
         self.diagnose: Callable[[Diagnose], None] = lambda request: None
         self.abort: Callable[[Abort], None] = lambda abort: None
         """Both are called on the failure thread, and only for a member that sends step reports."""
         self._closing = False
         self._settled = threading.Event()
-        """The listener process is ready, or it is known that there is none for now."""
+        """Set once the listener process is ready or known to be unavailable."""
         self._delayed: list[tuple[float, int, Callable[[], None]]] = []
         self._order = count()
         self._selector = selector or selectors.DefaultSelector()
@@ -157,14 +157,14 @@ class ListenerKeeper:
         self._thread = threading.Thread(target=self._run, name="procguard-failures", daemon=True)
 
     def start_listeners(self, joining: Joining) -> None:
-        """Start the first ones, which come up while the trainer joins."""
+        """Start the initial listeners, whose startup overlaps with the trainer's join."""
         self._introduction = joining
         for slot in self._slots:
             slot.starting(self._clock())
             self._start(slot)
 
     def joined(self, joined: Joined) -> None:
-        """Beat for a new incarnation from now on."""
+        """Make the listeners send heartbeats for a new incarnation."""
         with self._lock:
             self._introduction, self._in_quorum, self._incarnation_over = joined, None, None
         self.send(joined)
@@ -174,8 +174,10 @@ class ListenerKeeper:
         self._thread.start()
 
     def in_quorum(self, message: InQuorum, asked_at: float = -inf) -> None:
-        """Tell the listeners which quorum is in use, and since when it has been asked for; the same one again
-        costs nothing, and shows nothing of the lighthouse."""
+        """Notify the listeners of the quorum in use, which was requested at ``asked_at``.
+
+        Repeating the same quorum does nothing. In particular, it does not renew the lease.
+        """
         with self._lock:
             if message == self._in_quorum:
                 return
@@ -184,8 +186,7 @@ class ListenerKeeper:
         self.send(message)
 
     def may_go_on(self) -> bool:
-        """Whether the lighthouse was heard within the standing lease, so that a step may be begun in the last
-        quorum, if it stands."""
+        """Return whether the last quorum's lease still holds, so that a standing quorum can be reused."""
         last = self._in_quorum
         return last is not None and self._clock() < self._heard_at + last.quorum.lease_s
 
@@ -195,18 +196,20 @@ class ListenerKeeper:
             listener.link.send(message)
 
     def call_later(self, delay_s: float, call: Callable[[], None]) -> None:
-        """Have the failure thread call; from any thread."""
+        """Schedule a call on the failure thread. Thread-safe."""
         with self._lock:
             heapq.heappush(self._delayed, (self._clock() + delay_s, next(self._order), call))
         self._wake()
 
     def replace_listener(self) -> None:
-        """Have another listener process started: this one lives and does nothing. From any thread."""
+        """Replace a listener process that is alive but unresponsive. Thread-safe."""
         self.call_later(0.0, self._replace)
 
     def await_listener(self, timeout_s: float) -> float:
-        """Wait, once, for the first listener process to be ready; not for one that has ended or could not be
-        started. Returns for how many seconds."""
+        """Wait for the first listener process to be ready, and return the seconds waited.
+
+        It does not wait again after a timeout, or for a process that has exited or failed to start.
+        """
         began = self._clock()
         if self._process_slot is None or self._settled.wait(timeout_s):
             return self._clock() - began
@@ -218,12 +221,12 @@ class ListenerKeeper:
 
     @property
     def incarnation_over(self) -> IncarnationOver | None:
-        """The end of our present incarnation, if a listener has reported one."""
+        """The end of the current incarnation, if a listener has reported one."""
         return self._incarnation_over
 
     @property
     def listening_pids(self) -> list[int]:
-        """Pids of the listener processes, for diagnosis."""
+        """The PIDs of the listener processes, for diagnostics."""
         return [listener.pid for listener in self._listeners() if listener.pid is not None]
 
     def close(self) -> None:
@@ -258,13 +261,13 @@ class ListenerKeeper:
         self._wakeup.close()
 
     def run_once(self) -> None:
-        """Wait for the next thing to happen and deal with it."""
+        """Wait for the next event and handle it."""
         self._fill_slots()
         ready = self._selector.select(self._timeout_s())
         for key, _ in sorted(ready, key=_ends_first):
             if key.data is None:
                 self._wakeup.clear()
-            elif key.data.slot.listener is key.data.listener:  # else it was stopped a moment ago
+            elif key.data.slot.listener is key.data.listener:  # otherwise it was just stopped
                 self._read(key.data)
         self._run_due()
 
@@ -277,12 +280,12 @@ class ListenerKeeper:
             self._receive(watched.slot, message)
 
     def _wanted_slots(self) -> list[ListenerSlot]:
-        """The slots that need a listener: the thread's only while no listener process is ready."""
+        """Return the slots that need a listener. The thread is needed only while no process is ready."""
         process_is_ready = self._process_slot is not None and self._process_slot.is_ready
         return [slot for slot in self._slots if slot is self._process_slot or not process_is_ready]
 
     def _fill_slots(self) -> None:
-        """Watch the listeners that have been started, and have the missing ones started."""
+        """Register new listeners, stop unneeded ones and schedule the start of missing ones."""
         now = self._clock()
         wanted = self._wanted_slots()
         for slot in self._slots:
@@ -300,13 +303,13 @@ class ListenerKeeper:
             self._selector.register(fd, selectors.EVENT_READ, WatchedFd(slot, listener, is_end))
 
     def _start(self, slot: ListenerSlot) -> None:
-        """Start a listener and tell it who we are; never on the failure thread."""
+        """Start a listener and send it the trainer's identity. Never runs on the failure thread."""
         try:
             listener = slot.start()
-        except Exception as error:  # noqa: BLE001  # no memory, too many processes or sockets, each in its own words
+        except Exception as error:  # noqa: BLE001 - resource limits raise various exception types
             self._back_off(slot)
             slot.is_starting = False
-            if str(error) != slot.problem:  # or it would say the same for ever
+            if str(error) != slot.problem:  # do not repeat the warning on every retry
                 slot.problem = str(error)
                 _log.warning("The %s could not be started, retrying: %s", slot.what, error)
         else:
@@ -327,7 +330,7 @@ class ListenerKeeper:
             listener.close()
 
     def next_deadline(self) -> float:
-        """When ``run_once`` is due, should nothing be received before."""
+        """Return when ``run_once`` is due if no event arrives earlier."""
         times = [
             slot.due_at for slot in self._wanted_slots() if slot.listener is None and not slot.is_starting
         ]
@@ -381,7 +384,7 @@ class ListenerKeeper:
         listener = self._release(slot)
         assert listener is not None
         self._back_off(slot)
-        self._fill_slots()  # before anything that takes time: nobody beats
+        self._fill_slots()  # first, because no heartbeats may be going out
         self._worker.submit(partial(end, listener))
 
     def _back_off(self, slot: ListenerSlot) -> None:

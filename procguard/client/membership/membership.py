@@ -1,10 +1,10 @@
-"""One trainer's membership: its connection, its listeners and what they watch it by, under one token.
+"""One trainer's membership: its connection, listeners and shared status, all under one token.
 
-The Manager asks here for quorums and is told here of failures; it need not know how many processes and
-threads that takes.
+The Manager requests quorums and receives failure notifications here, without knowing which processes and
+threads are involved.
 
-An uncaught exception is reported before it ends the process, so that the obituary can say which it was. A
-forked child, such as a data loader, lets go of its parent's membership without a word.
+An uncaught exception is sent to the listener before the process exits, so that the exit report can name it. A
+forked child, such as a data loader worker, silently detaches from its parent's membership.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ _log = logging.getLogger(__name__)
 TOKEN_BYTES = 16
 LEAVE_TIMEOUT_S = 2.0
 LISTENER_PATIENCE_S = 5.0
-"""The first quorum waits so long for the listener process; on a crowded machine that takes half a second."""
+"""How long the first quorum waits for the listener process, which takes 0.5 s on a loaded machine."""
 ERROR_CHARACTERS_MAX = 300
 
 
@@ -74,7 +74,7 @@ class Identity(NamedTuple):
     group_rank: int = 0
     group_world_size: int = 1
     group_run: str = ""
-    """Names one run of the group, alike on all its ranks and unlike the run before."""
+    """Identifies one run of the group: the same on all its ranks, and different from the previous run."""
     provenance: Provenance | None = None
     departure_file: Path | None = None
     has_auto_timeout: bool = False
@@ -84,19 +84,19 @@ class Membership:
     """One trainer's membership, from ``__init__`` (which joins) to ``leave``.
 
     Args:
-        where: the lighthouse's address as errors name it.
-        host: the address peers reach this machine at.
+        where: the lighthouse's address, for error messages.
+        host: the address at which peers reach this machine.
         connect: opens a connection to the lighthouse.
-        connect_rank: opens one to our group's server.
-        open_server: opens a place at which to serve our group, should we be its rank 0.
-        start_process: starts a listener process that watches this one; None: no listener is spawned
-            and no notice is heard (proactive recovery is off).
-        observer: told of failures, on the failure thread.
-        notice_port: where the lighthouse most likely publishes notices; it will say so itself.
-        run_promptly: called by the failure thread at its start, to be run promptly when it wakes.
+        connect_rank: opens a connection to the group's server.
+        open_server: opens the group's server, if this is rank 0.
+        start_process: starts a listener process that monitors this one. None disables proactive recovery: no
+            process is spawned, and no notifications about peers are received.
+        observer: receives failure notifications on the failure thread.
+        notice_port: the expected notification port. The lighthouse's ``Welcome`` gives the actual one.
+        run_promptly: called by the failure thread at startup to reduce its scheduling latency.
 
     Raises:
-        LighthouseUnreachable, LighthouseRejected: it could not join within ``connect_timeout_s``.
+        LighthouseUnreachable, LighthouseRejected: joining failed within ``connect_timeout_s``.
     """
 
     def __init__(
@@ -176,34 +176,33 @@ class Membership:
 
     @property
     def incarnation(self) -> Incarnation:
-        """The present one."""
+        """The current incarnation."""
         return self._client.welcome.incarnation
 
     @property
     def token(self) -> bytes:
-        """What other connections of this process show the lighthouse."""
+        """The token that identifies this process on its other connections to the lighthouse."""
         return self._hello.token
 
     @property
     def listening_pids(self) -> list[int]:
-        """Pids of the listener processes."""
+        """The PIDs of the listener processes."""
         return self._keeper.listening_pids
 
     def await_listener(self, timeout_s: float) -> None:
-        """Wait until the listener process is ready: from then on our death is told at once."""
+        """Wait until the listener process is ready. From then on, a crash is reported immediately."""
         self._keeper.await_listener(timeout_s)
 
     def quorum(self, asks: Participant, timeout_s: float, *, goes_on: bool = False) -> Quorum:
-        """Take part in the next quorum, with all the ranks of our group; or go on in the last one, if all of
-        them can.
+        """Join the next quorum with all ranks of the group, or reuse the last one if all of them can.
 
-        Nobody trains before its listener process is there, or the first crashes, the likeliest of all, would
-        be told late and without their cause.
+        It first waits for the listener process. Otherwise early crashes, which are the most likely, would be
+        reported late and without their cause.
 
         Raises:
-            QuorumTimeout, LighthouseRejected: there is none, and why.
-            QuorumForgone: a stop was announced by ``update_status``, and there might never be one.
-            ReplicaGroupLost: another rank of our group has ended.
+            QuorumTimeout, LighthouseRejected: there is no quorum. The message gives the reason.
+            QuorumForgone: ``update_status`` requested a stop, and a quorum may never form.
+            ReplicaGroupLost: another rank of the group has exited.
         """
         asked_at = time.monotonic()
         observes = self._group is None and asks.report is not None and asks.report.observes
@@ -226,7 +225,7 @@ class Membership:
 
     @property
     def can_stand(self) -> bool:
-        """Whether this replica may go on in a standing quorum: it hears when that is over."""
+        """Whether this replica may reuse a standing quorum, which requires receiving its invalidation."""
         return self._proactive
 
     @property
@@ -235,31 +234,31 @@ class Membership:
         return self._client.welcome.settings.observer_wait_s > 0
 
     def may_go_on(self) -> bool:
-        """Whether a step may be begun in the last quorum, if that stands: the lighthouse was heard lately."""
+        """Return whether the last quorum's lease still holds, so that a standing quorum can be reused."""
         return self._keeper.may_go_on()
 
     @property
     def lighthouse_is_away(self) -> bool:
-        """Our listener has heard nothing of it for seconds."""
+        """Whether the listener has received nothing from the lighthouse for seconds."""
         return self._keeper.lighthouse_is_away
 
     def vote(self, round: int, commits: bool, timeout_s: float, wait: VoteWait | None = None) -> bool:
-        """Whether the step of that round counts for our group, given whether it does here.
+        """Submit this rank's vote on a round, and return the group's commit decision.
 
         Raises:
-            ReplicaGroupLost: another rank has ended, or did not vote in time.
+            ReplicaGroupLost: another rank has exited or did not vote in time.
         """
         if self._group is None:
             return commits
         return self._group.vote(self.incarnation, round, commits, timeout_s, wait)
 
     def check_group(self) -> None:
-        """Raise ``ReplicaGroupLost`` once our group is over: of several ranks, none goes on alone."""
+        """Raise ``ReplicaGroupLost`` if the group has failed, because a rank cannot continue alone."""
         if self._group_loss is not None:
             raise self._group_loss
 
     def call_later(self, delay_s: float, call: Callable[[], None]) -> None:
-        """Have the failure thread call."""
+        """Schedule a call on the failure thread."""
         self._keeper.call_later(delay_s, call)
 
     def update_status(
@@ -270,7 +269,7 @@ class Membership:
         step: int | None = None,
         stops: StopScope | None = None,
     ) -> None:
-        """Set what the next heartbeat tells. From any thread, and from the handler of a signal."""
+        """Set the status for the next heartbeat. Safe in any thread or signal handler."""
         if not self._detached:
             self.status.write(phase=phase, progress=progress, step=step, stops=stops)
 
@@ -281,7 +280,7 @@ class Membership:
     def report_uncaught(self, error: BaseException, exit_code: int | None = None) -> None:
         """Name the exception that ends this process. With ``exit_code``, report the exit right away."""
         text = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
-        text = text.encode(errors="replace").decode()  # file names may hold what is no UTF-8
+        text = text.encode(errors="replace").decode()  # file names may contain invalid UTF-8
         self._keeper.send(UncaughtError(text[:ERROR_CHARACTERS_MAX], exit_code))
 
     def announce(self, reason: LeaveReason, step: int) -> None:
@@ -289,7 +288,7 @@ class Membership:
         self._departure.state(reason, step)
 
     def leave(self, step: int, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
-        """Leave in good order and close everything; ``quorum`` raises from now on, also one in progress."""
+        """Leave gracefully and close everything. Pending and later ``quorum`` calls raise."""
         _memberships.discard(self)
         reason = self._departure.state(reason, step)
         if self._group is not None:
@@ -302,13 +301,13 @@ class Membership:
         self._watched.close()
 
     def detach(self) -> None:
-        """In a forked child: the shared status is still the parent's."""
+        """Stop writing the shared status. Called in a forked child, because the status is the parent's."""
         self._detached = True
 
     # --- FailureObserver, on the failure thread -----------------------------------------------------
 
     def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None:
-        """Peers are over."""
+        """Forward failures and departures of peers to the observer."""
         self._observer.peers_over(epoch, notices)
 
     def incarnation_over(self, epoch: int, incarnation: Incarnation, cause: Cause) -> None:
@@ -330,11 +329,11 @@ class Membership:
         self._observer.incarnation_over(epoch, incarnation, cause)
 
     def excluded(self, quorum_id: QuorumId) -> None:
-        """The others did not wait for us any longer."""
+        """Notify the observer that a quorum formed without this replica."""
         self._observer.excluded(quorum_id)
 
     def regroup(self, regroup: Regroup) -> None:
-        """The members of a standing quorum ask again."""
+        """Notify the observer that a standing quorum was invalidated."""
         self._observer.regroup(regroup)
 
     # --- inside -------------------------------------------------------------------------------------
@@ -353,20 +352,20 @@ class Membership:
         return Joined(hello, welcome.notice_port, welcome.seq, welcome.settings, serve_at)
 
     def _find_group(self, timeout_s: float) -> tuple[str, int] | None:
-        """Where our group's server is."""
+        """Return the host and port of the group's server, or None if it was not found."""
         host, _, port = self._client.lookup(timeout_s, lambda: self._keeper.incarnation_over).rpartition(":")
         return (host.strip("[]"), int(port)) if host and port.isdecimal() else None
 
     def _start_thread(self) -> Listener:
         transport, topic = self._connect(), new_topic()
-        if not self._topic:  # the first one: it subscribes before our Hello, which names the topic
+        if not self._topic:  # the first listener subscribes before the Hello that names its topic
             transport.listen(self._notice_port, (topic,))
             self._topic = topic
         return ListenerThread(transport, self.status, self._open_server, topic, pass_notices=self._proactive)
 
 
 def this_process() -> Process:
-    """This process, as no other on any boot of any machine is called."""
+    """Return an identity for this process that is unique across machines and reboots."""
     try:
         start_ticks = read_stat(os.getpid()).start_ticks
         return Process(socket.gethostname(), boot_id(), os.getpid(), start_ticks, pid_namespace())
@@ -375,13 +374,13 @@ def this_process() -> Process:
 
 
 _memberships: weakref.WeakSet[Membership] = weakref.WeakSet()
-"""Those of this process, for its one hook of each kind."""
+"""The memberships of this process, which share one exception hook and one fork hook."""
 _previous_hook: Callable[[type[BaseException], BaseException, TracebackType | None], Any] | None = None
 
 
 def _register(membership: Membership) -> None:
-    """Let the hooks serve this membership; the first one installs them."""
-    global _previous_hook  # noqa: PLW0603  # a hook is the process's, so is what stood there before
+    """Add a membership to the process-wide hooks, and install them on first use."""
+    global _previous_hook  # noqa: PLW0603 - the hook is process-wide
     _memberships.add(membership)
     if _previous_hook is None:
         _previous_hook = sys.excepthook
@@ -395,7 +394,7 @@ def _report_uncaught(
 ) -> None:
     assert _previous_hook is not None
     try:
-        for membership in [] if kind is KeyboardInterrupt else list(_memberships):  # SIGINT says it all
+        for membership in [] if kind is KeyboardInterrupt else list(_memberships):  # reported as SIGINT
             membership.report_uncaught(error)
     finally:
         _previous_hook(kind, error, traceback)

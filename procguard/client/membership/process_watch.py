@@ -1,30 +1,29 @@
-"""How the listener learns that its trainer has died, before the kernel tears down the memory.
+"""Detects in the listener that its trainer is exiting, before the kernel frees the trainer's memory.
 
-The trainer makes a ``WatchedProcess`` and hands its descriptors to the listener it spawns; the listener makes
-a ``ProcessWatcher`` of them. A pidfd, the EOF of a pipe and a TCP FIN all come after the kernel has given
-back the trainer's memory (measured: 150 ms at 2 GiB), and a forked data loader that holds the descriptors
-delays the latter two for as long as it lives. The robust mutex in the shared page is released at the start of
-the exit, in 0.2 ms whatever the size. It only says "look": the proof is what /proc says of the trainer, and
-nothing is called a death without it.
+The trainer creates a ``WatchedProcess`` and passes its descriptors to the listener, which builds a
+``ProcessWatcher`` from them. A pidfd, a pipe's EOF and a TCP FIN all fire only after the memory is freed (150
+ms for 2 GiB), and a forked data loader worker that holds the descriptors delays the last two until it exits.
+The robust mutex in the shared page is released at the start of the exit, within 0.2 ms regardless of size.
+Its release only triggers a check of /proc, which must confirm the exit.
 
-============================  ==============================  =======================================
-what is seen                  what it means                   told by
-============================  ==============================  =======================================
-leader exiting, or Z, or X    the process is dying or dead    mutex, at once; a beat's look otherwise
-``CoreDumping: 1``            the same; the mutex comes only  a beat's look
-                              when the dump is written
-the entry is gone             dead and reaped                 pidfd
-mutex released, none of it,   the program was replaced        mutex
-held by the leader            (exec): no trainer any more
-mutex released, none of it,   that thread ended, no more      pidfd, or a beat's look
-held by another thread
-============================  ==============================  =======================================
+============================  ==============================  ============================
+Observation                   Meaning                         Detected by
+============================  ==============================  ============================
+main thread exiting, Z or X   exiting or exited               mutex, or the next heartbeat
+``CoreDumping: 1``            crashed; the mutex stays held   the next heartbeat
+                              until the dump is written
+the /proc entry is gone       exited and reaped               pidfd
+alive, but the main thread's  exec replaced the trainer       mutex
+mutex was released
+alive, but another thread's   only that thread exited         mutex; a later exit by pidfd
+mutex was released                                            or the next heartbeat
+============================  ==============================  ============================
 
-The page also carries the *status*: a few numbers that the trainer writes without a system call and the
-listener reads at each beat, so that progress is seen even while the trainer holds its GIL.
+The page also holds the *status*: a few numbers that the trainer writes without a system call and the listener
+reads for each heartbeat. Progress is therefore visible even while the trainer holds its GIL.
 
-Runs in the trainer and in the listener: standard library only. It decides nothing about the job: that a
-trainer which exits with 0 has *left* is for the session to say.
+This module runs in both processes and uses no third-party packages. It makes no decisions about the job:
+``session`` decides that exit code 0 means a graceful departure.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ PROOF_ATTEMPTS_MAX = 20
 PROOF_INTERVAL_S = 0.001
 HANDOVER_PAUSE_S = 0.01
 
-# The page: the mutex, then 64-bit words on a cache line of their own.
+# Page layout: the mutex, then 64-bit words that start on a separate cache line.
 _OWNER, _PHASE, _PROGRESS, _STEP, _STOPS, _COMPUTE_US, _NONFINITE_STEPS = range(7)
 _SAVING, _SNAPSHOT_MS, _CHECKPOINT_MS, _CHECKPOINT_STEP = range(7, 11)
 _Words = ctypes.c_uint64 * 11
@@ -69,10 +68,10 @@ _LETTER_UNKNOWN = "?"
 
 @dataclass(frozen=True, slots=True)
 class Death:
-    """How the trainer ended; both ``exit_code`` and ``signal`` are None when nobody can tell any more.
+    """How the trainer exited. ``exit_code`` and ``signal`` are both None if the status is unavailable.
 
-    ``core``: a core dump was, or is still being, written. ``exec``: the process lives, its program was
-    replaced.
+    ``core`` means that a core dump was or is being written. ``exec`` means that the process is alive, but has
+    replaced its program.
     """
 
     exit_code: int | None = None
@@ -82,7 +81,7 @@ class Death:
 
     @classmethod
     def of_exit_status(cls, status: int | None) -> Death:
-        """From a wait status: the signal in the low 7 bits, 0x80 for a core dump, the code above."""
+        """Decode a wait status: the signal in the low 7 bits, 0x80 for a core dump, then the exit code."""
         if status is None:
             return cls()
         if status & 0x7F:
@@ -92,8 +91,11 @@ class Death:
 
 @dataclass(frozen=True, slots=True)
 class ProcessState:
-    """What one look at the trainer showed: its scheduler letter (``man 5 proc_pid_stat``; ``?`` where
-    there is no /proc), whether a core dump is being written, and the verdict, if there is one."""
+    """The result of one check of the trainer.
+
+    ``letter`` is its scheduler state (``man 5 proc_pid_stat``), or ``?`` without /proc. ``death`` is set if
+    it has exited.
+    """
 
     letter: str
     core_dumping: bool = False
@@ -101,8 +103,7 @@ class ProcessState:
 
 
 class Status(NamedTuple):
-    """What the trainer last wrote: ``phase`` in the writer's own numbering, a counter that moves with each
-    sign of progress, the training step, and what it wants to end, numbered likewise."""
+    """What the trainer last wrote. ``phase`` and ``stops`` are enum values, and ``progress`` is a counter."""
 
     phase: int
     progress: int
@@ -113,11 +114,11 @@ class Status(NamedTuple):
 class SharedStatus:
     """The words of a ``Status`` in the shared page.
 
-    There is no lock and no version word. Each word is one aligned 64-bit store, never torn. A reader may
-    meet a write half-way and see words of two writes; that is harmless, for each is meaningful alone, the
-    next beat has them all, and no deadline hangs on a single beat. A writer killed or stopped half-way
-    leaves nothing locked. ``phase`` is stored last: who sees the new phase sees the step that goes with it
-    (on x86; elsewhere, within the time that a store takes to be seen).
+    There is no lock or version counter, so a writer that is killed or stopped cannot block the reader. Each
+    word is one aligned 64-bit store and cannot be torn. A reader may see words from two different writes.
+    That is harmless: each is meaningful alone, the next heartbeat has them all, and no deadline depends on a
+    single heartbeat. ``phase`` is stored last, so a reader that sees the new phase also sees its step (on
+    x86; on other architectures, after a brief delay).
     """
 
     def __init__(self, words: ctypes.Array[ctypes.c_uint64]) -> None:
@@ -131,7 +132,7 @@ class SharedStatus:
         step: int | None = None,
         stops: int | None = None,
     ) -> None:
-        """Store what is given, from any thread or signal handler; no system call, 0.2 us (measured)."""
+        """Store the given fields. Safe in any thread or signal handler, and makes no system call."""
         if stops is not None:
             self._words[_STOPS] = stops
         if progress is not None:
@@ -142,7 +143,7 @@ class SharedStatus:
             self._words[_PHASE] = phase
 
     def read(self) -> Status:
-        """What was last written; zeros before that."""
+        """Return the last values written, which are initially zero."""
         words = self._words
         return Status(words[_PHASE], words[_PROGRESS], words[_STEP], words[_STOPS])
 
@@ -174,14 +175,15 @@ class SharedStatus:
 
 
 class WatchedProcess:
-    """The trainer's end: a shared page with the mutex and the status, and a pidfd of this process.
+    """The trainer's side: a shared page with the mutex and the status, and a pidfd of this process.
 
-    To be made before the listener is spawned, and by the trainer's main thread: another thread may end
-    while the process lives, after which deaths are seen later, by the pidfd.
-    Whatever the system lacks is None: without ``memfd`` the pidfd alone decides and the status is private;
-    without ``pidfd`` nobody can watch, and the listener has only its link's EOF.
+    Create it on the main thread before spawning the listener. Another thread may exit while the process
+    lives, after which crashes are detected later, by the pidfd.
 
-    A forked child must not write the status: it is still its parent's.
+    A descriptor is None if the system does not support it. Without ``memfd``, only the pidfd is used and the
+    status is not shared. Without ``pidfd``, the listener relies on the EOF of its link.
+
+    A forked child must not write the status, which still belongs to its parent.
     """
 
     def __init__(self) -> None:
@@ -191,7 +193,7 @@ class WatchedProcess:
         try:
             self.pidfd = pidfd_open(os.getpid())
             self.memfd, address = _create_page()
-        except OSError as error:  # Linux before 5.3, a sandbox that forbids it, nothing left of something
+        except OSError as error:  # Linux before 5.3, a sandbox, or a resource limit
             _log.warning(
                 "The listener process cannot monitor this process (%s). progress_timeout has no effect, "
                 "and stop_signals take effect only at a quorum request. Allow the pidfd_open and "
@@ -218,7 +220,7 @@ class WatchedProcess:
 
 
 def _create_page() -> tuple[int, int]:
-    """A page of zeros to share: its descriptor, and the address where it is mapped for good."""
+    """Create a zeroed shared page. Return its descriptor and the address of its permanent mapping."""
     memfd = memfd_create("procguard-status")
     try:
         os.ftruncate(memfd, PAGE_BYTES)
@@ -229,20 +231,20 @@ def _create_page() -> tuple[int, int]:
 
 
 def _hold_mutex(address: int) -> int:
-    """Create and take the mutex; the kind of owner it has now."""
+    """Create and lock the mutex, and return the kind of its owner."""
     try:
         mutex = RobustMutex.create(address)
-    except OSError:  # libc or the kernel has none
+    except OSError:  # libc or the kernel lacks robust mutexes
         return _NO_OWNER
     mutex.hold()
     return _OWNED_BY_LEADER if threading.get_native_id() == os.getpid() else _OWNED_BY_THREAD
 
 
 class ProcessWatcher:
-    """The listener's end: tells that the trainer has died, and how.
+    """The listener's side: detects that the trainer has exited, and how.
 
-    Poll ``fds()`` for reading; call ``look()`` when any of them is readable, and at each beat. For one
-    thread. A watcher has no end of its own: it lives as long as its process.
+    Poll ``fds()`` for reading, and call ``look()`` when one is readable and at each heartbeat. It is not
+    thread-safe, and it has no ``close`` because it lives as long as its process.
     """
 
     def __init__(self, memfd: int | None, pidfd: int) -> None:
@@ -258,15 +260,15 @@ class ProcessWatcher:
             self._map_page(memfd)
 
     def fds(self) -> tuple[int, ...]:
-        """What to poll: the mutex's eventfd, and the pidfd as its backstop."""
+        """Return the descriptors to poll: the mutex's eventfd, and the pidfd as a fallback."""
         return (self._pidfd,) if self._wake_fd is None else (self._wake_fd, self._pidfd)
 
     def look(self) -> ProcessState:
-        """Look at the trainer now (measured: 16 us). Once there is a death, it stays the same."""
+        """Check the trainer, which takes about 16 us. Once set, the reported ``death`` never changes."""
         if self._wake_fd is not None:
-            with contextlib.suppress(BlockingIOError):  # nothing has woken us
+            with contextlib.suppress(BlockingIOError):  # no wakeup is pending
                 os.eventfd_read(self._wake_fd)
-        released = self._released  # before looking: what is seen must be younger than the release
+        released = self._released  # read first, so that the check is newer than the release
         state = self._examine(released)
         if self._death is None:
             self._death = state.death
@@ -330,7 +332,7 @@ class ProcessWatcher:
         ).start()
 
     def _wait_for_owner(self, mutex: RobustMutex, wake_fd: int, entry: ProcEntry) -> None:
-        """The watcher thread: block until the mutex is released, wake the loop, end."""
+        """Block until the mutex is released, then wake the loop. Runs on the watcher thread."""
         try:
             mutex.wait_for_owner()
         except OSError as error:
@@ -342,14 +344,14 @@ class ProcessWatcher:
             _await_leader(entry)
         self._released = True
         os.eventfd_write(wake_fd, 1)
-        # Out of the loop's way: a thread that ends holds GIL and CPU for 0.1 ms (measured).
+        # Let the loop run first: an exiting thread holds the GIL and the CPU for 0.1 ms.
         time.sleep(HANDOVER_PAUSE_S)
 
 
 def _open_entry(pidfd: int) -> ProcEntry | None:
     try:
         return ProcEntry(pidfd)
-    except ProcessLookupError:  # already reaped: the pidfd says so
+    except ProcessLookupError:  # already reaped, which the pidfd reports
         return None
     except OSError as error:
         _log.warning(
@@ -359,16 +361,16 @@ def _open_entry(pidfd: int) -> ProcEntry | None:
 
 
 def _await_leader(entry: ProcEntry) -> None:
-    """Give the leader a moment to follow: of a killed process, any thread may be the first to exit."""
+    """Wait briefly for the main thread to exit, because a killed process's threads exit in any order."""
     try:
         for _ in range(PROOF_ATTEMPTS_MAX):
             if entry.stat().exiting:
                 return
             time.sleep(PROOF_INTERVAL_S)
-    except ProcessLookupError:  # reaped: that is an answer too
+    except ProcessLookupError:  # already reaped
         return
 
 
 def _death_of_dump(status: int | None, core: bool) -> Death:
-    """While the dump is written, older kernels do not tell the signal yet, and none adds the core bit."""
+    """Describe an exit during a core dump. Its status lacks the core bit and, on old kernels, the signal."""
     return Death(signal=(status or 0) & 0x7F or None, core=core)

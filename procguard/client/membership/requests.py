@@ -1,9 +1,9 @@
-"""The trainer's requests to the lighthouse: join, ask for a quorum, leave. Pure, in the shape of ``session``.
+"""The trainer's requests to the lighthouse: join, request a quorum, leave. Pure, like ``session``.
 
-Every request is repeated until it is answered, with a back-off: a reply can die in a connection that was cut
-though it had been sent. Repeating is safe, because a round asked again gets the same answer. A lighthouse
-that says nothing at all is asked on a new connection. What it needs first (a Hello because it restarted, or
-because our incarnation is over) is done on the way, unasked.
+Every request is retried with backoff until it is answered, because a reply can be lost with its connection.
+Retries are safe, because a repeated round gets the same answer. If the lighthouse is silent, the request
+moves to a new connection. A ``Hello`` is sent first when needed, after a lighthouse restart or the end of the
+incarnation.
 """
 
 from __future__ import annotations
@@ -45,8 +45,7 @@ from procguard.wire.protocol import KIND_OF, Message
 RETRY_FIRST_S = 0.1
 RETRY_LAST_S = 0.25
 SILENCE_FIRST_S = 2.0
-"""A request in progress hears something twice a second, if only why it waits. Without a word for so long the
-connection is dead, though nothing has said so: connect afresh."""
+"""Reconnect after this much silence. A pending request normally gets a reply or status twice per second."""
 SILENCE_LAST_S = 10.0
 WITHDRAWAL_TIMEOUT_S = 0.5
 
@@ -56,7 +55,7 @@ class RequestKind(Enum):
     JOIN = auto()
     QUORUM = auto()
     WITHDRAWAL = auto()
-    """Of the question for a quorum."""
+    """Withdraws a quorum request."""
     LOOKUP = auto()
     LEAVE = auto()
 
@@ -66,13 +65,13 @@ _ACKNOWLEDGED = {RequestKind.WITHDRAWAL: KIND_OF[QuorumRequest], RequestKind.LEA
 
 
 class NewIncarnation(Struct, frozen=True):
-    """The lighthouse gave a new incarnation: the listener must beat for it."""
+    """The lighthouse assigned a new incarnation, for which the listener must send heartbeats."""
 
     welcome: Welcome
 
 
 class HeartbeatsLost(Struct, frozen=True):
-    """The lighthouse had no heartbeats of us for too long, and our listener has not noticed."""
+    """The heartbeats timed out at the lighthouse, and the listener has not reported that."""
 
 
 Effect = ToLighthouse | NewIncarnation | HeartbeatsLost | Reconnect
@@ -82,7 +81,7 @@ class Requests:
     """One trainer's requests, one at a time.
 
     Args:
-        hello: who we are, without a claim.
+        hello: the trainer's identity, without a claim.
     """
 
     def __init__(self, hello: Hello) -> None:
@@ -91,25 +90,25 @@ class Requests:
         self.hello = hello
         self.welcome: Welcome | None = None
         self.epoch = 0
-        """The highest seen. A lighthouse of a lower one is not believed; our Hello raises it first."""
+        """The highest epoch seen. A lighthouse with a lower one is ignored until a Hello raises it."""
         self.quorum: Quorum | None = None
         self._last_quorum: Quorum | None = None
         self.waiting: QuorumWaiting | None = None
         self.drain: Drain | None = None
-        """That our replica is to end was said instead of a quorum."""
+        """The drain order that arrived in place of a quorum."""
         self.group_address = ""
-        """Where our replica group's rank 0 serves; found by ``lookup``."""
+        """The address of the group's server on rank 0, found by ``lookup``."""
         self.peer_step: int | None = None
         """From the last ``lookup``, if it was answered."""
         self.group_end: Cause | None = None
         """Why the replica group cannot rejoin: one of its ranks has exited or left."""
         self.refusal: Rejected | None = None
-        """The last answer to Hello that was a no; for good unless it is ID_IN_USE."""
+        """The last rejection. It is permanent unless its reason is ``ID_IN_USE``."""
         self._first = 0, 0
-        """Epoch and last notice of the first Welcome: what came before is not for us."""
+        """The epoch and sequence number of the first Welcome. Earlier notifications are irrelevant."""
         self._over = False
         self._over_since = 0
-        """The epoch of the lighthouse that ended the present incarnation."""
+        """The epoch of the lighthouse that ended the current incarnation."""
         self._topic = b""
         self._asks: Participant | None = None
         self._expires_at = inf
@@ -122,28 +121,27 @@ class Requests:
 
     @property
     def done(self) -> bool:
-        """The request is answered."""
+        """Whether no request is pending."""
         return self.pending is RequestKind.NONE
 
     @property
     def refused(self) -> bool:
-        """The lighthouse said no, and asking again will not help."""
+        """Whether the lighthouse rejected the request permanently."""
         return self.refusal is not None and self.refusal.reason is not Rejection.ID_IN_USE
 
     @property
     def incarnation_over(self) -> bool:
-        """The present incarnation has ended; the next request would join anew."""
+        """Whether the current incarnation has ended, so that the next request would rejoin."""
         return self._over
 
     @property
     def is_silent(self) -> bool:
-        """The lighthouse has said nothing for seconds."""
+        """Whether the lighthouse has been silent for seconds."""
         return self._silence_s > SILENCE_FIRST_S
 
     @property
     def is_in_vain(self) -> bool:
-        """Nobody can say whether there will ever be a quorum: the lighthouse is silent, or all replicas that
-        live are asking and are too few."""
+        """Whether a quorum may never form: the lighthouse is silent, or too few replicas are alive."""
         if self.is_silent:
             return True
         waiting = self.waiting
@@ -155,19 +153,19 @@ class Requests:
         return self._asks.stop_deadline(now)
 
     def join(self, now: float, topic: bytes = b"") -> tuple[Effect, ...]:
-        """Say Hello until there is a Welcome; a member that is one already renews its lease by it.
+        """Send Hello until a Welcome arrives. For an existing member, this renews the lease.
 
         Args:
-            topic: a session of ours subscribes to it. The first Hello names it, so that the lighthouse
-                notices the end of this process from then on. Only the first one, because a lighthouse answers
-                once it has seen the subscription, and that may be under way to a wrong port.
+            topic: a listener's subscription, by which the lighthouse detects this process's exit. Only the
+                first Hello names it: the lighthouse delays its reply until it sees the subscription, which
+                may have gone to the wrong port.
         """
         self.pending = RequestKind.JOIN
         self._topic = topic
         return self._start(now)
 
     def ask(self, asks: Participant, ttl_s: float, now: float) -> tuple[Effect, ...]:
-        """Ask for a quorum; ``self.quorum`` holds it once ``done``. The incarnation is filled in here."""
+        """Request a quorum, which is in ``self.quorum`` once ``done``. The incarnation is filled in here."""
         self.pending = RequestKind.QUORUM
         self.quorum = self.waiting = self.drain = None
         self._asks = asks
@@ -175,25 +173,26 @@ class Requests:
         return self._start(now)
 
     def withdraw(self, stops: StopScope, now: float) -> tuple[Effect, ...]:
-        """Take the question for a quorum back, or others would get one with us, until that is acknowledged.
-        An answer that was under way already counts: the others train with us.
+        """Withdraw the quorum request, so that no quorum forms with this replica. Retried until acknowledged.
+
+        A quorum that was already sent still counts, because the peers train in it.
 
         Args:
-            stops: why; the others do not wait for who leaves.
+            stops: the scope of the stop. Peers do not wait for a replica that is leaving.
         """
         assert self._asks is not None
         if self._over:
             self.give_up()
             return ()
         if self.is_silent:
-            self._effects.append(Reconnect())  # drops the questions that nobody has taken, which come first
+            self._effects.append(Reconnect())  # drops queued requests, which would be delivered first
         self.pending = RequestKind.WITHDRAWAL
         self._asks = self._asks._replace(stops=stops)
         self._expires_at = now
         return self._start(now)
 
     def lookup(self, now: float) -> tuple[Effect, ...]:
-        """Ask where rank 0 of our replica group serves, until that is known."""
+        """Request the address of the group's server until it is known."""
         self.pending = RequestKind.LOOKUP
         self.group_address, self.peer_step = "", None
         return self._start(now)
@@ -213,15 +212,15 @@ class Requests:
         return self._start(now)
 
     def give_up(self) -> None:
-        """Drop the request: nothing is repeated any more."""
+        """Clear the pending request and stop retrying."""
         self.pending = RequestKind.NONE
         self._retry_at = self._silent_at = inf
 
     def incarnation_ended(self, incarnation: Incarnation, epoch: int) -> tuple[Effect, ...]:
-        """Known from the listener, by the lighthouse of ``epoch``: do not claim this incarnation any more.
+        """Stop claiming an incarnation that, according to the listener, ended in ``epoch``.
 
-        A later lighthouse that has accepted our claim meanwhile is not bound by it (see ``fence``); then
-        the listener, which has fallen silent, must beat again.
+        That does not bind a later lighthouse that has since accepted the claim (see ``fence``). In that case
+        the listener must resume its heartbeats.
         """
         welcome = self.welcome
         if welcome is not None and welcome.incarnation == incarnation:
@@ -233,7 +232,7 @@ class Requests:
         return self._flush()
 
     def receive(self, message: Message, now: float) -> tuple[Effect, ...]:
-        """Take in an answer."""
+        """Handle a reply from the lighthouse."""
         if isinstance(message, Welcome):
             self._welcome(message, now)
         elif isinstance(message, QuorumFormed):
@@ -259,7 +258,7 @@ class Requests:
         return self._flush()
 
     def time_passed(self, now: float) -> tuple[Effect, ...]:
-        """Repeat what is not answered."""
+        """Retry the pending request if that is due."""
         if now >= self._silent_at:
             self._effects.append(Reconnect())
             self._silence_s = min(2 * self._silence_s, SILENCE_LAST_S)
@@ -270,7 +269,7 @@ class Requests:
         return self._flush()
 
     def next_deadline(self) -> float:
-        """When ``time_passed`` is due."""
+        """Return when ``time_passed`` is due."""
         return min(self._retry_at, self._silent_at)
 
     def _start(self, now: float) -> tuple[Effect, ...]:
@@ -285,7 +284,7 @@ class Requests:
         self._silent_at = now + SILENCE_FIRST_S
 
     def _request(self, now: float) -> None:
-        """Send what the request needs at this point, and again later."""
+        """Send the message that the request needs next, and schedule a retry."""
         rejoins = self._over and self.pending is not RequestKind.LEAVE
         if self.welcome is None or rejoins or self.pending is RequestKind.JOIN:
             self._hello(now)
@@ -305,7 +304,7 @@ class Requests:
         self._retry_s = min(2 * self._retry_s, RETRY_LAST_S)
 
     def _hello(self, now: float) -> None:
-        """Join, or go on with a claim where a restarted lighthouse has forgotten us."""
+        """Send a Hello. It claims the current incarnation, for a restarted lighthouse, unless that ended."""
         self._send_hello(claims=not self._over)
 
     def _send_hello(self, *, claims: bool) -> None:
@@ -322,13 +321,13 @@ class Requests:
             return
         if known is not None and welcome.incarnation < known.incarnation:
             if welcome.epoch > max(known.epoch, self._over_since):
-                self._send_hello(claims=True)  # it adopted an earlier life, named in a Hello that was delayed
+                self._send_hello(claims=True)  # a delayed Hello made it adopt an earlier incarnation
             return
         returns = self._over and known is not None and welcome.incarnation == known.incarnation
         if returns and welcome.epoch <= self._over_since:
-            return  # an answer to what we said before it was over
+            return  # a reply to a Hello from before the incarnation ended
         self.epoch = welcome.epoch
-        if known is not None:  # the same incarnation goes on: it needs the notices published meanwhile
+        if known is not None:  # a rejoining process still needs the notifications published meanwhile
             welcome = welcome._replace(seq=self._first[1] if welcome.epoch == self._first[0] else 0)
         else:
             self._first = welcome.epoch, welcome.seq
@@ -371,7 +370,7 @@ class Requests:
         if self.pending not in _ABOUT_QUORUM or self.welcome is None:
             return
         if formed.epoch < self.epoch:
-            self._hello(now)  # it knows us from our listener, which has not seen what we have
+            self._hello(now)  # it knows this member from the listener, whose epoch is outdated
             return
         assert self._asks is not None
         me = (self.hello.replica_id, self.welcome.incarnation, self._asks.round)
@@ -389,12 +388,12 @@ class Requests:
 
 
 def describe_wait(waiting: QuorumWaiting | None) -> str:
-    """Why there is no quorum yet."""
+    """Describe why there is no quorum yet."""
     return str(waiting) if waiting else "the lighthouse did not answer"
 
 
 def describe_refusal(refused: Rejected, replica_id: str) -> str:
-    """What the lighthouse refused, and what to do about it."""
+    """Describe a rejection and how to fix it."""
     remedies: dict[Any, str] = {
         Rejection.ID_IN_USE: (
             f" (pid {refused.pid} on {refused.host}); stop that process or use a replica_id other than "

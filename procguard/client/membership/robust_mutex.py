@@ -1,17 +1,15 @@
-"""A lock that tells others, at once, that the thread holding it has ended.
+"""A mutex that immediately notifies another process when the thread holding it exits.
 
-A pthread mutex that is *robust* and *process-shared*, in memory that two processes map. One thread
-holds it for the rest of its life; the other process waits for it. At the very start of that thread's
-exit, before any of the process's memory is given back, the kernel walks the thread's list of robust
-locks, marks this one "owner died" and wakes a waiter (``man 2 get_robust_list``). The same happens when
-the holder's program is replaced by ``exec``: what the release *means* is for the waiter to find out.
+It is a *robust*, *process-shared* pthread mutex in memory that two processes map. One thread holds it until
+it exits, and the other process waits for it. At the start of that exit, before any memory is freed, the
+kernel walks the thread's list of robust locks, marks this one "owner died" and wakes a waiter (``man 2
+get_robust_list``). The same happens on ``exec``, so the waiter must check what the release means.
 
-Why libc through ctypes: the interpreter's ``mmap`` object is unmapped during finalization, before the
-exit, and a lock that is not mapped is not marked. So a mapping made here is **never unmapped**, has no
-finalizer, and costs one page for each lock until the process ends. Unmapping it would also cut the
-kernel's walk short and lose the locks behind it.
+The memory is mapped through ctypes because Python unmaps its ``mmap`` objects during finalization, and the
+kernel cannot mark an unmapped lock. A mapping made here is **never unmapped**, and costs one page per lock
+until the process exits. Unmapping it would also make the kernel skip the rest of the list.
 
-A forked child inherits the memory but not the list: its end releases nothing.
+A forked child inherits the memory but not the list, so its exit releases nothing.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ import mmap
 import os
 
 MUTEX_BYTES = 64
-"""Room to leave for a mutex: no libc's is larger (40 bytes on x86-64, 48 on aarch64)."""
+"""The space reserved for a mutex, enough for any libc (40 bytes on x86-64, 48 on aarch64)."""
 
 _ATTRIBUTE_BYTES = 64
 _PROCESS_SHARED = 1
@@ -43,9 +41,9 @@ _libc.mmap.argtypes = [
 
 
 def map_shared(fd: int, length_bytes: int) -> int:
-    """Map the first bytes of a file, shared and for ever; return the address.
+    """Map the start of a file as shared memory, permanently, and return the address.
 
-    Raises ``OSError`` when it cannot be mapped, or is shorter: touching what is beyond its end is SIGBUS.
+    Raises ``OSError`` if that fails or the file is too short, because access past its end causes SIGBUS.
     """
     if os.fstat(fd).st_size < length_bytes:
         raise OSError(errno.EINVAL, f"the file of descriptor {fd} is shorter than {length_bytes} bytes")
@@ -58,14 +56,14 @@ def map_shared(fd: int, length_bytes: int) -> int:
 
 
 class RobustMutex:
-    """The mutex at ``address``, ``MUTEX_BYTES`` in a shared mapping; ``create`` has to come first, once."""
+    """A mutex of ``MUTEX_BYTES`` at ``address`` in a shared mapping. Initialize it once with ``create``."""
 
     def __init__(self, address: int) -> None:
         self._pointer = ctypes.c_void_p(address)
 
     @classmethod
     def create(cls, address: int) -> RobustMutex:
-        """Make a mutex in zeroed memory. Raises ``OSError`` where libc or the kernel has no robust ones."""
+        """Initialize a mutex in zeroed memory. Raises ``OSError`` if robust mutexes are unsupported."""
         if not hasattr(_libc, "pthread_mutexattr_setrobust"):
             raise _os_error(errno.ENOTSUP)
         mutex = cls(address)
@@ -77,16 +75,17 @@ class RobustMutex:
         return mutex
 
     def hold(self) -> None:
-        """Take the free mutex for the rest of the calling thread's life: it cannot be given back."""
+        """Lock the mutex until the calling thread exits. There is no way to unlock it."""
         _check(_libc.pthread_mutex_lock(self._pointer))
 
     def wait_for_owner(self) -> None:
-        """Block, without the GIL, until the thread that holds the mutex has ended. Once in a thread.
+        """Block, without the GIL, until the thread that holds the mutex exits. Call once per thread.
 
-        The kernel wakes one waiter, and the mutex is that thread's now. It must end soon, and not give
-        the mutex back: by its end the next waiter hears the same news, and all who come later. (Unlocking
-        would reach the second waiter and no third: glibc does not wake on from there.)
-        Raises ``OSError`` when nobody held the mutex.
+        The kernel wakes one waiter, which then owns the mutex. That thread must exit soon without unlocking,
+        which wakes the next waiter in the same way. Unlocking would wake the second waiter, but glibc would
+        not wake a third.
+
+        Raises ``OSError`` if the mutex was not held.
         """
         result = _libc.pthread_mutex_lock(self._pointer)
         if result != errno.EOWNERDEAD:
@@ -94,7 +93,7 @@ class RobustMutex:
 
 
 def _check(result: int) -> None:
-    """The pthread calls return their error, they do not set errno."""
+    """Raise the error that a pthread call returned. These calls do not set ``errno``."""
     if result != 0:
         raise _os_error(result)
 

@@ -1,13 +1,13 @@
-"""The listener's part of a member's conversation with the lighthouse. Pure.
+"""The listener's side of a member's protocol with the lighthouse. Pure.
 
-It sends heartbeats, passes failure notices on, asks for those that PUB has lost, says Hello again to a
-lighthouse that has restarted, and reports the trainer's death. It runs in the listener process, or in a
-thread of the trainer while there is no such process.
+It sends heartbeats, forwards failure notifications, requests those that the PUB socket dropped, registers
+with a restarted lighthouse, and reports the trainer's exit. It runs in the listener process, or in a thread
+of the trainer while that process is unavailable.
 
-It has the shape of every pure core of the client: ``receive`` and its like take in a message,
-``next_deadline`` says when ``time_passed`` is due, and each returns what is to be done.
+As in the client's other pure cores, the ``receive`` methods handle messages and ``time_passed`` handles
+timers. Both return the effects to perform, and ``next_deadline`` returns when ``time_passed`` is due.
 
-It never asks to join: an incarnation that is over stays over until the trainer itself has joined anew.
+It never rejoins: after an incarnation has ended, only the trainer can start a new one.
 """
 
 from __future__ import annotations
@@ -66,30 +66,37 @@ from procguard.wire.protocol import KIND_OF, Message
 
 RETRY_FIRST_S = 0.1
 DEATH_REPORT_S = 10.0
-"""How long the obituary is repeated before the listener gives up: no lighthouse is there to hear it."""
+"""How long the listener retries an unacknowledged exit report before it exits."""
 SILENCE_FIRST_S = 2.0
-"""Without a word from the lighthouse, which sends a beacon every 0.5 s, for so long: connect afresh."""
+"""Reconnect after this much silence from the lighthouse, which sends a beacon every 0.5 s."""
 SILENCE_LAST_S = 10.0
 BEACON_TIMEOUT_S = 1.0
-"""Without a beacon for so long: ask for what may have been missed. The answer tells that the connection on
-which we talk is well, and then it is not given up because the other one loses what is published."""
+"""Request a resync after this long without a beacon.
+
+The reply shows that the request connection works, so it is kept although broadcasts are being lost.
+"""
 TOGETHER_INTERVAL_S_MAX = 0.25
-"""Half of that between two beacons: who beats more rarely would beat more often than it should."""
+"""Half the beacon interval.
+
+Aligning longer heartbeat intervals with beacons would add too many heartbeats.
+"""
 RENEWALS_PER_LEASE = 8
-"""So often the standing lease is renewed while it lasts."""
+"""How many times a standing quorum's lease is renewed within its duration."""
 NOTICES_TIMEOUT_S = 10.0
-"""... but when nothing that is published comes for so long, both are made anew all the same."""
+"""Reopen both connections after this long without a broadcast, even if requests are answered."""
 VITALS_INTERVAL_S = 3.0
 VITALS_CHANGE, VITALS_CHANGE_US = 0.05, 500
 """A compute time is reported early if it has changed by more than both."""
 EVER_SINCE = Incarnation(0, 0)
 ASKED_TO_END = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
-"""How operators, schedulers, Ctrl-C and the end of a terminal ask a program to end. Where SIGKILL follows,
-because somebody lost patience, nobody can see that it was asked before: that stays a failure."""
+"""The signals with which operators, schedulers and terminals request an exit, which counts as a departure.
+
+If SIGKILL follows, the earlier signal is not visible in the exit status, so the exit counts as a failure.
+"""
 
 
 class TrainerStatus(NamedTuple):
-    """What is seen of the trainer from outside, at the time of a beat."""
+    """The trainer's status as the listener sees it at the time of a heartbeat."""
 
     phase: Phase = Phase.STARTING
     progress: int = 0
@@ -104,18 +111,18 @@ class TrainerStatus(NamedTuple):
 class ToLighthouse(Struct, frozen=True):
     message: Message
     one_way: bool = False
-    """On the connection on which notices come."""
+    """Send it on the notification connection, where no reply is possible."""
 
 
 class Subscribe(Struct, frozen=True):
-    """To what the lighthouse publishes."""
+    """Subscribe to the lighthouse's broadcasts."""
 
     notice_port: int
     topics: tuple[bytes, ...]
 
 
 class Reconnect(Struct, frozen=True):
-    """The connection seems dead though nothing has said so."""
+    """Reopen a connection that has gone silent without an error."""
 
 
 class ToTrainer(Struct, frozen=True):
@@ -128,22 +135,22 @@ Effect = ToLighthouse | Subscribe | Reconnect | ToTrainer
 class SessionState(Enum):
     NEW = auto()
     GREETING = auto()
-    """Hello is said, and not answered yet."""
+    """A Hello was sent and is not answered yet."""
     BEATING = auto()
     SILENT = auto()
-    """The incarnation is over; the trainer may join again."""
+    """The incarnation has ended. The trainer may rejoin."""
     REPORTING_DEATH = auto()
     DONE = auto()
 
 
 class Session:
-    """One listener's conversation.
+    """The protocol state of one listener.
 
     Args:
         threaded: it runs in a thread of the trainer, so the longer lease applies.
-        topic: the topic that only this listener subscribes.
-        pass_notices: False: do not pass on notices of peers (proactive recovery is off). They are subscribed
-            all the same, because the beacon among them tells a dead connection from a quiet one.
+        topic: the topic to which only this listener subscribes.
+        pass_notices: forward notifications about peers. False if proactive recovery is off. The session still
+            subscribes, because the beacons distinguish a dead connection from an idle one.
     """
 
     def __init__(self, *, threaded: bool, topic: bytes, pass_notices: bool = True) -> None:
@@ -154,7 +161,7 @@ class Session:
         self._topic = topic
         self._pass_notices = pass_notices
         self._hello: Hello | None = None
-        """As the trainer gave it; claim and epoch are filled in when it is sent."""
+        """The trainer's Hello. The claim and the epoch are filled in when it is sent."""
         self._incarnation = EVER_SINCE
         self._quorum: QuorumClaim | None = None
         self._interval_s = 0.1
@@ -197,27 +204,27 @@ class Session:
         }
 
     def receive(self, message: Message, now: float) -> tuple[Effect, ...]:
-        """Take in a message of the lighthouse on the listener's own connection."""
+        """Handle a message that the lighthouse sent directly to this listener."""
         return self._react(self._received, message, now)
 
     def receive_published(self, message: Message, now: float) -> tuple[Effect, ...]:
-        """Take in a message that the lighthouse publishes to all listeners of the job."""
+        """Handle a message that the lighthouse broadcast to all listeners of the job."""
         return self._react(self._published, message, now)
 
     def receive_from_trainer(self, message: FromTrainer, now: float) -> tuple[Effect, ...]:
-        """Take in a message of the trainer."""
+        """Handle a message from the trainer."""
         return self._react(self._dispatch, message, now)
 
     def trainer_died(self, cause: Cause, step: int, now: float) -> tuple[Effect, ...]:
-        """The trainer's process has ended, or has become another program, at this step."""
+        """Handle the trainer's exit or ``exec`` at this step."""
         return self._react(self._died, cause, step, now)
 
     def time_passed(self, trainer: TrainerStatus, now: float) -> tuple[Effect, ...]:
-        """Do what is due. The heartbeat carries the trainer's status."""
+        """Run the timers that are due. The heartbeat carries the trainer's status."""
         return self._react(self._time_passed, trainer, now)
 
     def next_deadline(self) -> float:
-        """When ``time_passed`` is due; ``now`` is monotonic seconds everywhere."""
+        """Return when ``time_passed`` is due. All times are monotonic seconds."""
         if self.state in (SessionState.NEW, SessionState.DONE):
             return inf
         silent_at = min(self._received_at + self._silence_s, self._published_at + NOTICES_TIMEOUT_S)
@@ -225,7 +232,7 @@ class Session:
         return min(self._beat_at, self._retry_at, self._resync_at, renew_at, self._report_until, silent_at)
 
     def _react(self, method: Callable[..., None], *arguments: object) -> tuple[Effect, ...]:
-        """What one event leads to: nothing once the session is done."""
+        """Run an event handler and return its effects. Does nothing once the session is done."""
         if self.state is not SessionState.DONE:
             method(*arguments)
         effects = tuple(self._effects)
@@ -240,7 +247,7 @@ class Session:
             self._dispatch(message, now)
 
     def _dispatch(self, message: Message | FromTrainer, now: float) -> None:
-        """Messages that are none of a listener's business are ignored."""
+        """Call the handler for a message's type, and ignore types without one."""
         react = self._reactions.get(type(message))
         if react is not None:
             react(message, now)
@@ -280,8 +287,8 @@ class Session:
             seen.stops,
         )
         self._effects.append(ToLighthouse(beat, self._beats_one_way))
-        # Each way in turn, so that a lost packet in one of them does not silence us; an answer can only
-        # come by the first.
+        # Alternate between the connections, so that a lost packet on one does not stop all heartbeats. Only
+        # the request connection can carry a reply.
         self._beats_one_way = not self._beats_one_way
         if seen.compute_us or seen.nonfinite_steps or self._vitals is not None:
             saved = SavedState(*seen.saved) if seen.saved else None
@@ -305,8 +312,10 @@ class Session:
         self._retry_s = min(2 * self._retry_s, self._retry_max_s)
 
     def _request_resync(self, now: float) -> None:
-        """Ask for what may have been missed. The answer shows that there is nothing more, and renews the
-        standing lease."""
+        """Request missed notifications.
+
+        The reply confirms that none remain, and renews the quorum's lease.
+        """
         self._resync_at = max(self._resync_at, now + BEACON_TIMEOUT_S)
         if self.state is SessionState.BEATING and self._hello is not None:
             self._plan_renewal(now)
@@ -338,14 +347,14 @@ class Session:
             self._greet(now)
 
     def _meanwhile(self) -> str:
-        """What becomes of the training without a lighthouse."""
+        """Describe what happens to training while the lighthouse is unreachable."""
         if self._standing_lease_s:
             return f"training continues without it for up to {self._standing_lease_s:g} s"
         return "quorum requests wait until it is reachable"
 
     @property
     def _standing_lease_s(self) -> float:
-        """That of the trainer's last quorum; 0 if it does not go on in that without asking."""
+        """The lease of the trainer's last quorum, or 0 if the trainer cannot reuse that quorum."""
         return self._quorum.lease_s if self._quorum is not None and self._pass_notices else 0.0
 
     def _lighthouse_spoke(self, now: float) -> None:
@@ -358,12 +367,12 @@ class Session:
     # --- messages of the trainer --------------------------------------------------------------------
 
     def _joining(self, joining: Joining, now: float) -> None:
-        """Know whose death to report: the trainer may die as soon as the lighthouse has its Hello."""
+        """Record the trainer's identity early: it may crash as soon as the lighthouse has its Hello."""
         if self.state is SessionState.NEW:
             self._hello = joining.hello
 
     def _joined(self, joined: Joined, now: float) -> None:
-        """Beat for a (new) incarnation."""
+        """Start sending heartbeats for an incarnation."""
         if self.state is SessionState.REPORTING_DEATH:
             return
         assert joined.hello.claim is not None
@@ -397,20 +406,21 @@ class Session:
         self.state = SessionState.DONE
 
     def _died(self, cause: Cause, step: int, now: float) -> None:
-        """Report the death until that is acknowledged: a message sent just before an exit is lost."""
+        """Report the exit until acknowledged: a message sent just before the listener exits is lost."""
         hello = self._hello
         if hello is None or self.state is SessionState.REPORTING_DEATH:
             self.state = SessionState.DONE if hello is None else self.state
             self._report_until = min(self._report_until, now + DEATH_REPORT_S)
             return
-        if self.state is SessionState.NEW:  # it has not listened yet, so it cannot have missed anything
+        if self.state is SessionState.NEW:  # the silence timers have not started yet
             self._received_at = self._published_at = now
         if cause.exit_code == 0 and cause.kind is CauseKind.PROCESS_EXIT:
             self._final = Leave(hello.token, self._incarnation, step)
-            if self._incarnation == EVER_SINCE:  # not heard of yet, and a Leave must name it
+            if self._incarnation == EVER_SINCE:  # a Leave needs the incarnation, which is unknown
                 self._final = Obituary(hello.job_id, hello.token, hello.process, Cause(CauseKind.LEFT))
         else:
-            if cause.signal in ASKED_TO_END and not self._uncaught:  # else it had failed before
+            # after an exception, it is still a failure
+            if cause.signal in ASKED_TO_END and not self._uncaught:
                 cause = Cause(CauseKind.LEFT, signal=cause.signal)
             cause = cause._replace(text=cause.text or self._uncaught)
             self._final = Obituary(hello.job_id, hello.token, hello.process, cause, step)
@@ -423,7 +433,7 @@ class Session:
     # --- messages of the lighthouse -----------------------------------------------------------------
 
     def _greet(self, now: float) -> None:
-        """Say Hello with the claim until it is answered. Beats go on meanwhile."""
+        """Send Hello with the claim until it is answered. Heartbeats continue meanwhile."""
         self.state = SessionState.GREETING
         self._retry_s = RETRY_FIRST_S
         self._retry(now)
@@ -443,12 +453,12 @@ class Session:
             self._check_for_gap(welcome.epoch, welcome.seq)
 
     def _hello_wanted(self, wanted: HelloWanted, now: float) -> None:
-        """A lighthouse that does not know us: it restarted. Our Hello raises its epoch if it is behind."""
+        """Register with a restarted lighthouse. The Hello raises its epoch if that is behind."""
         if self.state is SessionState.BEATING:
             self._log(logging.INFO, f"The lighthouse restarted (epoch {wanted.epoch}); registering again")
             self._greet(now)
         elif self.state is SessionState.REPORTING_DEATH and self._final is not None:
-            self._send_hello()  # it cannot miss whom it does not know
+            self._send_hello()  # it must know the member to accept the report
             self._effects.append(ToLighthouse(self._final))
 
     def _rejoin(self, rejoin: Rejoin, now: float) -> None:
@@ -456,7 +466,7 @@ class Session:
             self._over(rejoin.cause)
 
     def _over(self, cause: Cause) -> None:
-        """Fall silent. A trainer that has left knows that itself, but not that another rank has."""
+        """Stop the heartbeats and notify the trainer, unless it has left by itself as the only rank."""
         if self.state in (SessionState.SILENT, SessionState.REPORTING_DEATH):
             return
         self.state, self.is_left_behind = SessionState.SILENT, cause.kind is CauseKind.STALLED
@@ -496,7 +506,7 @@ class Session:
         if message.epoch < self._epoch:
             if (
                 self.state is SessionState.BEATING
-            ):  # it knows us from our trainer, which has not seen what we have
+            ):  # it knows this member from the trainer, whose epoch is outdated
                 self._greet(now)
             return
         self._raise_epoch(message.epoch)
@@ -509,8 +519,10 @@ class Session:
         self._check_for_gap(message.epoch, message.seq)
 
     def _beat_with_all(self, now: float) -> None:
-        """Beat when the beacon comes, as all do whom it reaches: what arrives together wakes the lighthouse
-        once. No beat is put off for that, and one that was sent just before is not repeated."""
+        """Align the heartbeat with the beacon, so that all members' heartbeats wake the lighthouse only once.
+
+        This never delays a heartbeat, or repeats one that was just sent.
+        """
         is_new = now - self._beaten_at >= self._interval_s / 10
         if self._beat_at < inf and is_new and self._interval_s <= TOGETHER_INTERVAL_S_MAX:
             self._beat_at = now
@@ -524,20 +536,20 @@ class Session:
                 self._effects.append(ToTrainer(LighthouseHeard(batch.asked_at)))
 
     def _raise_epoch(self, epoch: int) -> None:
-        """A later lighthouse counts its notices anew."""
+        """Adopt a later epoch, in which sequence numbers restart."""
         if epoch > self._epoch:
             self._epoch, self._seq = epoch, 0
 
     def _check_for_gap(self, epoch: int, seq: int) -> None:
-        """Ask for what was missed, if anything was. The beacon makes us ask again if that is lost."""
+        """Request missed notifications, if any. If the request is lost, the next beacon repeats it."""
         self._raise_epoch(epoch)
         if epoch == self._epoch and seq > self._seq and self._hello is not None:
             self._effects.append(ToLighthouse(Resync(self._hello.token, self._epoch, self._seq)))
 
     def _pass_on(self, batch: NoticeBatch) -> None:
-        """Pass notices on. Hearing one twice does no harm: the trainer's fence applies each once.
+        """Forward notifications about peers. Duplicates are harmless, because the fence detects them.
 
-        A life of our own name is no peer's: the present one is over, or it is an earlier one's old story.
+        A notification about this replica ends its current incarnation, or is ignored if it names another one.
         """
         if self._hello is None:
             return

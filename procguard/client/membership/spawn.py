@@ -1,12 +1,11 @@
-"""Starts a Python program beside the trainer, whatever else the trainer forks at that moment.
+"""Starts a Python program without blocking on processes that the trainer forks concurrently.
 
-``subprocess`` learns from a pipe whether its program could be started, and waits for the end of that pipe. A
-child that another thread forks meanwhile holds a copy, and the wait lasts as long as that child lives: hours,
-with a data loader. ``posix_spawn`` has no pipe. What it cannot do (another working directory, closing what
-was inherited, in some builds of Python a session) the new process does itself, in ``settle_in``, before it
-imports anything.
+``subprocess`` waits for the EOF of a pipe to learn whether the program started. A child that another thread
+forks meanwhile holds a copy of that pipe, so the wait lasts as long as that child: hours, for a data loader
+worker. ``posix_spawn`` uses no pipe. It cannot change the working directory, close inherited descriptors or,
+in some Python builds, create a session, so the new process does that first, in ``settle_in``.
 
-Standard library only, for the new process pays for it as well.
+This module uses no third-party packages, because the new process imports it too.
 """
 
 from __future__ import annotations
@@ -34,10 +33,10 @@ _FIRST = (
 
 
 class Child:
-    """A process that we started, until it is reaped: by ``wait``, or by anybody else in this process.
+    """A child process, until ``wait`` or other code in this process reaps it.
 
-    ``end_fd`` is readable once it has ended; None where the kernel has no pidfd (before Linux 5.3).
-    ``status`` is its wait status, once that is known.
+    ``end_fd`` becomes readable when it exits, and is None without pidfd support (before Linux 5.3).
+    ``status`` is its wait status, once known.
     """
 
     def __init__(self, pid: int) -> None:
@@ -49,7 +48,7 @@ class Child:
         own(self)
 
     def wait(self, timeout_s: float) -> bool:
-        """Whether it ends within this time; it is no zombie then."""
+        """Wait for the process to exit and reap it. Return False on a timeout."""
         give_up_at = time.monotonic() + timeout_s
         while not self._is_reaped():
             left_s = give_up_at - time.monotonic()
@@ -59,7 +58,7 @@ class Child:
         return True
 
     def kill(self) -> None:
-        """SIGKILL, and never to another process that has got its pid."""
+        """Send SIGKILL, through the pidfd if there is one, because the PID may have been reused."""
         with suppress(ProcessLookupError):
             if self.end_fd is None:
                 os.kill(self.pid, signal.SIGKILL)
@@ -67,7 +66,7 @@ class Child:
                 pidfd_send_signal(self.end_fd, signal.SIGKILL)
 
     def close(self) -> None:
-        """Let go of its descriptor."""
+        """Close the pidfd."""
         fd, self.end_fd = self.end_fd, None
         if fd is not None:
             os.close(fd)
@@ -82,7 +81,7 @@ class Child:
             found = pidfd_wait(fd, os.WEXITED | os.WNOHANG)
             self.status = wait_status(found) if found else None
             return found is not None
-        except ChildProcessError:  # by os.wait(), or by the kernel where SIGCHLD is ignored
+        except ChildProcessError:  # reaped by os.wait(), or by the kernel if SIGCHLD is ignored
             self.status = None if fd is None else reaped_exit_status(fd)
             return True
 
@@ -98,16 +97,16 @@ class Child:
 def spawn_python(
     program: str, arguments: Sequence[str], fds: Sequence[int | None], environ: Mapping[str, str]
 ) -> Child:
-    """Run a text of Python in a process and a session of its own, in ``/``, without our standard streams.
+    """Run Python source in a new process and session, in ``/``, with its standard streams on /dev/null.
 
-    What is sent to all processes of a job waits there until it has decided what to do about it.
+    The signals in ``SENT_TO_ALL`` start out blocked, so that the program can first set their handlers.
 
     Args:
-        arguments: ``sys.argv[2:]`` of it.
-        fds: what it inherits. ``sys.argv[1]`` names their numbers there, in this order; None is -1.
+        arguments: its ``sys.argv[2:]``.
+        fds: the descriptors that it inherits. ``sys.argv[1]`` lists their new numbers, with -1 for None.
 
     Raises:
-        OSError: it could not be started.
+        OSError: the process could not be started.
     """
     numbers = _numbers_there([fd for fd in fds if fd is not None])
     there = ",".join(str(NO_FD if fd is None else numbers[fd]) for fd in fds)
@@ -124,10 +123,10 @@ def spawn_python(
 
 
 def _import_path() -> list[str]:
-    """Where we find modules, so that the new process finds the same ones, and this very ProcGuard.
+    """Return a ``sys.path`` with which the new process imports the same modules, including this ProcGuard.
 
-    What comes first here comes last there: it is the folder of the trainer's script, where a zmq.py or
-    signal.py may lie.
+    The first entry moves to the end. It is the script's directory, where a zmq.py or signal.py could shadow
+    the real module.
     """
     here = os.path.abspath(f"{__file__}/../../../..")
     first, *others = [os.path.abspath(path) for path in sys.path if path]
@@ -135,9 +134,10 @@ def _import_path() -> list[str]:
 
 
 def _numbers_there(fds: Sequence[int]) -> dict[int, int]:
-    """Numbers for these descriptors in the new process, none of which is one of theirs here.
+    """Choose the descriptors' numbers in the new process, avoiding all of their current numbers.
 
-    Duplicating a descriptor onto itself keeps it open only since glibc 2.29, and onto another loses that one.
+    Duplicating a descriptor onto itself keeps it open only since glibc 2.29, and duplicating it onto another
+    one in ``fds`` would overwrite that one.
     """
     first = _FIRST_FD
     while any(first <= fd < first + len(fds) for fd in fds):
@@ -146,21 +146,21 @@ def _numbers_there(fds: Sequence[int]) -> dict[int, int]:
 
 
 def settle_in() -> None:
-    """In the new process, before anything else: do what ``posix_spawn`` could not.
+    """Do the setup that ``posix_spawn`` cannot. Runs first in the new process.
 
-    A session of its own belongs to that: Pythons that are built for an old glibc, as those of conda are, know
-    no ``setsid`` there.
+    That includes creating a session: Python builds for an old glibc, such as conda's, do not support
+    ``setsid`` in ``posix_spawn``.
     """
     os.setsid()
     os.chdir("/")
     wanted = {*range(_FIRST_FD), *inherited_fds()}
-    with suppress(OSError):  # no /proc: what is not ours stays open
+    with suppress(OSError):  # without /proc, inherited descriptors stay open
         for fd in map(int, os.listdir("/proc/self/fd")):
             if fd not in wanted:
-                with suppress(OSError):  # the one that listed them
+                with suppress(OSError):  # listdir's own descriptor is already closed
                     os.close(fd)
 
 
 def inherited_fds() -> tuple[int, ...]:
-    """In the new process: the descriptors it was given, in order."""
+    """Return the descriptors that were passed to this process, in order."""
     return tuple(map(int, sys.argv[1].split(",")))
