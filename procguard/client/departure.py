@@ -18,7 +18,7 @@ from procguard.wire.messages import LeaveReason, Provenance, StopScope
 from procguard.wire.outcome_messages import Departure
 
 INTERRUPTION_SUFFIX = ".interruption"
-"""Of the file in which the agent names the reason for a signal that it sends."""
+"""The suffix of the file in which the agent records why it sent a signal."""
 _STOPS = {StopScope.GROUP: LeaveReason.STOPPED, StopScope.JOB: LeaveReason.JOB_STOPPED}
 
 
@@ -27,7 +27,7 @@ def stop_reason(scope: StopScope) -> LeaveReason:
 
 
 def leave_reason(finished: bool | None, agreed_stop: StopScope) -> LeaveReason:
-    """Return what a call of ``shutdown`` means. In a ``finally`` block, it may follow an exception."""
+    """Return the reason for a ``shutdown`` call, which may follow an exception in a ``finally`` block."""
     if finished is not None:
         return LeaveReason.FINISHED if finished else stop_reason(agreed_stop)
     error = sys.exc_info()[1]
@@ -39,17 +39,17 @@ def leave_reason(finished: bool | None, agreed_stop: StopScope) -> LeaveReason:
 
 
 def read_departure(path: Path) -> Departure | None:
-    """Return what a trainer has stated, if anything."""
+    """Return the departure that a trainer has recorded, if any."""
     with suppress(OSError, msgspec.DecodeError):
         return msgspec.json.decode(path.read_bytes(), type=Departure)
     return None
 
 
 class DepartureFile:
-    """One trainer's statement. Without a path, it does nothing.
+    """The file in which one trainer records why it left. Does nothing without a path.
 
     Attributes:
-        provenance: the given one, completed with what the previous attempt left behind.
+        provenance: the argument, plus the previous attempt's exit marker, if there is one.
     """
 
     def __init__(self, path: Path | None, provenance: Provenance | None) -> None:
@@ -66,9 +66,10 @@ class DepartureFile:
         atexit.register(self._note_exit, provenance.attempt)
 
     def state(self, reason: LeaveReason, step: int) -> LeaveReason:
-        """State why this replica leaves, and return that reason.
+        """Record why this replica leaves, and return that reason.
 
-        A script cannot tell its agent's signal from a scheduler's, so the agent's reason takes precedence.
+        A script cannot distinguish its agent's signal from a scheduler's, so the agent's reason takes
+        precedence.
         """
         if self._path is None or self.provenance is None:
             return reason
@@ -86,7 +87,7 @@ class DepartureFile:
         return reason
 
     def state_peer_finished(self, step: int) -> None:
-        """Pass on that the job has finished. A lighthouse of an earlier release tells no launcher."""
+        """Record that the job has finished, because an older lighthouse does not notify the launcher."""
         if self._path is not None:
             self._write(self._path, msgspec.json.encode(Departure("peer", LeaveReason.FINISHED, step, "", 0)))
             self._path = None
@@ -96,7 +97,7 @@ class DepartureFile:
             self._write(self._exit_path, attempt.encode())
 
     def _write(self, path: Path, content: bytes) -> None:
-        with suppress(OSError):  # the lighthouse is told as well
+        with suppress(OSError):  # the lighthouse also receives the reason
             partial = path.with_suffix(f".{self._pid}")
             partial.write_bytes(content)
             partial.replace(path)

@@ -215,7 +215,7 @@ class Manager(Replica):
 
     @property
     def expected_replicas(self) -> int:
-        """The contributing replicas if none is missing: ``NUM_REPLICA_GROUPS``, or ``min_replica_size``."""
+        """The number of contributors when none is missing: ``NUM_REPLICA_GROUPS`` or ``min_replica_size``."""
         has_spares = self._options.world_size_mode is WorldSizeMode.FIXED_WITH_SPARES
         return max(self._options.min_replica_size, 0 if has_spares else self._expected_replicas)
 
@@ -236,17 +236,17 @@ class Manager(Replica):
 
 
 def device_sums(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
-    """Of tensors on a GPU, which nobody has without torch."""
-    from procguard.client.checkpoint.tensor_sums import device_sums as of_torch  # it loads torch
+    """Checksum tensors on their device. Only called for torch tensors, so torch is installed."""
+    from procguard.client.checkpoint.tensor_sums import device_sums as of_torch  # imports torch
 
     return of_torch(tensors, row_bytes)
 
 
 def join(options: ManagerOptions, advertised: str, observer: FailureObserver) -> Membership:
-    """Become a member over ZeroMQ.
+    """Join the lighthouse over ZeroMQ.
 
     Raises:
-        LighthouseUnreachable, LighthouseRejected: it could not join within ``connect_timeout``.
+        LighthouseUnreachable, LighthouseRejected: joining failed within ``connect_timeout``.
     """
     identity = Identity(
         options.job_id,

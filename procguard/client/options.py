@@ -1,7 +1,7 @@
-"""What a Manager is told, by argument and by variable, made into one set of checked options.
+"""Combines a Manager's arguments and environment variables into validated options.
 
-Timeouts and retries: the variable wins, so that a running job's operator need not touch its code. Address and
-ids: the argument wins, because the code knows who it is.
+For timeouts and retries the environment takes precedence, so that an operator can tune them without changing
+code. For the address and IDs the argument takes precedence, because the script knows its own identity.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ QUORUM_TIMEOUT = timedelta(minutes=10)
 
 @dataclass(frozen=True)
 class ManagerOptions:
-    """Checked; times as ``timedelta``, ``None`` only where it has a meaning of its own."""
+    """A Manager's validated options."""
 
     lighthouse: Address
     where: str
@@ -56,18 +56,18 @@ class ManagerOptions:
     proactive: bool
     hostname: str | None
     keys: MemberKeys | None
-    """Of this replica; None: the lighthouse asks for none."""
+    """This replica's keys, or None if the lighthouse does not require any."""
     check_state_every: int = 0
-    """0: never."""
+    """0 disables the check."""
     stop_at: int | None = None
-    """Unix seconds; None: nobody has said when."""
+    """The Unix time at which to request a stop, if any."""
     on_nonfinite: OnNonfinite = "ignore"
     provenance: Provenance | None = None
     departure_file: Path | None = None
 
     @property
     def progress_timeout_s(self) -> float:
-        """For ``Hello``. With "auto", ``timeout`` is the upper limit."""
+        """The value for ``Hello``: 0 if disabled, and ``timeout`` as the upper limit for "auto"."""
         limit = self.timeout if self.progress_timeout == "auto" else self.progress_timeout
         return 0.0 if limit is None else limit.total_seconds()
 
@@ -93,7 +93,7 @@ class ManagerOptions:
         on_nonfinite: str | None = None,
         environ: Mapping[str, str] = os.environ,
     ) -> ManagerOptions:
-        """Combine arguments and variables. Raises ``UsageError`` naming what cannot work."""
+        """Combine the arguments with the environment. Raises ``UsageError`` for an invalid value."""
         found = TrainerSettings.read(environ)
         lighthouse, where = _lighthouse(lighthouse_addr, found, environ)
         rank, world_size = _group(group_rank, group_world_size, found)
@@ -162,7 +162,7 @@ def _lighthouse(
 
 
 def _group(rank: int | None, world_size: int | None, found: TrainerSettings) -> tuple[int, int]:
-    """Which of how many ranks of its replica group this process is."""
+    """Return this process's rank in its replica group, and the group's size."""
     rank = rank if rank is not None else found.group_rank or 0
     world_size = world_size if world_size is not None else found.group_world_size or 1
     if _count("rank", rank) >= _count("world_size", world_size, least=1):
@@ -174,7 +174,7 @@ def _group(rank: int | None, world_size: int | None, found: TrainerSettings) -> 
 
 
 def _group_run(found: TrainerSettings) -> str:
-    """What all ranks of one run of a group call it, and no later run of it does, if it can be helped."""
+    """Return an ID that all ranks of this run share and that, where possible, differs for later runs."""
     parts = []
     if found.run_id is not None:
         parts.append(f"{found.run_id}#{found.restart_count or 0}")
@@ -212,7 +212,7 @@ def _name(what: str, value: str | None) -> str | None:
 
 
 def heals_divergence(value: object) -> bool:
-    """What ``on_divergence`` says. Raises ``UsageError``."""
+    """Return whether ``on_divergence`` is "heal". Raises ``UsageError`` for an invalid value."""
     if value not in ("report", "heal"):
         raise UsageError(
             f'on_divergence is {value!r}; use "report" or "heal" (register callbacks with '
@@ -222,7 +222,7 @@ def heals_divergence(value: object) -> bool:
 
 
 def names_of_keys(value: Collection[str]) -> tuple[str, ...]:
-    """What ``may_differ`` says. Raises ``UsageError``."""
+    """Return ``may_differ`` as a tuple. Raises ``UsageError`` for an invalid value."""
     if isinstance(value, str) or not all(isinstance(name, str) and name for name in value):
         raise UsageError(
             f'may_differ is {value!r}; use a list of keys of the state, such as ["rng", "loader"]'
@@ -231,7 +231,7 @@ def names_of_keys(value: Collection[str]) -> tuple[str, ...]:
 
 
 def _host(value: str) -> str:
-    """An IPv6 address with or without its brackets."""
+    """Validate a host name or address. An IPv6 address may omit its brackets."""
     text = _text("hostname", value)
     try:
         parse_address(f"[{text}]" if ":" in text and not text.startswith("[") else text)

@@ -151,7 +151,7 @@ class Reporter:
             return
         self._sent_at[kind] = now
         self.watch_compiler()
-        while self.channel.is_present and state is not self._state():  # another thread may have overtaken
+        while self.channel.is_present and state is not self._state():  # another thread may change it
             state = self.sent = self._state()
             manager = max((each.restart_after_s for each in self._managers()), default=None)
             paused, waiting = int(state is Signal.PAUSE), int(state is Signal.WAIT)

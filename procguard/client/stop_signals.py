@@ -1,4 +1,4 @@
-"""Signals that ask a trainer for an end in good order, as schedulers send them before they take a machine."""
+"""Handles the signals that request a graceful stop, such as a scheduler's preemption signal."""
 
 from __future__ import annotations
 
@@ -19,17 +19,18 @@ HANDLER_GRACE_S = 0.2
 """If the handler has not run by then, the main thread is blocked, and another thread reports the signal."""
 _NOT_CAUGHT = frozenset({signal.SIGKILL, signal.SIGSTOP})
 _ENDS_CHILDREN = frozenset({signal.SIGTERM, signal.SIGINT})
-"""``Process.terminate`` of multiprocessing needs the one, a terminal the other."""
+"""``multiprocessing.Process.terminate`` needs SIGTERM to end a child, and Ctrl-C needs SIGINT."""
 
 
 class StopSignals:
-    """Calls back when one of them comes, between ``install`` and ``close``.
+    """Calls a function when one of the given signals arrives, between ``install`` and ``close``.
 
-    A scheduler may send it to every process of a job. In children that are forked meanwhile, such as data
-    loaders, these signals do nothing, so that the last batches come; SIGTERM and SIGINT end them as ever.
+    A scheduler may signal every process of a job. Children forked in the meantime, such as data loader
+    workers, ignore these signals so that they can deliver the last batches. SIGTERM and SIGINT still
+    terminate them.
 
     Raises:
-        UsageError: one is no signal, or cannot be caught, or this is not the main thread.
+        UsageError: a signal is invalid or cannot be caught, or this is not the main thread.
     """
 
     def __init__(self, names: Sequence[str | int]) -> None:
@@ -45,8 +46,10 @@ class StopSignals:
             )
 
     def install(self, stop: Callable[[str], object]) -> None:
-        """``stop`` gets the signal's name. It runs in the middle of anything that the main thread does, so it
-        must not take a lock."""
+        """Install the handlers, which call ``stop`` with the signal's name.
+
+        ``stop`` can interrupt the main thread anywhere, so it must not take a lock.
+        """
         self._stop = stop
         _handled.difference_update(self._numbers)
         for number in self._numbers:
@@ -58,10 +61,10 @@ class StopSignals:
         _installed.append(self)
 
     def close(self) -> None:
-        """Handle them as before, unless another Manager of this process still wants them."""
+        """Restore the previous handlers, unless another Manager in this process still needs the signals."""
         if self in _installed:
             _installed.remove(self)
-            with suppress(ValueError):  # another thread shuts the Manager down: the next signal sees to it
+            with suppress(ValueError):  # not the main thread; the next signal restores its handler
                 for number in self._numbers:
                     _restore(number)
                 if not _before:
@@ -76,7 +79,7 @@ class StopSignals:
 
 _installed: list[StopSignals] = []
 _before: dict[int, Any] = {}
-"""What handled each signal before the first of them."""
+"""The handler that each signal had before the first ``install``."""
 _relays: list[SignalRelay] = []
 _handled: set[int] = set()
 
@@ -109,7 +112,7 @@ def _close_relay() -> None:
 
 
 def _restore(number: int) -> bool:
-    """Handle it as before, if nobody here wants it any more."""
+    """Restore a signal's previous handler if no Manager needs it, and return whether it was restored."""
     if number not in _before or any(each.wants(number) for each in _installed):
         return False
     handler = _before[number]
@@ -119,7 +122,7 @@ def _restore(number: int) -> bool:
 
 
 def _in_child() -> None:
-    _installed.clear()  # so that a close there changes nothing
+    _installed.clear()  # makes close() a no-op in the child
     _close_relay()
     while _before:
         number, _ = _before.popitem()

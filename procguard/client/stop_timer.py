@@ -1,4 +1,4 @@
-"""An end that is known beforehand, as of a job whose time runs out: no signal has to come for it."""
+"""Requests a stop at a known time, such as a job's time limit, without needing a signal."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 
 def stop_timer(stop_at: float | None, stop: Callable[[], object]) -> threading.Timer:
-    """Calls ``stop`` on a thread of its own at ``stop_at`` (Unix seconds), at once where that is over.
+    """Call ``stop`` on a new thread at the Unix time ``stop_at``, or immediately if that has passed.
 
-    None: never; the timer that comes back then does nothing.
+    If ``stop_at`` is None, the returned timer is not started.
     """
     wait_s = 0.0 if stop_at is None else min(max(stop_at - time.time(), 0.0), threading.TIMEOUT_MAX)
     timer = threading.Timer(wait_s, stop)

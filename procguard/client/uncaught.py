@@ -1,6 +1,6 @@
-"""Makes an uncaught exception end the trainer promptly, with an exit code that says whether to restart it.
+"""Makes an uncaught exception exit the trainer promptly, with a code that indicates whether to restart it.
 
-Python exits with 1 for any exception. Schedulers take that for a bug in the script, but a replica that has
+Python exits with 1 for any exception. Schedulers treat that as a bug in the script, but a replica that has
 lost its peers should be restarted.
 
 Python also waits for non-daemon threads before it exits. Peers would wait for this replica meanwhile, and its

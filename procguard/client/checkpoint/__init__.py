@@ -1,7 +1,7 @@
-"""Healing: a replica that fell behind fetches the state of one that is up to date, over HTTP.
+"""Healing: a replica that is behind fetches the state of an up-to-date replica over HTTP.
 
-``transport`` is what a Manager is given; open it first. ``server`` hands a state out, ``fetch`` gets it,
-``stream`` turns a state dict into bytes and back, without pickle.
+Read ``transport`` first: it is the Manager's interface. ``server`` serves a state, ``fetch`` downloads it,
+and ``stream`` serializes state dicts without pickle.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Reading a state from a CUDA device while the train loop's stream waits for a collective.
+"""Reads state from a CUDA device while the training loop's stream waits for a collective.
 
-The train loop queues the end of an all-reduce in its stream, and a replica that heals comes to that
-all-reduce only when it has the state. So whatever reads the state must not wait for that stream: it would
-wait for itself. It copies in a stream of its own, once the device has done what was queued before the step.
+The training loop's stream waits for an all-reduce, which a healing replica joins only after it has the state.
+Reading the state on that stream would deadlock. It is therefore copied on a separate stream, after the work
+that was queued before the step has finished.
 
-Without CUDA all of this does nothing. PyTorch is never imported here.
+Without CUDA this module does nothing. It never imports PyTorch.
 """
 
 from __future__ import annotations
@@ -16,11 +16,11 @@ from functools import lru_cache
 from typing import Any
 
 _HIGH_PRIORITY = -1
-"""Of these streams NCCL takes none for itself, unless it is told to."""
+"""NCCL does not use high-priority streams by default."""
 
 
 class QueuedWork:
-    """What this thread has queued on its CUDA device until now."""
+    """The work that this thread has queued on its current CUDA stream so far."""
 
     def __init__(self) -> None:
         cuda = _cuda()
@@ -32,7 +32,7 @@ class QueuedWork:
 
     @contextmanager
     def done(self) -> Iterator[None]:
-        """Within it that work is done, and new work waits for nothing that was queued since."""
+        """Wait for that work, and run the ``with`` block on a stream that is independent of later work."""
         if self._event is None:
             yield
             return
@@ -42,7 +42,7 @@ class QueuedWork:
 
 
 def current_stream() -> Any:
-    """Of this thread and its device; None without CUDA."""
+    """Return this thread's current CUDA stream, or None without CUDA."""
     cuda = _cuda()
     return None if cuda is None else cuda.current_stream()
 
@@ -54,12 +54,12 @@ def finish_writes(buffers: Sequence[Any]) -> None:
 
 
 def in_stream(stream: Any) -> AbstractContextManager[Any]:
-    """Within it new work of this thread goes to that stream, and to its device."""
+    """Return a context manager that selects a stream and its device. It does nothing for None."""
     return nullcontext() if stream is None else _cuda().stream(stream)
 
 
 def _cuda() -> Any:
-    """``torch.cuda``, if the process uses it."""
+    """Return ``torch.cuda`` if this process has initialized it, and otherwise None."""
     cuda = getattr(sys.modules.get("torch"), "cuda", None)
     return cuda if cuda is not None and cuda.is_initialized() else None
 

@@ -1,11 +1,10 @@
-"""The receiving side of healing: one state, fetched from one source over HTTP.
+"""The receiving side of healing: fetches one state from one source over HTTP.
 
-Every wait is bounded by time without progress, not by the whole: how long a state takes depends on its
-size, how long a source may be silent does not. Another thread can end the fetch at any moment: it shuts
-the socket down, which also frees a blocked connect or receive (closing it would not). Only a look-up of
-a host's name runs to its end; sources name themselves by address.
+Timeouts limit the time without progress, not the total time, which depends on the size of the state. Another
+thread can abort the fetch at any time by shutting down the socket. Unlike closing it, that also unblocks a
+connect or receive. Only a DNS lookup cannot be interrupted, but sources normally advertise IP addresses.
 
-One attempt, no retries: whether to ask again, and whom, is the Manager's to say.
+A failed fetch is not retried here. The Manager decides whether to retry, and from which source.
 """
 
 from __future__ import annotations
@@ -29,10 +28,10 @@ from procguard.client.checkpoint.server import NOT_YET, PATH_PREFIX, STEP_HEADER
 from procguard.client.checkpoint.stream import decode
 from procguard.errors import CheckpointError
 
-WAIT_SHARE = 0.9  # of the timeout, told to the source: it answers why, just before we would give up
-TIMEOUT_MAX_S = 86_400.0  # the system counts milliseconds in 31 bits
+WAIT_SHARE = 0.9  # of the timeout, so that the source can report its reason before the fetch times out
+TIMEOUT_MAX_S = 86_400.0  # poll() takes milliseconds as a signed 32-bit integer
 PROGRESS_INTERVAL_S = 0.1
-REASON_BYTES_MAX = 1024  # of a refusal's text
+REASON_BYTES_MAX = 1024  # of an error response
 _MADV_POPULATE_WRITE = 23  # linux/mman.h
 
 
@@ -41,7 +40,7 @@ class _NotYet(Exception):
 
 
 class CheckpointFetch:
-    """Fetches once. ``abort`` from any thread, before or during ``run``."""
+    """A single fetch. Any thread may call ``abort``, before or during ``run``."""
 
     def __init__(
         self,
@@ -64,7 +63,7 @@ class CheckpointFetch:
         self.seconds = 0.0
         """From the start of the response to its end."""
         self._report_at = time.monotonic() + PROGRESS_INTERVAL_S
-        self._lock = threading.Lock()  # between abort and the close of the socket
+        self._lock = threading.Lock()  # serializes abort() with closing the socket
         self._socket: socket.socket | None = None
         self._aborted = False
 
@@ -85,11 +84,11 @@ class CheckpointFetch:
         with self._lock:
             self._aborted = True
             if self._socket is not None:
-                with suppress(OSError):  # the source has ended the connection already
+                with suppress(OSError):  # the source has already closed the connection
                     self._socket.shutdown(socket.SHUT_RDWR)
 
     def close_inherited(self) -> None:
-        """In a forked child: give up the copy of the socket; the connection is the parent's."""
+        """Close a forked child's copy of the socket, without affecting the parent's connection."""
         if self._socket is not None:
             with suppress(OSError):
                 os.close(self._socket.detach())
@@ -112,7 +111,7 @@ class CheckpointFetch:
         raise failure
 
     def _begin_connecting(self, sock: socket.socket, address: Any) -> None:
-        # Under the lock, so that abort finds either no attempt yet or one that it can end.
+        # Under the lock, so that abort() either precedes the attempt or can interrupt it.
         with self._lock:
             if self._aborted:
                 raise ConnectionAbortedError
@@ -123,8 +122,8 @@ class CheckpointFetch:
     def _let_go(self, sock: socket.socket) -> None:
         with self._lock:
             self._socket = None
-            with suppress(OSError):  # never connected, or the source was first
-                sock.shutdown(socket.SHUT_RDWR)  # a child forked meanwhile may hold a copy
+            with suppress(OSError):  # never connected, or already closed by the source
+                sock.shutdown(socket.SHUT_RDWR)  # a forked child may hold a copy of the descriptor
             sock.close()
 
     def _get(self, sock: socket.socket) -> Any:
@@ -171,7 +170,7 @@ class CheckpointFetch:
 
 
 def _parse(metadata: str) -> tuple[str, int, str]:
-    """Host, port and path of a source's URL; the errors do not show it, for it holds the token."""
+    """Return the host, port and path of a source's URL. Errors omit the URL, which contains the token."""
     try:
         url = urllib.parse.urlsplit(metadata)
         host, port = url.hostname, url.port
@@ -203,17 +202,17 @@ def _bracketed(host: str) -> str:
 
 
 def _memory_bytes() -> int:
-    """Of this machine: a state that is larger cannot be meant for it."""
+    """Return this machine's physical memory, the upper limit for the size of a state."""
     return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
 class PagePrefault:
-    """Maps memory before it is filled, on a thread of its own: call it with what will be filled soon.
+    """Prefaults memory on a background thread. Call it with each view that is about to be filled.
 
-    The first touch of a page costs more than what is copied into it (measured, over loopback: 1.5 GB/s into
-    fresh memory, 1.9 with this thread on two cores, 2.9 into memory that was there). Linux 5.14 and later map
-    pages on request without changing what they hold, so the thread may lag behind or run ahead, and nobody
-    waits for it. Elsewhere it does nothing.
+    A page fault costs more than copying the page. Over loopback, a transfer reaches 1.5 GB/s into fresh
+    memory, 1.9 GB/s with this thread on two cores, and 2.9 GB/s into resident memory. Linux 5.14 and later
+    can populate pages without changing their contents, so the thread needs no synchronization with the
+    writer. On other systems it does nothing.
     """
 
     def __init__(self) -> None:
@@ -225,7 +224,7 @@ class PagePrefault:
         self._views.put(view)
 
     def close(self) -> None:
-        """End the thread; it holds no memory any longer when this returns."""
+        """Stop the thread, which releases its references to the views."""
         self._views.put(None)
         self._thread.join()
 
@@ -240,7 +239,7 @@ class PagePrefault:
 
 
 def _whole_pages(view: memoryview) -> tuple[int, int]:
-    """The addresses between which there are pages of this view alone."""
+    """Return the address range of the pages that lie entirely within this view."""
     address = ctypes.addressof(ctypes.c_char.from_buffer(view))
     page = mmap.PAGESIZE
     return -(-address // page) * page, (address + len(view)) // page * page

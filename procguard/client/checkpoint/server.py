@@ -1,17 +1,21 @@
-"""The serving side of healing: one published state, handed out over HTTP to those who hold a token.
+"""The serving side of healing: serves one published state over HTTP to clients that hold a token.
 
-``GET /checkpoint/<token>`` with the headers ``ProcGuard-Step`` and ``ProcGuard-Wait`` (seconds) is all it
-understands. While nothing is published the request is held, so that a healing replica may ask before its
-source is ready. Answers: 200 with a state stream; 400 not such a request; 403 unknown token; 409 another
-step; 425 the state is announced but has not arrived, so ask again; 503 nothing published in time, or the
-source aborted. With the query ``?manifest`` the stream holds the state's manifest (see ``sharing``), and
-``?omit=<hexadecimal bit mask>`` leaves out buffers.
+The only request is ``GET /checkpoint/<token>`` with the headers ``ProcGuard-Step`` and ``ProcGuard-Wait``
+(seconds). It is held until a state is published, so a healing replica may send it before its source is ready.
+With the query ``?manifest`` the response is the state's manifest (see ``sharing``), and ``?omit=<hexadecimal
+bit mask>`` leaves out buffers. The status codes are:
+- 200: a state stream follows.
+- 400: the request is malformed.
+- 403: the token is unknown.
+- 409: the source serves another step.
+- 425: the state is announced but has not arrived, so retry.
+- 503: nothing was published in time, or the source aborted or is busy.
 
-A transfer reads the trainer's live arrays. ``withdraw`` therefore ends with none running: those that
-stop making progress are cut, and a cut stream is one that no receiver accepts.
+A transfer reads the trainer's live arrays, so ``withdraw`` leaves none running. It disconnects those that
+stall, and receivers reject a truncated stream.
 
-One thread a connection, all of them daemons, and a bounded number of both connections and transfers. One
-lock (``_changed``) around who may fetch what; it is never held while bytes move.
+Each connection has a daemon thread, and both connections and transfers are limited. One lock (``_changed``)
+protects admission, and is never held while data is sent.
 """
 
 from __future__ import annotations
@@ -43,14 +47,14 @@ WAIT_HEADER = "ProcGuard-Wait"
 MANIFEST_QUERY, OMIT_QUERY = "manifest", "omit="
 NOT_YET = 425
 
-CONNECTION_COUNT_MAX = 64  # one thread each; the next is answered 503
-TRANSFER_COUNT_MAX = 4  # at a time; they share one network card, the others wait their turn
-TOKEN_COUNT_MAX = 2  # the present round's, and the one before for a request that raced the new round
-REQUEST_TIMEOUT_S = 10.0  # for a peer to say what it wants
-WAIT_S_MAX = 3600.0  # the longest that a request is held
-WRITE_BUFFER_BYTES = 64 << 10  # gathers small arrays; larger pieces go past it
+CONNECTION_COUNT_MAX = 64  # one thread each; further connections get a 503
+TRANSFER_COUNT_MAX = 4  # concurrent transfers share one network card, so others wait
+TOKEN_COUNT_MAX = 2  # the current round's, and the previous one's for a request that raced the new round
+REQUEST_TIMEOUT_S = 10.0  # for a peer to send its request
+WAIT_S_MAX = 3600.0  # the longest time that a request is held
+WRITE_BUFFER_BYTES = 64 << 10  # coalesces small arrays; larger writes bypass the buffer
 
-_TIMEVAL = struct.Struct("@ll")  # of C: seconds, microseconds
+_TIMEVAL = struct.Struct("@ll")  # struct timeval: seconds, microseconds
 
 _log = logging.getLogger(__name__)
 
@@ -86,7 +90,7 @@ def omitted_in(query: str) -> set[int]:
 
 
 class CheckpointSource:
-    """A port on which one state at a time can be fetched. All methods from any thread."""
+    """A server that offers one state at a time. Thread-safe."""
 
     def __init__(self, port: int, address: str = "") -> None:
         self.address = address
@@ -95,7 +99,7 @@ class CheckpointSource:
         self._published: Publication | None = None
         self._sending: set[socket.socket] = set()
         self._aborted: tuple[str, ...] = ()
-        """Tokens of rounds that are over: who comes with one waits for nothing, however late."""
+        """The tokens of aborted rounds. Requests with them are rejected immediately, however late."""
         self._closed = False
         self._ended = 0
         """Transfers that have ended since the last publication."""
@@ -129,7 +133,7 @@ class CheckpointSource:
             return self._changed.wait_for(lambda: self._ended >= count or self._published is None, timeout_s)
 
     def withdraw(self, timeout_s: float) -> None:
-        """Refuse new transfers, wait for the running ones, cut them after that long without progress."""
+        """Stop admitting transfers and wait for running ones. Cancel them after a stall of ``timeout_s``."""
         with self._changed:
             self._published = None
             sent_at = time.monotonic()
@@ -146,7 +150,7 @@ class CheckpointSource:
                 sent_at = self.sent_at
 
     def abort(self) -> None:
-        """Cut running transfers and answer waiting requests, now, and those yet to come of this round."""
+        """Cancel running transfers, and reject this round's pending and future requests."""
         with self._changed:
             self._published = None
             self._aborted = tuple(self._tokens)
@@ -154,18 +158,20 @@ class CheckpointSource:
             self._changed.notify_all()
 
     def close(self) -> None:
-        """End everything and free the port."""
+        """Abort all transfers and release the port."""
         self._closed = True
         self.abort()
         with suppress(OSError):
-            self._server.socket.shutdown(socket.SHUT_RDWR)  # wakes the accepting thread at once
+            self._server.socket.shutdown(socket.SHUT_RDWR)  # wakes the accepting thread
         self._server.shutdown()
         self._accepting.join()
         self._server.server_close()
 
     def close_inherited(self) -> None:
-        """In a forked child: give up the copies of the parent's sockets, and touch nothing else (the
-        parent's threads do not exist here, and may have left the lock taken)."""
+        """Close a forked child's copies of the sockets, without affecting the parent's connections.
+
+        The lock is replaced, because one of the parent's threads may have held it during the fork.
+        """
         self._changed = threading.Condition()
         self._sending = set()
         for sock in (self._server.socket, *self._server.connections):
@@ -175,8 +181,11 @@ class CheckpointSource:
     def admit(
         self, token: str, step: int, wait_s: float, connection: socket.socket, *, is_transfer: bool = True
     ) -> Publication | Refusal:
-        """Wait until the request can be decided. On a publication the connection counts as running until
-        ``release``. A request for the manifest is not a transfer, and does not wait for its turn."""
+        """Wait until a request can be admitted or rejected.
+
+        An admitted connection counts as running until ``release``. A request for the manifest is not a
+        transfer, and does not wait for a free slot.
+        """
         with self._changed:
             self._changed.wait_for(lambda: self._verdict(token, step, is_transfer), wait_s)
             verdict = self._verdict(token, step, is_transfer)
@@ -207,11 +216,11 @@ class CheckpointSource:
     def _cut(self) -> None:
         for sock in self._sending:
             with suppress(OSError):
-                sock.shutdown(socket.SHUT_RDWR)  # frees a blocked send, unlike close
+                sock.shutdown(socket.SHUT_RDWR)  # unlike close(), this unblocks a send
 
 
 class _Server(ThreadingTCPServer):
-    """Not http.server's own: that one asks the DNS for its name when it starts."""
+    """Used instead of ``http.server.HTTPServer``, which does a DNS lookup when it starts."""
 
     daemon_threads = True
 
@@ -242,11 +251,11 @@ class _Server(ThreadingTCPServer):
 
 
 class _Exchange(PromptRequests):
-    """One connection, one request, one answer."""
+    """Handles the single request of a connection."""
 
     server: _Server
     protocol_version = "HTTP/1.1"
-    default_request_version = "HTTP/1.1"  # so that garbage without a version gets a status line too
+    default_request_version = "HTTP/1.1"  # so that a request without a version also gets a status line
     server_version = "ProcGuard"
     sys_version = ""
     timeout = REQUEST_TIMEOUT_S
@@ -276,11 +285,11 @@ class _Exchange(PromptRequests):
             self.server.source.release(self.connection, is_transfer=is_transfer)
 
     def _stream(self, encoded: Encoded, stall_timeout_s: float) -> None:
-        # A blocking socket with the kernel's timeout, not settimeout: a chunk is then one system call. Each
-        # call is a turn at the GIL, and beside a trainer that holds it a turn costs 5 ms (measured beside
-        # a thread that spins: 0.5 GB/s, not 0.2).
+        # Use a blocking socket with a kernel timeout instead of settimeout(), so that a chunk takes one
+        # system call. Each call must reacquire the GIL, which costs 5 ms while the trainer holds it. Next to
+        # a busy thread, this raises the throughput from 0.2 to 0.5 GB/s.
         self.connection.settimeout(None)
-        # Half the time: a call that has sent a part ends without an error, and the next one waits anew.
+        # Half the timeout, because a partial send succeeds and the next call restarts the timer.
         stall_us = int(stall_timeout_s / 2 * 1e6)
         self.connection.setsockopt(
             socket.SOL_SOCKET, socket.SO_SNDTIMEO, _TIMEVAL.pack(*divmod(stall_us, 10**6))
@@ -291,7 +300,7 @@ class _Exchange(PromptRequests):
                 self._send(memoryview(part).cast("B"))
             self.wfile.flush()
         except OSError:
-            self.connection.shutdown(socket.SHUT_RDWR)  # what is still buffered is not worth another wait
+            self.connection.shutdown(socket.SHUT_RDWR)  # do not wait again to flush the buffer
             raise
 
     def _send(self, part: memoryview) -> None:
@@ -318,8 +327,8 @@ class _Exchange(PromptRequests):
         self.end_headers()
 
     def send_error(self, code: int, message: str | None = None, explain: str | None = None) -> None:
-        """What http.server says of garbage; never a 5xx, for it is the peer's mistake."""
+        """Reject a malformed request. The status is never 5xx, because the error is the client's."""
         self._answer(code if code < 500 else 400, "invalid checkpoint request")
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Nothing: these lines would hold the token."""
+        """Suppress the access log, which would contain the token."""

@@ -143,7 +143,7 @@ class Unpacker:
         is_reusable = (
             own is not None and not own.is_cpu and (own.dtype, own.shape) == (fetched.dtype, fetched.shape)
         )
-        # Memory that this state names twice may hold two different tensors on the peer.
+        # Tensors that share memory here may be distinct on the peer.
         if is_reusable and self._uses[_memory(own)] == 1:
             self._writes.append((own.detach(), fetched))
             return own.detach()

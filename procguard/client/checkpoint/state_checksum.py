@@ -1,16 +1,16 @@
-"""A sum of 64 bits over a whole state dict: equal for equal states, whatever the order of their dicts.
+"""A 64-bit checksum of a state dict, independent of the order of its keys.
 
-Each number, text or array counts with its key path, so two that are swapped are seen. Of an array go in: its
-dtype, its shape, and the sums of the rows and of the columns of its memory, laid out in rows of ``ROW_BYTES``
-(64-bit words, modulo 2**64). Whatever changes within one word, be it a single bit or a NaN's, changes a row's
-sum; two elements that are swapped change the sums of two rows or, within a row, of two columns. What cancels
-out in all rows and in all columns at once does not happen by accident.
+Each value is hashed with its key path, so swapped values are detected. An array contributes its dtype, its
+shape, and the row and column sums of its memory, viewed as rows of ``ROW_BYTES`` (64-bit words, modulo
+2**64). Any change within one word, even one bit of a NaN, changes a row sum. Swapping two words changes two
+row sums or, within a row, two column sums. Accidental changes are very unlikely to cancel out in all rows and
+columns.
 
-Measured on one core: 8.2 GB/s, where merely adding up comes to 16.4 and CRC-32 to 3.4. Nothing of the
-state's size is allocated; an array that is not contiguous is copied. Tensors that are not in host memory are
-summed where they are, by a function that comes to the same sums.
+One core processes 8.2 GB/s, compared with 16.4 for a plain sum and 3.4 for CRC-32. The state is not copied,
+except for noncontiguous arrays. Tensors on a device are summed there, with the same result.
 
-Guards against broken memory and against train loops that let replicas drift apart, not against an attacker.
+The checksum detects faulty memory and training loops that let replicas drift apart. It is not secure against
+an attacker.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ from procguard.client.checkpoint.stream import DEPTH_MAX, described
 
 ROW_BYTES = 4 << 10
 PIECE_ROWS = 256
-"""Summed in both directions while the processor's cache holds them."""
+"""Rows per block. A block stays in the CPU cache while its rows and columns are summed."""
 SUM_BYTES = 8
 SUM_MAX = (1 << 8 * SUM_BYTES) - 1
 
 DeviceSums = Callable[[Sequence[Any], int], Sequence[bytes]]
-"""Given tensors on a device and ``ROW_BYTES``: for each what ``rows_and_columns`` makes of its memory."""
+"""Given device tensors and ``ROW_BYTES``, returns the equivalent of ``rows_and_columns`` for each."""
 Path = tuple[str | int, ...]
 
 
 def state_sum(state: Any, left_out: Collection[str], device_sums: DeviceSums) -> int:
-    """The sum of ``state``.
+    """Return the checksum of ``state``.
 
     Args:
-        left_out: names of what does not count. A name is one key or several, joined by dots, wherever they
-            stand on the way to a value: ``loader`` leaves out ``state["loader"]`` with all that is in it.
+        left_out: names to exclude. A name is a key, or several keys joined by dots, and matches anywhere in a
+            path: ``loader`` excludes ``state["loader"]`` and everything in it.
 
     Raises:
-        UnsupportedState: an object in it could not be sent to a replica that heals either.
+        UnsupportedState: the state contains an object that healing cannot send either.
     """
     total = 0
     on_device = []
@@ -70,11 +70,11 @@ def state_sum(state: Any, left_out: Collection[str], device_sums: DeviceSums) ->
 
 
 def _leaves(value: Any, path: Path, name: str, left_out: Sequence[str]) -> Iterator[tuple[Path, Any]]:
-    """All that holds no other values, with the keys to it; ``name`` is these with dots around them."""
+    """Yield each leaf value with its path. ``name`` is the path with dots around each key."""
     if any(each in name for each in left_out):
         return
     children: Any = None
-    if len(path) < DEPTH_MAX:  # else it is a leaf to us, of which ``described`` says what is wrong
+    if len(path) < DEPTH_MAX:  # deeper values are yielded, and ``described`` rejects them
         if isinstance(value, dict) and all(type(key) in (str, int) for key in value):
             children = value.items()
         elif type(value) in (list, tuple):
@@ -87,12 +87,12 @@ def _leaves(value: Any, path: Path, name: str, left_out: Sequence[str]) -> Itera
 
 
 def rows_and_columns(memory: memoryview) -> bytes:
-    """The sums of the rows and of the columns of some memory, and the bytes after its last whole row."""
+    """Return the row sums, the column sums and the bytes after the last whole row."""
     rows, rest = divmod(len(memory), ROW_BYTES)
     tail = bytes(memory[len(memory) - rest :])
     if not rows:
         return tail
-    numpy = sys.modules["numpy"]  # is there if an array is
+    numpy = sys.modules["numpy"]  # already imported if an array exists
     words = numpy.frombuffer(memory, "<u8", rows * ROW_BYTES // 8).reshape(rows, -1)
     of_rows, of_columns = numpy.empty(rows, "<u8"), numpy.zeros(words.shape[1], "<u8")
     for start in range(0, rows, PIECE_ROWS):

@@ -1,4 +1,4 @@
-"""A state dict as a stream of bytes: what a healing replica reads from its source.
+"""Serializes a state dict as the byte stream that a healing replica reads from its source.
 
 ::
 
@@ -9,30 +9,28 @@
     checksum    of buffer 0 (uint32)
     buffer 1    ...
 
-Integers are big-endian. In the structure None, bool, int, float and str stand for themselves; all else is
-an array that begins with a tag: ``["tuple", ...]``, ``["dict", key, value, ...]``, ``["bytes"]``,
-``["ndarray", "<f4", [2, 3], False]``, and ``["str", bytes]`` for a text with lone surrogates. Tuples and
-lists, str and int keys therefore stay apart, and the contents of arrays never pass through msgpack:
-encoding yields views of the caller's own memory, decoding reads into the arrays that it returns. Beyond the
-state itself either side holds the header, and a copy of one array at a time where an array is not
-contiguous or not in host memory.
+Integers are big-endian. In the structure, None, bool, int, float and str are stored directly. Every other
+value is an array that begins with a tag: ``["tuple", ...]``, ``["dict", key, value, ...]``, ``["bytes"]``,
+``["ndarray", "<f4", [2, 3], False]``, and ``["str", bytes]`` for a string with lone surrogates. This keeps
+tuples distinct from lists, and str keys from int keys. Array contents bypass msgpack: encoding yields views
+of the caller's memory, and decoding reads directly into the arrays that it returns. Besides the state, each
+side holds only the header, and a copy of one array at a time if it is noncontiguous or not in host memory.
 
-An array that stands in the state twice, as tied weights do, is sent once and arrives as one: ``["same", 3]``
-is the array of buffer 3.
+An array that occurs twice in the state, as tied weights do, is sent once and decoded as one object:
+``["same", 3]`` refers to the array of buffer 3.
 
 A receiver may ask the source to omit arrays. Their buffers are then empty, and decode as ``Omitted``.
 
-The checksum of ``bytes`` is their CRC-32. Of an array it is the CRC-32 of the sums of its pages and of what
-follows the last whole page; a page is 512 little-endian uint64, summed modulo 2**64. This guards against
-broken hardware and torn states, not against an attacker (the token in the transport's URL does that): it
-finds every changed word and every lost, doubled or moved page, and it is not what a transfer waits for
-(measured: 25 GB/s; CRC-32 alone 4.2, adler32 3.5, and the whole transfer over loopback 2.9 GB/s with it, 1.4
-with CRC-32 alone).
+The checksum of ``bytes`` is its CRC-32. The checksum of an array is the CRC-32 of its page sums and of the
+bytes after the last whole page. A page is 512 little-endian uint64 values, summed modulo 2**64. This detects
+faulty hardware and torn states: any changed word, and lost, duplicated or moved pages. It is not secure
+against an attacker; the token in the transport's URL controls access. It runs at 25 GB/s (plain CRC-32: 4.2,
+Adler-32: 3.5), so a loopback transfer reaches 2.9 GB/s instead of the 1.4 GB/s with plain CRC-32.
 
-A stream is a claim, not a fact: each size is checked against the length of the whole before memory is
-allocated for it, and nothing is returned before every checksum has matched. No pickle: a stream can build
-the types named here and no other. numpy and torch are imported only when the stream holds one of theirs;
-no socket, clock or file is ever touched.
+A stream is untrusted input. Each size is checked against the total length before memory is allocated, and
+nothing is returned until every checksum has matched. There is no pickle, so a stream can build only the
+supported types. NumPy and torch are imported only if the stream contains their arrays. This module uses no
+socket, clock or file.
 """
 
 from __future__ import annotations
@@ -56,28 +54,28 @@ from msgspec import DecodeError, msgpack
 from procguard.client.checkpoint.device import current_stream, in_stream
 from procguard.errors import CheckpointError, UnsupportedState
 
-# Summed and moved in one go; whole pages. Few turns at the GIL for the source, beside whose stream a trainer
-# goes on training; the receiver's does nothing else, and pieces that stay in its cache are summed while the
-# next ones are under way (measured over loopback with 16 MiB sent: 2.9 GB/s, and 2.0 with 16 MiB taken).
+# Chunk sizes, in whole pages. The source sends large chunks to reacquire the GIL less often while its trainer
+# runs. The receiver reads small chunks, which stay in the CPU cache for checksumming while the next ones
+# arrive. Over loopback that gives 2.9 GB/s, compared with 2.0 GB/s for 16 MiB reads.
 SENT_BYTES = 16 << 20
 TAKEN_BYTES = 1 << 20
 AHEAD_BYTES = 8 << 20
 PAGE_BYTES = 4 << 10
-HEADER_BYTES_MAX = 64 << 20  # the structure without its buffers; bounds what unpacking it can allocate
-ELEMENTS_MAX = 1 << 63  # of an array; whatever claims more cannot be made, and is not multiplied out
-DEPTH_MAX = 64  # levels of nesting; deeper is a cycle, or a stream made to exhaust the stack
+HEADER_BYTES_MAX = 64 << 20  # limits the memory that decoding the structure can allocate
+ELEMENTS_MAX = 1 << 63  # caps an array's claimed element count, so that computing it stays cheap
+DEPTH_MAX = 64  # deeper nesting is a cycle, or an attempt to overflow the stack
 
 _MAPPINGS: dict[str, Callable[[Iterable[tuple[Any, Any]]], dict[Any, Any]]] = {
     "dict": dict,
     "OrderedDict": OrderedDict,
-    "Counter": lambda pairs: Counter(dict(pairs)),  # of torch's MultiStepLR
+    "Counter": lambda pairs: Counter(dict(pairs)),  # used by torch's MultiStepLR
 }
 MAGIC = b"PGSTATE2"
 _WORD_BYTES = 8
 _PREAMBLE = struct.Struct(">8sQ")
 _CHECKSUM = struct.Struct(">I")
 _PATH_SEGMENTS_MAX = 12
-_SURROGATE = re.compile("[\ud800-\udfff]")  # has no UTF-8 of its own; Python has some in file names
+_SURROGATE = re.compile("[\ud800-\udfff]")  # not encodable as UTF-8, but occurs in file names
 _NUMPY_DTYPE = re.compile(r"[<>|][biufcmMSU][0-9]{1,9}(\[[0-9a-zA-Z]{1,16}\])?")
 _TORCH_DTYPE = re.compile(r"(bool|u?int|b?float|complex)[0-9]*(_[0-9a-z]+)?")  # nothing quantized
 _NUMPY_KINDS = "biufcmMSU"  # not O (pointers), V (structured), T (variable width)
@@ -90,16 +88,16 @@ ReadInto = Callable[[memoryview], None]
 """Fills the whole view from the stream, or raises."""
 Prepare = Callable[[memoryview], None]
 Checksum = Callable[[memoryview, int], int]
-"""Of a piece, given that of what precedes it: whole pages, but for the last piece of a buffer."""
+"""Updates a running checksum with a chunk. All but a buffer's last chunk must be whole pages."""
 
 
 def _nothing(view: memoryview) -> None:
-    """For memory that needs no preparation."""
+    """The ``Prepare`` function that does nothing."""
 
 
 @dataclass(frozen=True)
 class Omitted:
-    """Stands in a decoded state for an array that was not requested."""
+    """The placeholder in a decoded state for an array that was not requested."""
 
     buffer: int
 
@@ -117,14 +115,14 @@ _EMPTY = _Buffer(0, lambda: memoryview(b""), zlib.crc32, None)
 
 @dataclass(frozen=True)
 class Encoded:
-    """A state ready to be sent, any number of times; it refers to the live arrays and copies none."""
+    """A state that can be sent any number of times. It references the live arrays without copying them."""
 
     length_bytes: int
     _structure: Any
     _head: bytes
     _buffers: tuple[_Buffer, ...]
     _cuda_stream: Any
-    """In which tensors are copied to host memory: that of the thread which encoded them."""
+    """The CUDA stream for copies to host memory: the one that was current in ``encode``."""
 
     def buffers(self) -> list[tuple[Any, int]]:
         """Return the array or ``bytes`` object in each buffer, and its length."""
@@ -140,7 +138,7 @@ class Encoded:
         return _framed(self._structure, buffers, self._cuda_stream)
 
     def parts(self) -> Iterator[memoryview]:
-        """The stream, piece by piece, computed from what the arrays hold at that moment."""
+        """Yield the stream in chunks, reading each array's contents as it is reached."""
         yield memoryview(self._head)
         for buffer in self._buffers:
             with self.reading():
@@ -153,8 +151,10 @@ class Encoded:
 
 
 def encode(state: Any) -> Encoded:
-    """Describe ``state`` as a stream. Raises ``UnsupportedState`` naming the first object that cannot be
-    sent. Numbers and strings are taken now, array contents only as ``parts`` is iterated."""
+    """Prepare ``state`` for sending. Raises ``UnsupportedState`` for the first unsupported object.
+
+    Numbers and strings are captured now, but array contents only when ``parts`` is iterated.
+    """
     encoder = _Encoder()
     structure = encoder.node(state)
     return _framed(structure, encoder.buffers, current_stream())
@@ -181,13 +181,13 @@ def decode(
     prepare: Prepare = _nothing,
     omitted: Collection[int] = (),
 ) -> Any:
-    """Read a stream of ``length_bytes`` and return the state it holds.
+    """Read a stream of ``length_bytes`` and return its state, with tensors in host memory.
 
-    ``prepare`` is told of memory that will be filled soon, ``AHEAD_BYTES`` before it is. ``omitted``
-    names the buffers that the source was asked to leave out.
+    ``prepare`` is called with memory ``AHEAD_BYTES`` before it is filled. ``omitted`` lists the buffers that
+    the source was asked to leave out.
 
-    Raises ``CheckpointError`` when the stream is larger than ``total_bytes_max``, malformed or corrupted;
-    what ``read_into`` raises passes through. Tensors arrive in host memory.
+    Raises ``CheckpointError`` if the stream is larger than ``total_bytes_max``, malformed or corrupted.
+    Exceptions from ``read_into`` propagate.
     """
     if length_bytes > total_bytes_max:
         raise CheckpointError(
@@ -201,21 +201,26 @@ def decode(
 
 
 def described(value: Any, path: Sequence[str | int]) -> tuple[Any, Callable[[], memoryview] | None]:
-    """How the structure names a value that holds no others, and what gives its memory, if it has some.
-    Raises ``UnsupportedState``, which names ``path``."""
+    """Return a leaf's structure node and, if it has a buffer, a function that returns its memory.
+
+    Raises ``UnsupportedState``, whose message names ``path``.
+    """
     encoder = _Encoder(path)
     structure = encoder.node(value)
     return structure, encoder.buffers[0].raw if encoder.buffers else None
 
 
 class _Encoder:
-    """Walks a state; collects its buffers in the order in which the structure names them."""
+    """Builds the structure of a state, and collects its buffers in the order in which they appear."""
 
     def __init__(self, path: Sequence[str | int] = ()) -> None:
         self.buffers: list[_Buffer] = []
         self._path: list[Any] = [*path]
         self._met: dict[Hashable, int] = {}
-        """The buffer of each array, by its memory and form. ``buffers`` keep it alive, and so its memory."""
+        """Buffer indices by address and layout.
+
+        ``buffers`` keeps the arrays alive, so no address is reused.
+        """
 
     def node(self, value: Any) -> Any:
         kind = type(value)
@@ -238,7 +243,7 @@ class _Encoder:
             return ["numpy_scalar", self._ndarray(sys.modules["numpy"].asarray(value))]
         if kind is _loaded("torch", "Tensor") or kind is _loaded("torch.nn", "Parameter"):
             return self._tensor(value)
-        if kind is Omitted:  # keeps the numbers of the buffers that follow
+        if kind is Omitted:  # preserves the indices of later buffers
             if not self._same(value):
                 self.buffers.append(_EMPTY)
             return None
@@ -282,7 +287,7 @@ class _Encoder:
         return ["tensor", str(tensor.dtype).removeprefix("torch."), list(tensor.shape)]
 
     def _same(self, *place: Hashable) -> list[Any] | None:
-        """How the structure names an array that it has named before; else the next buffer is this one's."""
+        """Return a "same" node for a known array. Otherwise assign it the next buffer and return None."""
         buffer = self._met.setdefault(place, len(self.buffers))
         return ["same", buffer] if buffer < len(self.buffers) else None
 
@@ -305,7 +310,7 @@ class _Decoder:
         self._lengths = lengths
         self._used = 0
         self._arrays: dict[int, Any] = {}
-        """By buffer."""
+        """The decoded arrays by buffer index."""
 
     def node(self, node: Any, depth: int) -> Any:
         if node is None or isinstance(node, (bool, int, float, str)):
@@ -329,7 +334,7 @@ class _Decoder:
             case ["ndarray", str(dtype), list(shape), bool(fortran)]:
                 return self._ndarray(dtype, shape, fortran)
             case ["numpy_scalar", ["ndarray", str(dtype), [], False]]:
-                return self._ndarray(dtype, [], False)[()]  # of no dimension: [()] is its one element
+                return self._ndarray(dtype, [], False)[()]  # [()] extracts the scalar from a 0-d array
             case ["tensor", str(dtype), list(shape)]:
                 return self._tensor(dtype, shape)
             case ["same", int(buffer)] if buffer in self._arrays:
@@ -361,11 +366,11 @@ class _Decoder:
     def _bytes(self) -> bytes:
         length = self._next_length()
         try:
-            target = io.BytesIO(bytes(length))  # gives its buffer away uncopied (CPython); no bytearray does
+            target = io.BytesIO(bytes(length))  # unlike a bytearray, converts to bytes without a copy
         except MemoryError as error:
             raise CheckpointError(f"no memory for {length} bytes of the state") from error
         with target.getbuffer() as view:
-            self._fill(view, zlib.crc32, _nothing)  # who prepares would hold on to the view
+            self._fill(view, zlib.crc32, _nothing)  # prefaulting would keep a reference to the view
         return target.getvalue()
 
     def _ndarray(self, dtype_name: str, shape: list[Any], fortran: bool) -> Any:
@@ -455,7 +460,7 @@ def _chunks(view: memoryview, length: int) -> Iterator[memoryview]:
 
 
 def _sums_of_pages(piece: memoryview, checksum: int) -> int:
-    """The checksum of an array's bytes. Not of others: it needs numpy, which is there if an array is."""
+    """Update an array's checksum. Only for arrays, because it requires NumPy to be imported."""
     pages, rest = divmod(len(piece), PAGE_BYTES)
     if pages:
         words = sys.modules["numpy"].frombuffer(piece, "<u8", pages * PAGE_BYTES // _WORD_BYTES)
@@ -465,7 +470,7 @@ def _sums_of_pages(piece: memoryview, checksum: int) -> int:
 
 
 def _ndarray_bytes(array: Any) -> memoryview:
-    """The memory of an array: its own when it is contiguous in C or Fortran order, else of a copy."""
+    """Return an array's memory, which is copied only if it is neither C- nor Fortran-contiguous."""
     if array.nbytes == 0:
         return memoryview(b"")
     ordered = array.T if array.flags.f_contiguous else array
@@ -473,8 +478,10 @@ def _ndarray_bytes(array: Any) -> memoryview:
 
 
 def _tensor_bytes(tensor: Any) -> memoryview:
-    """The memory of a tensor: its own when it is contiguous in host memory, else of a copy. As uint8,
-    because numpy knows no bfloat16."""
+    """Return a tensor's memory, which is copied unless it is contiguous and on the host.
+
+    It is viewed as uint8, because NumPy has no bfloat16.
+    """
     if tensor.numel() == 0:
         return memoryview(b"")
     plain = tensor.detach().resolve_conj().resolve_neg().cpu().contiguous().reshape(-1)
@@ -482,9 +489,10 @@ def _tensor_bytes(tensor: Any) -> memoryview:
 
 
 def _element_count(shape: list[Any]) -> int:
-    """How many; an array of more is as good as one of ``ELEMENTS_MAX``, for no stream is that long.
+    """Return the number of elements, capped at ``ELEMENTS_MAX``, which no stream can hold.
 
-    The plain product of a million extents, which a stream of some megabytes can claim, takes minutes."""
+    A stream of a few megabytes can claim a million dimensions, whose uncapped product would take minutes.
+    """
     count = 1
     for extent in shape:
         if type(extent) is not int or extent < 0:
@@ -505,8 +513,7 @@ def _text(raw: bytes) -> str:
 
 
 def _loaded(module: str, name: str) -> Any:
-    """The type of that name, or () (the class of nothing) while its module is not loaded: an object of
-    it cannot exist then."""
+    """Return the named type. If its module is not imported, return (), which matches no object."""
     return getattr(sys.modules.get(module), name, ())
 
 

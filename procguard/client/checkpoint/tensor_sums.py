@@ -1,7 +1,7 @@
-"""Sums of tensors where they are, so that a state on a GPU need not come to the host to be compared.
+"""Checksums tensors on their device, so that comparing a GPU state does not copy it to the host.
 
-``client/checkpoint/state_checksum`` says what is summed, and why: 64-bit words in rows, whose sums count, and
-those of their columns. Two reductions a tensor, and one copy to the host for all of them.
+``state_checksum`` defines the row and column sums. They take two reductions per tensor, and one copy to the
+host for all tensors.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ WORD_BYTES = 8
 
 
 def device_sums(tensors: Sequence[torch.Tensor], row_bytes: int) -> list[bytes]:
-    """For each tensor the sums of its rows, of its columns, and the bytes after its last whole row."""
+    """Return each tensor's row sums, column sums and the bytes after its last whole row."""
     with torch.no_grad():
         parts = [_parts(tensor, row_bytes) for tensor in tensors]
-        home = tensors[0].device  # a process may use several
+        home = tensors[0].device  # the tensors may be on several devices
         together = torch.cat([part.to(home) for part in parts]).cpu().numpy().tobytes()
     sums = []
     start = 0
@@ -33,7 +33,7 @@ def _parts(tensor: torch.Tensor, row_bytes: int) -> torch.Tensor:
     tail = flat[rows * row_bytes :]
     if not rows:
         return tail
-    if flat.storage_offset() % WORD_BYTES:  # part of a larger one
+    if flat.storage_offset() % WORD_BYTES:  # an unaligned view into a larger tensor
         flat = flat.clone()
     words = flat[: rows * row_bytes].view(torch.int64).view(rows, -1)
     return torch.cat([words.sum(1).view(torch.uint8), words.sum(0).view(torch.uint8), tail])

@@ -1,20 +1,19 @@
-"""Healing: how a replica that fell behind fetches the state of one that is up to date.
+"""The transport through which a replica that is behind fetches the state of an up-to-date replica.
 
-``CheckpointTransport`` is what the Manager needs of a transport: torchft's five methods, and two of
-ProcGuard's own. ``HTTPTransport`` is the one that comes with it: the source serves its live arrays over
-plain HTTP, the healing replica reads them straight into arrays of its own.
+``CheckpointTransport`` is the Manager's interface: torchft's five methods, plus ``advertise`` and ``abort``.
+In the default, ``HTTPTransport``, the source serves its live arrays over plain HTTP, and the healing replica
+reads them directly into new arrays.
 
-A round, in the Manager's order: ``metadata()`` begins it and mints the URL that the quorum carries to the
-peers; ``send_checkpoint`` at the source and ``recv_checkpoint`` at the healing replica run once the quorum
-stands; ``disallow_checkpoint`` comes before the optimizer changes the arrays that are being served. A
-receiver gets the state of that one step or an error, never a mixture.
+``metadata()`` begins a round and creates the URL that the quorum distributes. Once the quorum has formed, the
+source calls ``send_checkpoint`` and the healing replica calls ``recv_checkpoint``. ``disallow_checkpoint`` is
+called before the optimizer changes the arrays that are being served. A receiver gets the state of exactly one
+step, or an error.
 
-``abort()`` is for the failure thread. It ends what is under way in both directions and holds until the
-next ``metadata()``: a fetch that was just about to begin fails as well, instead of waiting for a peer
-known to be dead. Whoever calls it makes sure that no new round has begun meanwhile.
+The failure thread calls ``abort()``, which cancels transfers in both directions and stays in effect until the
+next ``metadata()``. A fetch that is about to begin therefore fails too, instead of waiting for a failed peer.
+The caller must ensure that no new round has begun.
 
-The token in the URL is all that stands between the port and the weights: it appears in no log, no error
-and no answer.
+The token in the URL is the only protection for the weights, so it never appears in logs, errors or responses.
 """
 
 from __future__ import annotations
@@ -63,8 +62,10 @@ class CheckpointTransport(Protocol):
         ...
 
     def send_checkpoint(self, dst_ranks: list[int], step: int, state_dict: Any, timeout: timedelta) -> None:
-        """Let the replicas of ``dst_ranks`` fetch ``state_dict``, without waiting for them. Raises
-        ``UnsupportedState``, or ``CheckpointError`` when the round is aborted."""
+        """Let the replicas in ``dst_ranks`` fetch ``state_dict``, without waiting for them.
+
+        Raises ``UnsupportedState``, or ``CheckpointError`` if the round was aborted.
+        """
         ...
 
     def disallow_checkpoint(self) -> None:
@@ -72,7 +73,7 @@ class CheckpointTransport(Protocol):
         ...
 
     def recv_checkpoint(self, src_rank: int, metadata: str, step: int, timeout: timedelta) -> Any:
-        """The state of ``step``, verified. Raises ``CheckpointError``."""
+        """Fetch and verify the state of ``step``. Raises ``CheckpointError``."""
         ...
 
     def abort(self) -> None:
@@ -80,7 +81,7 @@ class CheckpointTransport(Protocol):
         ...
 
     def shutdown(self, wait: bool = True) -> None:
-        """Free the port; with ``wait``, running transfers may finish first."""
+        """Release the port. With ``wait``, running transfers finish first."""
         ...
 
 
@@ -240,8 +241,8 @@ class HTTPTransport:
             raise CheckpointError("this checkpoint transport is shut down, or was inherited by a fork")
 
     def _forked(self) -> None:
-        # In the child, where no other thread exists and the lock may be taken for ever. A copy of a
-        # socket that stays open would keep the peers from seeing the parent's end.
+        # Runs in a forked child, where the lock may be held by a thread that no longer exists. An open copy
+        # of a socket would keep peers from detecting the parent's exit.
         self._lock = threading.Lock()
         self._closed = True
         self._source.close_inherited()

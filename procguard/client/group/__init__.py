@@ -1,7 +1,7 @@
-"""The ranks of one replica group: their requests become one, their votes one verdict.
+"""Combines the ranks of a replica group: one quorum request and one commit decision for all of them.
 
-``core`` decides, without I/O; open it first. ``service`` runs it beside rank 0's session, ``client`` is each
-rank's connection to it. What they say is in ``procguard.wire.group_messages``.
+Read ``core`` first: it makes the decisions, without I/O. ``service`` runs it in rank 0's listener, and
+``client`` is each rank's connection to it. The messages are in ``procguard.wire.group_messages``.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""A rank's talk with its group's server: blocking calls, repeated until they are answered.
+"""A rank's connection to its group's server: blocking calls that retry until they are answered.
 
-The server may be replaced by another at another address at any time (``GroupCore``). So a request that is not
-answered for a while is followed by a look at the lighthouse for where the server is now. One call at a time,
-from any thread; ``lost`` ends it, from any thread too.
+The server can move to another address at any time (see ``GroupCore``), so after unanswered requests the
+client looks up its address at the lighthouse. Any thread may call, one at a time, and ``lost`` interrupts a
+call from any thread.
 
-That lookup also rejoins the job after an eviction. A rank whose other ranks never come raises, which
-restarts the group. It does so early only if another replica can replace its state.
+The lookup also rejoins the job after an eviction. If the other ranks never return, the call raises, which
+restarts the group. It raises early only if another replica can replace this one's state.
 """
 
 from __future__ import annotations
@@ -42,14 +42,14 @@ _log = logging.getLogger(__name__)
 RETRY_FIRST_S = 0.1
 RETRY_LAST_S = 0.25
 LOOKUP_AFTER = 2
-"""Times that a request goes unanswered before the lighthouse is asked where the server is now."""
+"""The number of unanswered requests after which the server's address is looked up again."""
 LOOKUP_TIMEOUT_S = 1.0
 LOOKUP_AGAIN_TIMEOUT_S = 0.2
-"""The same where there is one, which may merely be slow: nothing that it says is read meanwhile."""
+"""The lookup timeout while connected. It is short because the server's replies are not read meanwhile."""
 RECEIVE_MAX = 100
 
 VERDICT_GRACE_S = 2.0
-"""After a rank has left."""
+"""How long a vote may still wait for the commit decision after a rank has left."""
 REJOIN_WAIT_S = 60.0
 """How long the other ranks get to return after an eviction, while the job continues without this replica."""
 BLOCKED_S = 2.0
@@ -61,7 +61,7 @@ A = TypeVar("A", GroupFormed, Verdict)
 
 
 class VotesMissing(ReplicaGroupLost):
-    """Not all ranks have voted in time, and none is known to have ended."""
+    """Not all ranks have voted in time, and none is known to have exited."""
 
 
 class VoteWait(NamedTuple):
@@ -110,11 +110,11 @@ class _Wait:
 
 
 class GroupClient:
-    """One rank's end.
+    """One rank's connection to its group's server.
 
     Args:
-        name: of the group, in error messages.
-        lookup: asks the lighthouse where the group's server is, for so many seconds; None: nobody knows yet.
+        name: the group's name, for error messages.
+        lookup: given a timeout in seconds, returns the server's address, or None if it is not known yet.
         connect: opens a connection to a host and port.
         member: follows the replica's incarnations. Without it, the replica never rejoins.
     """
@@ -133,7 +133,7 @@ class GroupClient:
         self.left_behind_s = 0.0
         """Replaces a shorter ``REJOIN_WAIT_S`` for a replica that was left behind, which may only be slow."""
         self._eviction: _Eviction | None = None
-        """The last one, until the replica has a quorum again."""
+        """The last eviction, until the replica has a quorum again."""
         self._step = 0
         self._name = name
         self._group_rank = group_rank
@@ -156,16 +156,16 @@ class GroupClient:
     def quorum(
         self, asks: Participant, epoch: int, timeout_s: float, waited_s: float = 0.0, *, goes_on: bool = False
     ) -> GroupFormed:
-        """Ask, with the other ranks, to take part in the next quorum, or to go on in the last one.
+        """Request the next quorum, or the reuse of the last one, together with the other ranks.
 
         Args:
-            waited_s: so much of the caller's time has passed before this call.
-            goes_on: the last quorum stands, and this rank may take another step in it.
+            waited_s: the time that the caller has already waited, for the error message.
+            goes_on: this rank can reuse the last quorum.
 
         Raises:
-            QuorumTimeout: there was none in time; says what was missing.
+            QuorumTimeout: no quorum formed in time. The message names what was missing.
             QuorumForgone: the group is stopping, and has withdrawn its request.
-            ReplicaGroupLost: another rank has ended.
+            ReplicaGroupLost: another rank has exited.
         """
         wait = _Wait(self._clock)
         with self._lock:
@@ -217,10 +217,11 @@ class GroupClient:
         timeout_s: float,
         terms: VoteWait | None = None,
     ) -> bool:
-        """Say whether the step of this round is complete here; whether it counts for the group.
+        """Submit this rank's vote on a round, and return the group's commit decision.
 
         Raises:
-            ReplicaGroupLost: another rank has ended; ``VotesMissing``: there was no verdict in time.
+            ReplicaGroupLost: another rank has exited.
+            VotesMissing: there was no decision in time.
         """
         wait, (limit_s, error, step_s) = _Wait(self._clock), terms or VoteWait()
         blocked = f"failed with {error}, and the other ranks of the replica did not end the step"
@@ -273,19 +274,21 @@ class GroupClient:
         self._eviction = _Eviction(incarnation, cause)
 
     def left(self, error: Exception) -> None:
-        """Another rank has left in good order. This error ends every ``quorum``, present and future; a vote
-        has a moment left, for that rank may have heard the verdict on the last step before us."""
+        """Record that another rank has left gracefully. Pending and later ``quorum`` calls raise ``error``.
+
+        A vote gets a grace period, because that rank may have received the last step's decision first.
+        """
         self._departure, self._departed_at = error, self._clock()
         self._wakeup.wake()
 
     def lost(self, error: Exception) -> None:
-        """End every call, present and future, with this error."""
+        """Make pending and later calls raise ``error``."""
         if self._loss is None:
             self._loss = error
             self._wakeup.wake()
 
     def close(self) -> None:
-        """Close the connection; a call in progress ends first."""
+        """Interrupt any pending call and close the connection."""
         self.lost(UsageError("this Manager is shut down"))
         with self._lock:
             if self._transport is not None:
@@ -314,7 +317,7 @@ class GroupClient:
         answers: Callable[[GroupMessage], A | None],
         left_s: Callable[[], float],
     ) -> A | None:
-        """Repeat the request until one of its answers comes or time is over (None). Raises what there is."""
+        """Retry a request until ``answers`` accepts a reply. Return None on a timeout."""
         retry_s, retry_at, unanswered = RETRY_FIRST_S, self._clock(), 0
         while True:
             if self._loss is not None:
@@ -346,7 +349,7 @@ class GroupClient:
                     return answer
 
     def _find(self, timeout_s: float, *, reconnect: bool = True) -> None:
-        """Connect to where the server is now, if that is known and not where we are connected."""
+        """Look up the server's address and, if it is known, connect or reconnect to it."""
         where = self._lookup(timeout_s)
         if where is None or (where == self._where and not reconnect):
             return
@@ -362,7 +365,7 @@ class GroupClient:
             self._wakeup.clear()
         messages = []
         for frame in transport.receive(RECEIVE_MAX):
-            with suppress(ProtocolError):  # of another version: the request times out and says so
+            with suppress(ProtocolError):  # another version; the request will time out
                 messages.append(GROUP.decode(frame))
         return messages
 

@@ -1,26 +1,24 @@
-"""The server of a replica group: its ranks' requests become one, their votes one verdict. Pure, in the shape
-of ``membership/session``.
+"""The server of a replica group, which combines its ranks' quorum requests and commit votes.
 
-It runs where rank 0's session runs. Should that place end, another takes over at another address and knows
-nothing; the ranks, which repeat what is not answered, find it and tell it all that matters:
+It is pure, like ``membership/session``, and runs in rank 0's listener. If that listener is replaced, a new
+server starts at another address with no state. The ranks find it by retrying, and it recovers as follows:
+- *Quorum.* A rank that already has the quorum no longer requests it, so the server cannot wait for all ranks.
+  It asks the lighthouse to resend its answer (``AnswerWanted``).
+- *Vote.* Votes are repeated until there is a decision. A rank that has the decision includes it in its next
+  request (``RankAsks.last``), so all ranks get the same one. A rank that requests the next round without one
+  never voted, so no rank can have committed, and the step fails.
 
-- *A quorum.* One that was given before is the lighthouse's to give again (``AnswerWanted``): a rank that has
-  it already does not ask any more, so the new server would wait for it in vain.
-- *A vote.* Votes are repeated until there is a verdict. A rank that has heard it tells it with its next
-  request (``RankAsks.last``), so that all get the same one. A rank that asks for the next round and knows of
-  no verdict has never voted in the last: then no other can have been told that it counts, and it does not.
-
-Once all ranks say that they may go on in their last quorum, which stands, they do, and the lighthouse is not
-asked. A server that has just taken over can say so, too: all name the same quorum.
+If all ranks can reuse the same standing quorum, they do so without contacting the lighthouse. A new server
+can decide that too, because the requests name the quorum.
 
 Rounds and votes continue across an eviction, so that all ranks still reach the same decision on the step in
 progress. Each rank then rejoins the lighthouse, and the next quorum is requested once all have.
 
-A stopping group waits only a few seconds for a quorum. The server then withdraws the request and tells all
+A stopping group waits only a few seconds for a quorum. The server then withdraws the request and notifies all
 ranks that the round is their last.
 
-The ranks should be equally far. They are not after a step in which one could not load the state it had
-fetched. The group is then as far as the one that is behind, and heals as a whole.
+Ranks can be at different steps if one failed to load a fetched state. The group then reports the lowest step
+and heals as a whole.
 """
 
 from __future__ import annotations
@@ -59,14 +57,14 @@ RETRY_LAST_S = 0.25
 
 
 class Answer(NamedTuple):
-    """To ranks, by the connections on which they spoke last."""
+    """A message to ranks, sent on the connections that they used last."""
 
     peers: tuple[bytes, ...]
     message: FromServer
 
 
 class Request(NamedTuple):
-    """To the lighthouse."""
+    """A message to the lighthouse."""
 
     message: QuorumRequest | AnswerWanted
 
@@ -82,11 +80,11 @@ class _Asked(NamedTuple):
 
 
 class GroupCore:
-    """One run of one group.
+    """The server's state for one run of one group.
 
     Args:
-        token: of rank 0, for which it speaks.
-        size: ranks in the group.
+        token: rank 0's token, which the server uses at the lighthouse.
+        size: the number of ranks in the group.
     """
 
     def __init__(self, token: bytes, incarnation: Incarnation, size: int) -> None:
@@ -108,12 +106,12 @@ class GroupCore:
         self._effects: list[Effect] = []
 
     def rejoined(self, incarnation: Incarnation) -> None:
-        """Speak for rank 0's new incarnation from now on."""
+        """Use rank 0's new incarnation from now on."""
         if incarnation != self._incarnation:
             self._incarnation, self._waiting = incarnation, None
 
     def receive_from_rank(self, peer: bytes, message: FromRank, now: float) -> tuple[Effect, ...]:
-        """Take in a message of a rank. One from before this server's first incarnation gets no answer."""
+        """Handle a message from a rank. Ignore it if it predates this server's first incarnation."""
         if message.group_rank < self._size:
             if isinstance(message, Vote):
                 if message.incarnation >= self._first:
@@ -123,7 +121,7 @@ class GroupCore:
         return self._flush()
 
     def receive(self, message: Message, now: float) -> tuple[Effect, ...]:
-        """Take in a message of the lighthouse on rank 0's connection."""
+        """Handle a message that the lighthouse sent on rank 0's connection."""
         if isinstance(message, QuorumFormed):
             self._form(message)
         elif isinstance(message, QuorumWaiting) and self._is_complete():
@@ -134,7 +132,7 @@ class GroupCore:
         return self._flush()
 
     def time_passed(self, now: float) -> tuple[Effect, ...]:
-        """Repeat what the lighthouse has not answered; tell the ranks why they wait."""
+        """Retry unanswered requests to the lighthouse, and send the ranks the reason for their wait."""
         if now >= self._retry_at:
             self._asked = {rank: asked for rank, asked in self._asked.items() if asked.expires_at > now}
             self._request(now)
@@ -142,7 +140,7 @@ class GroupCore:
         return self._flush()
 
     def next_deadline(self) -> float:
-        """When ``time_passed`` is due."""
+        """Return when ``time_passed`` is due."""
         return self._retry_at
 
     # --- quorum
@@ -164,7 +162,7 @@ class GroupCore:
             self._request(now)
 
     def _this_round(self) -> dict[int, _Asked]:
-        """Who asks for the newest round that anyone asks for."""
+        """Return the requests for the newest round, by rank."""
         newest = max([asked.asks.participant.round for asked in self._asked.values()], default=0)
         return {rank: a for rank, a in self._asked.items() if a.asks.participant.round == newest}
 
@@ -172,7 +170,7 @@ class GroupCore:
         return len(self._this_round()) == self._size
 
     def _request(self, now: float) -> None:
-        """Ask for all once all have asked; before that, whether an earlier server was answered."""
+        """Request a quorum once all ranks have. Until then, request any answer to a previous server."""
         if not self._is_complete():
             self._withdraw_at = inf
         if not self._asked:
@@ -200,13 +198,13 @@ class GroupCore:
                 self._effects.append(Request(QuorumRequest(self._token, max(0.0, ttl_s), whole)))
         elif self._formed is None:
             rounds = {asked.asks.participant.round for asked in self._asked.values()}
-            for this in sorted(rounds):  # one rank may have gone on, while another still asks for the last
+            for this in sorted(rounds):  # the ranks may be in different rounds
                 self._effects.append(Request(AnswerWanted(self._token, self._incarnation, this)))
         self._retry_at = now + self._retry_s
         self._retry_s = min(2 * self._retry_s, RETRY_LAST_S)
 
     def _form(self, formed: QuorumFormed) -> None:
-        """Of the newest round, or of one before it that a rank still asks for."""
+        """Pass a quorum to the ranks that are waiting for its round, which may not be the newest."""
         participants = formed.quorum.participants
         rounds = {p.round for p in participants if p.incarnation == self._incarnation}
         answered = {r: asked for r, asked in self._asked.items() if asked.asks.participant.round in rounds}
@@ -215,11 +213,11 @@ class GroupCore:
         self._answer(GroupFormed(formed.epoch, self._round_of(answered), formed.quorum), answered)
 
     def _round_of(self, asking: dict[int, _Asked]) -> int:
-        """The one that these ranks ask for."""
+        """Return the round that these ranks are requesting."""
         return next(iter(asking.values())).asks.participant.round
 
     def _answer(self, formed: _Decision, answered: dict[int, _Asked]) -> None:
-        """Answer ranks that ask for one round."""
+        """Send a decision to the ranks that requested its round."""
         this = formed.round
         self._formed = formed
         self._effects.append(Answer(tuple([asked.peer for asked in answered.values()]), formed))
@@ -257,7 +255,7 @@ class GroupCore:
             self._judge(all(commits for _, commits in self._votes.values()))
 
     def _learn(self, known: Verdict | None) -> None:
-        """A verdict of an earlier server, from one who heard it."""
+        """Adopt a previous server's commit decision, as reported by a rank."""
         if known is None:
             return
         if self._verdict is None or known.round > self._verdict.round:
@@ -266,7 +264,7 @@ class GroupCore:
             self._verdict = known
 
     def _give_up_votes_before(self, this: int) -> None:
-        """Whoever asks for a round and knows of no verdict on the last has not voted in it, nor will."""
+        """Fail an undecided earlier round. A rank that has moved on to ``this`` will never vote in it."""
         judged = self._verdict.round if self._verdict else 0
         if judged < self._vote_round < this:
             self._judge(False)
@@ -283,7 +281,7 @@ class GroupCore:
 
 
 def together(ranks: list[Participant]) -> Participant:
-    """What the ranks of a group, in order, ask for as one."""
+    """Combine the requests of a group's ranks, given in rank order, into one."""
     first = ranks[0]
     step, committed_in = min((rank.step, rank.committed_in) for rank in ranks)
     stops, stop_reason = max((rank.stops, rank.stop_reason) for rank in ranks)

@@ -1,7 +1,7 @@
-"""Serves a replica group beside rank 0's session: the shell around ``GroupCore``.
+"""The I/O around ``GroupCore``, which runs in rank 0's listener.
 
-One loop runs both (``listener_loop``), so the group's requests go out on the session's own connection. The
-port is opened when the trainer says that it is rank 0 of several, not before: most groups have one rank.
+``listener_loop`` runs it alongside the session, so the group's requests use the session's connection. The
+port is opened only when the trainer reports that it is rank 0 of several, because most groups have one rank.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ DRAIN_MAX = 1_000
 
 
 class GroupService:
-    """One place to serve at, from the first ``joined`` of a rank 0 to ``close``.
+    """A group's server, open from the first ``joined`` of a rank 0 until ``close``.
 
     Args:
-        open_server: opens the place, at an address of this machine.
+        open_server: opens the server socket at an address of this machine.
     """
 
     def __init__(self, open_server: Callable[[str], RankServer]) -> None:
@@ -35,7 +35,7 @@ class GroupService:
         self._group: GroupCore | None = None
 
     def joined(self, joined: Joined) -> Joined:
-        """Serve the group of the trainer that has joined, if it wants that; its Hello then says where."""
+        """Serve the trainer's group if it requests that, and add the server's address to its Hello."""
         hello = joined.hello
         if not joined.serve_at:
             return joined
@@ -48,17 +48,17 @@ class GroupService:
         return joined._replace(hello=hello._replace(group_address=self._server.address))
 
     def fds(self) -> tuple[int, ...]:
-        """Readable when there may be something to take in; ask ``next_deadline`` after that too."""
+        """Return descriptors that are readable when input may be pending. Also check ``next_deadline``."""
         return (self._server.fileno(),) if self._server else ()
 
     def next_deadline(self) -> float:
-        """When ``run_once`` is due: at once (0) while something waits to be taken in."""
+        """Return when ``run_once`` is due: 0 while input is pending."""
         if self._server is None or self._group is None:
             return inf
         return 0.0 if self._server.has_input() else self._group.next_deadline()
 
     def run_once(self, now: float) -> list[Message]:
-        """Take in the ranks' messages; returns those for the lighthouse."""
+        """Handle the ranks' messages and the timers, and return the messages for the lighthouse."""
         if self._server is None or self._group is None:
             return []
         effects: list[Effect] = []
@@ -74,7 +74,7 @@ class GroupService:
         return self._perform(effects)
 
     def receive(self, message: Message, now: float) -> list[Message]:
-        """Take in a message of the lighthouse; returns those for it."""
+        """Handle a message from the lighthouse, and return the messages to send to it."""
         return [] if self._group is None else self._perform(self._group.receive(message, now))
 
     def close(self) -> None:
@@ -88,7 +88,7 @@ class GroupService:
                 assert self._server is not None
                 frame = GROUP.encode(effect.message)
                 for peer in effect.peers:
-                    self._server.send(peer, frame)  # one that is gone asks again where it comes back
+                    self._server.send(peer, frame)  # a disconnected rank retries after reconnecting
             elif isinstance(effect, Request):
                 requests.append(effect.message)
         return requests

@@ -94,7 +94,7 @@ class LinkLog(logging.Handler):
 
 
 def inherited_keys(fd: int) -> MemberKeys:
-    """Read the keys from the trainer's pipe in a single read, because a forked child may delay its EOF."""
+    """Get the keys from the trainer's pipe in a single read, because a forked child may delay its EOF."""
     text = os.read(fd, select.PIPE_BUF).decode("ascii")
     os.close(fd)
     return MemberKeys.from_text(text, "the key inherited from the trainer")

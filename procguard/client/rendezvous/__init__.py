@@ -1,9 +1,8 @@
-"""The agent's side of a rendezvous on the lighthouse: which nodes work together, and when that is over.
+"""The agent's side of a rendezvous at the lighthouse, which decides the nodes of each round.
 
-``rounds`` has the words and the protocol ``Rendezvous``, against which an agent is written; open it first.
-``session`` is one node's conversation with the lighthouse, without I/O, and ``lighthouse_rendezvous`` the
-blocking calls around it. ``connect`` puts one together from an address. That a node is alive or dead the
-lighthouse knows from ``client.membership``, as of any member.
+Read ``rounds`` first: it defines the terms and the ``Rendezvous`` interface that agents use. ``session`` is
+one node's protocol, without I/O, and ``lighthouse_rendezvous`` wraps it in blocking calls. ``connect`` builds
+one from an address. The lighthouse tracks a node's liveness through ``client.membership``, as for any member.
 """
 
 from __future__ import annotations

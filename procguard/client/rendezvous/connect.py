@@ -1,4 +1,4 @@
-"""Puts together a ``LighthouseRendezvous`` from an address and what a node says of itself."""
+"""Builds a ``LighthouseRendezvous`` from an address and a node's settings."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from procguard.wire.rendezvous_messages import HostedReplica, RunLimits
 
 JOB_PREFIX = "rdzv/"
 NO_RUN_ID = "none"
-"""torchrun's --rdzv-id where none is given."""
+"""torchrun's default for --rdzv-id."""
 
 
 def connect(
@@ -38,18 +38,18 @@ def connect(
     is_shared: bool = True,
     environ: Mapping[str, str] = os.environ,
 ) -> LighthouseRendezvous:
-    """Become a node of a run. Call it in the main thread: the kernel then tells of our death at once.
+    """Join a run as a node. Call it on the main thread, so that a crash is detected immediately.
 
     Args:
-        lighthouse: its address.
-        where_set: the flag or variable that says so, for error messages.
-        address: at which the other nodes reach this one; None: the one it reaches the lighthouse from.
-        is_shared: the lighthouse serves other runs, too, so this one needs a name of its own. Else node 0
-            runs it, and is where workers meet.
+        lighthouse: the lighthouse's address.
+        where_set: the flag or environment variable that gave the address, for error messages.
+        address: where other nodes reach this one. Default: the local address that routes to the lighthouse.
+        is_shared: the lighthouse also serves other runs, so ``run_id`` must be unique. Otherwise node 0 hosts
+            the lighthouse and is the workers' master.
 
     Raises:
-        UsageError: an argument or a variable cannot work.
-        LighthouseUnreachable, LighthouseRejected: it could not join within ``connect_timeout_s``.
+        UsageError: an argument or environment variable is invalid.
+        LighthouseUnreachable, LighthouseRejected: joining failed within ``connect_timeout_s``.
     """
     if is_shared and run_id in ("", NO_RUN_ID):
         raise UsageError(f"jobs that share a lighthouse need unique IDs, got {run_id!r}. Set --rdzv-id.")

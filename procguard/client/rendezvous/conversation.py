@@ -1,6 +1,6 @@
-"""The thread on which a node talks with the lighthouse, on a connection of its own.
+"""The thread that runs a node's session, on a separate connection to the lighthouse.
 
-So a round that is called off is known at once, whatever the agent does meanwhile.
+It detects a canceled round immediately, whatever the agent is doing.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ CLOSE_TIMEOUT_S = 3.0
 
 
 class Conversation:
-    """Runs one session.
+    """Runs one session on a background thread.
 
     Attributes:
-        news: held for each look at the session, and notified of each change. Nobody who holds it waits for
-            anything but that.
-        called_off: why the present round is over, for those who must not wait.
+        news: protects the session, and is notified of each change. Its holder must not block on anything
+            else.
+        called_off: why the current round was canceled. Readable without the lock.
     """
 
     def __init__(self, session: NodeSession, transport: MemberTransport) -> None:
@@ -40,7 +40,7 @@ class Conversation:
         self.news = threading.Condition()
         self.called_off = ""
         self.callbacks: list[Callable[[], None]] = []
-        """Called when a round is called off."""
+        """Called when a round is canceled."""
         self._told_of: Round | None = None
         self._is_over = False
         self._transport = transport
@@ -49,11 +49,11 @@ class Conversation:
         self._thread.start()
 
     def wake(self) -> None:
-        """The session has something to say."""
+        """Wake the thread to send the session's pending messages."""
         self._wakeup.wake()
 
     def close(self) -> None:
-        """Say nothing more."""
+        """Stop the thread and close the connection."""
         self._is_over = True
         self._wakeup.wake()
         if threading.current_thread() is not self._thread:
@@ -92,7 +92,7 @@ class Conversation:
 
 
 class OwnEnd:
-    """A failure observer that passes on the end of this node alone: of the others, the lighthouse tells."""
+    """A ``FailureObserver`` that reports only this node's eviction. The run status covers other nodes."""
 
     def __init__(self, call: Callable[[Incarnation, Cause], None]) -> None:
         self._call = call

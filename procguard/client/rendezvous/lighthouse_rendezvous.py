@@ -1,7 +1,7 @@
-"""``LighthouseRendezvous``: the blocking calls of an agent.
+"""``LighthouseRendezvous``: the blocking rendezvous calls of an agent.
 
-They change what the node's session says, and wait for news of it from the ``Conversation``. That this node
-lives, and how it died, the lighthouse hears from its ``Membership``.
+They update the node's session and wait for the ``Conversation`` thread to receive the replies. The node's
+``Membership`` sends its heartbeats and its exit report.
 """
 
 from __future__ import annotations
@@ -42,20 +42,20 @@ _log = logging.getLogger(__name__)
 
 LISTENER_PATIENCE_S = 5.0
 REFUSAL_PATIENCE_S = 5.0
-"""The one whose node rank we ask for may be dead, and not yet known to be."""
+"""How long to retry after a rejection: the holder of the requested node rank may have crashed undetected."""
 LOOK_INTERVAL_S = 0.5
-"""Whoever waits looks so often whether that has become vain."""
+"""How often a waiting call checks its timeouts and exit conditions."""
 CLOSE_TIMEOUT_S = 3.0
-"""For the lighthouse to hear that a run is over."""
+"""How long to wait for the lighthouse to acknowledge the end of a run."""
 NOTES_TIMEOUT_S = 3.0
 
 
 class RoundOver(Exception):
-    """The round was called off while a node waited for something in its store."""
+    """The round was canceled while a node waited for its store."""
 
 
 class NodeOptions(NamedTuple):
-    """One node of a run."""
+    """The settings of one node of a run."""
 
     run_id: str
     name: str
@@ -64,28 +64,28 @@ class NodeOptions(NamedTuple):
     limits: RunLimits
     node_rank: int | None = None
     master_port: int = 0
-    """Where the workers meet, should this node be the first; 0: any port that is free."""
+    """The workers' ``MASTER_PORT`` if this node is the first. 0 selects a free port."""
     join_timeout_s: float = 600.0
     connect_timeout_s: float = 60.0
-    """So long the lighthouse may be silent while a round is waited for."""
+    """How long the lighthouse may be silent while this node waits for it."""
     needs_node_0: bool = False
-    """Workers meet on the node that asks for rank 0, whoever else there is: a round without it is none."""
+    """The node that requested rank 0 must be the workers' master, so a round without it is not used."""
     keep_alive_s: float = 0.0
     """See ``NodeOffer``."""
     replica: HostedReplica | None = None
 
 
 class LighthouseRendezvous:
-    """A node's rendezvous with the others of its run. See ``rounds.Rendezvous``.
+    """A node's rendezvous with the other nodes of its run. See ``rounds.Rendezvous``.
 
     Args:
-        where: the lighthouse's address as errors name it.
-        become_member: joins the run's job; called again should the lighthouse give this node up.
+        where: the lighthouse's address, for error messages.
+        become_member: joins the run's job. Called again if the lighthouse evicts this node.
         connect: opens a connection to the lighthouse.
-        worker_environment: variables for workers.
+        worker_environment: environment variables for the workers.
 
     Raises:
-        LighthouseUnreachable, LighthouseRejected: this node could not become a member.
+        LighthouseUnreachable, LighthouseRejected: this node could not join.
     """
 
     def __init__(
@@ -144,7 +144,7 @@ class LighthouseRendezvous:
         return joined
 
     def waits_for(self) -> str:
-        """Why there is no next round yet, as last heard."""
+        """Return the last known reason why the next round has not formed."""
         silent_s = time.monotonic() - self._session.heard_at
         if silent_s > SILENCE_FIRST_S:
             return f"the lighthouse at {self._where} has not answered for {silent_s:.0f} s"
@@ -153,22 +153,22 @@ class LighthouseRendezvous:
         return describe_wait(self._session.waiting)
 
     def called_off(self) -> str:
-        """Why the present round is over; empty while it goes on."""
+        """Return why the current round was canceled, or "" if it is still valid."""
         return self._talk.called_off
 
     def on_called_off(self, callback: Callable[[], None]) -> None:
-        """Have this called, on a thread of ours, when a round is called off. It must return soon."""
+        """Call ``callback`` on a background thread when a round is canceled. It must return quickly."""
         self._talk.callbacks.append(callback)
 
     def workers_failed(self, text: str) -> bool:
-        """Count a failure of our workers; False: the restarts are used up, or the run is over."""
+        """Report a failure of this node's workers. Return False if no restart remains or the run ended."""
         with self._news:
             self._session.workers_failed(text, time.monotonic())
             self._await_answer(self._options.connect_timeout_s)
             return self._session.end is RunEnd.OPEN
 
     def finished(self, *, for_good: bool = False) -> None:
-        """Our workers have ended well. ``for_good``: they run no more, whatever becomes of the others."""
+        """Report that this node's workers succeeded. With ``for_good``, they will not run again."""
         with self._news:
             self._session.finished(Finish.FOR_GOOD if for_good else Finish.FOR_NOW, time.monotonic())
             self._session.heard_at = time.monotonic()
@@ -192,7 +192,7 @@ class LighthouseRendezvous:
                 self._news.wait(min(give_up_at - now, LOOK_INTERVAL_S))
             return True
 
-    # --- the store of the present round
+    # --- the store of the current round
 
     def ask_store(
         self,
@@ -203,13 +203,13 @@ class LighthouseRendezvous:
         *,
         timeout_s: float,
     ) -> tuple[tuple[bytes, ...], int]:
-        """Do something in the store that all nodes of the round share.
+        """Run an operation on the store that all nodes of the round share.
 
         Returns the values of a GET, and the sum of an ADD.
 
         Raises:
-            RoundOver: the round has been called off, so nobody may be there to answer.
-            TimeoutError: a key has got no value in time.
+            RoundOver: the round was canceled, so the awaited keys may never be set.
+            TimeoutError: a key was not set in time.
         """
         give_up_at = time.monotonic() + timeout_s
         with self._news:
@@ -250,20 +250,20 @@ class LighthouseRendezvous:
             return answer.values if self._keeps_notes else None
 
     def attend(self) -> None:
-        """Become known to the run without asking for a place in a round, in order to ``share``."""
+        """Register with the run without joining a round, in order to call ``share``."""
         with self._news:
             self._session.ask_place(None, time.monotonic())
             self._await_answer(self._options.connect_timeout_s)
 
-    # --- the end
+    # --- shutdown
 
     @property
     def is_over(self) -> bool:
-        """The run is over for all nodes, as far as this one has heard."""
+        """Whether this node has learned that the run has ended for all nodes."""
         return self._session.end is not RunEnd.OPEN
 
     def close(self, reason: str) -> None:
-        """The run is over for all nodes; a node that is done then leaves, too."""
+        """End the run for all nodes, and leave it."""
         with self._news:
             if not self._has_left:
                 end = RunEnd.SUCCEEDED if self._session.has_succeeded else RunEnd.FAILED
@@ -272,7 +272,7 @@ class LighthouseRendezvous:
         self.leave()
 
     def leave(self) -> None:
-        """This node goes, and the run goes on."""
+        """Leave the run, which continues without this node."""
         with self._news:
             if self._has_left:
                 return
@@ -286,14 +286,14 @@ class LighthouseRendezvous:
     # --- inside
 
     def _is_over(self, incarnation: Incarnation, cause: Cause) -> None:
-        """Our listener has heard that the lighthouse counts this node as gone."""
-        if self._is_ready:  # else the answer to our first report will say it
+        """Handle the listener's report that the lighthouse has evicted this node."""
+        if self._is_ready:  # otherwise the reply to the first report shows it
             with self._news:
                 self._session.is_over(incarnation, cause)
             self._talk.wake()
 
     def _offer(self) -> NodeOffer:
-        """What this node brings into the next round."""
+        """Return this node's offer for the next round, reserving a port if necessary."""
         options = self._options
         if self._port is not None:
             self._port.close()
@@ -310,7 +310,7 @@ class LighthouseRendezvous:
         )
 
     def _renew_membership(self) -> None:
-        """Join the run's job anew, if the lighthouse has given this node up."""
+        """Rejoin the run's job if the lighthouse has evicted this node."""
         if self._session.gone is None or self._has_left:
             return
         _log.warning("Rejoining the job: %s", self._session.called_off)
@@ -318,11 +318,11 @@ class LighthouseRendezvous:
         self._membership = self._become_member(self._observer)
         with self._news:
             self._session.is_member_again(self._membership.token, self._membership.incarnation)
-        if self._has_left:  # meanwhile
+        if self._has_left:  # another thread left during the rejoin
             self._membership.leave(step=0)
 
     def _check_waiting(self, began_at: float) -> None:
-        """Raise what makes it vain to wait for a round."""
+        """Raise if waiting for a round has timed out or can no longer succeed."""
         session, options, now = self._session, self._options, time.monotonic()
         if self._has_left:
             raise RendezvousClosed(f"this node has left run {self.run_id!r}")
@@ -347,7 +347,7 @@ class LighthouseRendezvous:
             )
 
     def _await_answer(self, timeout_s: float) -> None:
-        """Wait until the lighthouse has taken in what was said last, or is silent for too long."""
+        """Wait until the lighthouse acknowledges the latest report, for at most ``timeout_s``."""
         self._talk.wake()
         give_up_at = time.monotonic() + timeout_s
         while not (self._session.is_answered or self._session.gone or self._has_left):

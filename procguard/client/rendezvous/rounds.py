@@ -1,7 +1,7 @@
-"""What an agent sees of the other nodes: rounds.
+"""The rendezvous interface that agents use, and its data types. Pure.
 
-A node is one agent with its workers. A round is one formation of the worker group over all nodes; its number
-is the group's incarnation. Pure.
+A node is one agent with its workers. A round is one formation of the worker group across all nodes, and its
+number is the group's incarnation.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ class Node(NamedTuple):
     address: str
     local_world_size: int
     node_rank: int | None = None
-    """The group rank that it has asked for; None: any."""
+    """The requested group rank, or None for any."""
 
 
 class Round(NamedTuple):
@@ -26,23 +26,23 @@ class Round(NamedTuple):
 
     number: int
     restart_count: int
-    """How often workers have failed so far, on whichever node."""
+    """How many times workers have failed so far, on any node."""
     group_rank: int
-    """Ours, an index into ``nodes``."""
+    """This node's index in ``nodes``."""
     nodes: tuple[Node, ...]
-    """By group rank."""
+    """Ordered by group rank."""
     master_addr: str
     master_port: int
-    """Free on the first node when it joined, or what was asked for."""
+    """The configured port, or one that was free on the first node when it joined."""
 
 
 def is_own_machine(address: str) -> bool:
-    """Whether the address means the machine of whoever uses it."""
+    """Return whether this is a loopback address."""
     return address in ("localhost", "::1") or address.startswith("127.")
 
 
 def unreachable_master(nodes: tuple[Node, ...]) -> str:
-    """Why the workers of these nodes cannot meet on the first one, and the remedy; empty: they can."""
+    """Describe why workers cannot reach the first node and how to fix it, or return "" if they can."""
     master = nodes[0]
     others = [node.name for node in nodes if not is_own_machine(node.address)]
     if not (others and is_own_machine(master.address)):
@@ -56,8 +56,7 @@ def unreachable_master(nodes: tuple[Node, ...]) -> str:
 class Rendezvous(Protocol):
     """How the nodes of a run agree on rounds.
 
-    The calls that may block come one at a time. ``leave`` and ``close`` may come meanwhile, from any thread,
-    and end them.
+    Make only one blocking call at a time. Any thread may call ``leave`` or ``close`` to interrupt it.
     """
 
     @property
@@ -67,37 +66,37 @@ class Rendezvous(Protocol):
 
     @property
     def worker_environment(self) -> Mapping[str, str]:
-        """Variables for workers."""
+        """Environment variables for the workers."""
         ...
 
     def join(self) -> Round:
         """Wait for the next round.
 
         Raises:
-            RendezvousTimeout: the nodes did not come together in time; says what was missing.
-            RendezvousClosed: the run is over for all nodes.
-            LighthouseUnreachable, LighthouseRejected: nobody answers, or this node is refused.
+            RendezvousTimeout: no round formed in time. The message names what was missing.
+            RendezvousClosed: the run has ended for all nodes.
+            LighthouseUnreachable, LighthouseRejected: the lighthouse is silent, or rejected this node.
         """
         ...
 
     def waits_for(self) -> str:
-        """Why ``join`` still waits, for people. From memory: it never blocks or raises."""
+        """Describe why ``join`` is still waiting. Never blocks or raises."""
         ...
 
     def called_off(self) -> str:
-        """Why the present round is over; empty while it goes on. From memory: it never blocks or raises."""
+        """Return why the current round was canceled, or "" if it is valid. Never blocks or raises."""
         ...
 
     def on_called_off(self, callback: Callable[[], None]) -> None:
-        """Have this called, from any thread, when a round is called off."""
+        """Register a callback, which may run on any thread, for when a round is canceled."""
         ...
 
     def workers_failed(self, text: str) -> bool:
-        """Count a failure of our workers, once for all nodes; False: the restarts are used up."""
+        """Report a worker failure, counted once across nodes. Return False if no restart remains."""
         ...
 
     def finished(self) -> None:
-        """Our workers have ended well."""
+        """Report that this node's workers succeeded."""
         ...
 
     def all_finished(self, timeout_s: float) -> bool:
@@ -109,9 +108,9 @@ class Rendezvous(Protocol):
         ...
 
     def close(self, reason: str) -> None:
-        """The run is over for all nodes. Bounded; never raises."""
+        """End the run for all nodes. Takes bounded time and never raises."""
         ...
 
     def leave(self) -> None:
-        """This node goes, and the run goes on. Bounded; never raises."""
+        """Leave the run, which continues without this node. Takes bounded time and never raises."""
         ...

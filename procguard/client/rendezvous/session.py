@@ -1,8 +1,8 @@
-"""One node's conversation with the lighthouse about its run. Pure, in the shape of ``membership.session``.
+"""One node's rendezvous protocol with the lighthouse. Pure, like ``membership.session``.
 
-The node's state goes out as one report, in full, whenever it has changed. It is repeated until it is
-answered, and once a second after that: so whatever was lost on either way, a report, a round or the news that
-one is over, is made good. A lighthouse that has restarted is told of the present round by the same report.
+The node sends its complete state as one report whenever that changes. The report is retried until it is
+answered, and then repeated once per second, which recovers any lost report, round or cancellation. The same
+report informs a restarted lighthouse of the current round.
 """
 
 from __future__ import annotations
@@ -31,31 +31,31 @@ from procguard.wire.rendezvous_messages import (
 RETRY_FIRST_S = 0.1
 RETRY_LAST_S = 1.0
 SILENCE_FIRST_S = 2.5
-"""Each report is answered. Without a word for so long, connect afresh."""
+"""Reconnect after this much silence. The lighthouse answers every report."""
 SILENCE_LAST_S = 10.0
 _REASONS = {
     RoundReason.LAST_CALL: "minimum reached, waiting for additional nodes",
     RoundReason.SETTLING: "the lighthouse is checking which nodes are alive",
 }
-"""Where the name alone does not say it."""
+"""Descriptions for the reasons whose names are not self-explanatory."""
 
 
 class NodeSession:
-    """What a node tells the lighthouse of itself, and has heard of its run."""
+    """A node's report to the lighthouse, and the last known status of its run."""
 
     def __init__(self, name: str, token: bytes, incarnation: Incarnation, now: float) -> None:
         self.name = name
         self.round: Round | None = None
-        """The last one that this node was in."""
+        """The last round that this node was in."""
         self.status: RunStatus | None = None
         self.refusal: Rejected | None = None
-        """The answer to the present report, if it was refused."""
+        """The rejection of the current report, if any."""
         self.refused_at = inf
-        """Since when."""
+        """When the current report was first rejected."""
         self.gone: Cause | None = None
-        """Why the lighthouse counts this node as gone, though it is not."""
+        """Why the lighthouse evicted this node, if it has."""
         self.heard_at = now
-        """When the lighthouse last said something."""
+        """When the last message from the lighthouse arrived."""
         self.store_answer: StoreAnswer | None = None
         self._report = NodeReport(token, incarnation, 1, 0, None, Finish.NOT_YET, "", RunEnd.OPEN, "", None)
         self._store_request: StoreRequest | None = None
@@ -65,22 +65,22 @@ class NodeSession:
         self._silence_s = SILENCE_FIRST_S
         self._silent_at = inf
 
-    # --- what the node says
+    # --- updates from the node
 
     def is_member_again(self, token: bytes, incarnation: Incarnation) -> None:
-        """The node has joined anew, after the lighthouse had given it up."""
+        """Record that the node has rejoined after an eviction."""
         self.gone = None
         self.round = None
         self._report = self._report._replace(token=token, incarnation=incarnation, claim=None)
 
     def is_over(self, incarnation: Incarnation, cause: Cause) -> None:
-        """The lighthouse has given this incarnation up; from itself, or from our listener."""
+        """Record an eviction, as reported by the lighthouse or the listener."""
         if incarnation == self._report.incarnation and self.gone is None:
             self.gone = cause
             self._report_at = self._silent_at = inf
 
     def ask_place(self, offer: NodeOffer | None, now: float) -> None:
-        """Ask for a place in the next round; None: this node wants none any more."""
+        """Request a place in the next round, or withdraw the request if ``offer`` is None."""
         self._change(now, offer=offer, finish=Finish.NOT_YET, failure="")
 
     def workers_failed(self, text: str, now: float) -> None:
@@ -90,7 +90,7 @@ class NodeSession:
         self._change(now, finish=finish)
 
     def end_run(self, end: RunEnd, reason: str, now: float) -> None:
-        """The run is over for everybody."""
+        """End the run for all nodes."""
         self._change(now, offer=None, end=end, end_reason=reason)
 
     def ask_store(
@@ -101,7 +101,7 @@ class NodeSession:
         amount: int,
         now: float,
     ) -> None:
-        """Do something in the store of the present round; ``store_answer`` will say what came of it."""
+        """Send a request to the current round's store. The result arrives in ``store_answer``."""
         self._store_serial += 1
         number = self.round.id.number if self.round else 0
         self._store_request = StoreRequest(
@@ -117,26 +117,26 @@ class NodeSession:
         self._retry_s = RETRY_FIRST_S
         self._silent_at = min(self._silent_at, now + self._silence_s)
 
-    # --- what it knows
+    # --- queries
 
     @property
     def is_answered(self) -> bool:
-        """The lighthouse has taken in all that this node has said."""
+        """Whether the lighthouse has acknowledged the latest report."""
         return self.status is not None and self.status.answers >= self._report.serial
 
     @property
     def place(self) -> Round | None:
-        """The round in which this node got the place that it asks for."""
+        """The node's round, or None while it is requesting a place in a new one."""
         return self.round if self._report.offer is None else None
 
     @property
     def waiting(self) -> RoundWaiting | None:
-        """What the next round waits for, as last heard."""
+        """The last known reason why the next round has not formed."""
         return self.status.waiting if self.status else None
 
     @property
     def end(self) -> RunEnd:
-        """Whether the run is over for all nodes."""
+        """How the run has ended, or ``RunEnd.OPEN``."""
         return self.status.end if self.status else RunEnd.OPEN
 
     @property
@@ -145,18 +145,18 @@ class NodeSession:
 
     @property
     def has_succeeded(self) -> bool:
-        """The workers of every node have succeeded."""
+        """Whether the workers of every node have succeeded."""
         return self.end is RunEnd.SUCCEEDED
 
     @property
     def waits_in_vain(self) -> bool:
-        """We have finished, and shall not hear that all have: our workers run again, or the run failed."""
+        """Whether to stop waiting for the other nodes: a restart, an eviction or a failed run intervened."""
         runs_again = bool(self.called_off) and self._report.finish is not Finish.FOR_GOOD
         return runs_again or self.gone is not None or self.end is RunEnd.FAILED
 
     @property
     def called_off(self) -> str:
-        """Why the present round is over; empty while it goes on."""
+        """Why the current round was canceled, or "" if it is still valid."""
         if self.gone is not None:
             return f"the lighthouse evicted this node: {self.gone}"
         if self.round is None or self.status is None or self.status.round < self.round.id:
@@ -167,10 +167,10 @@ class NodeSession:
             return "the job continued without this node"
         return self.status.called_off
 
-    # --- what the lighthouse says
+    # --- messages from the lighthouse
 
     def receive(self, message: Message, now: float) -> None:
-        """Take in a message."""
+        """Handle a message from the lighthouse."""
         self.heard_at = now
         self._silence_s = SILENCE_FIRST_S
         self._silent_at = now + SILENCE_FIRST_S
@@ -187,7 +187,7 @@ class NodeSession:
             self.refused_at = min(self.refused_at, now)
         elif isinstance(message, Rejoin):
             self.is_over(message.incarnation, message.cause)
-        elif isinstance(message, HelloWanted):  # our listener introduces us; then this is understood
+        elif isinstance(message, HelloWanted):  # retry after the listener has registered this node
             self._report_at = min(self._report_at, now + RETRY_FIRST_S)
 
     def _formed(self, formed: RoundFormed) -> None:
@@ -213,7 +213,7 @@ class NodeSession:
     # --- time
 
     def time_passed(self, now: float) -> tuple[ToLighthouse | Reconnect, ...]:
-        """What is to be said now."""
+        """Return the effects that are due."""
         effects: list[ToLighthouse | Reconnect] = []
         if now >= self._silent_at:
             effects.append(Reconnect())
@@ -231,12 +231,12 @@ class NodeSession:
         return tuple(effects)
 
     def next_deadline(self) -> float:
-        """When ``time_passed`` is due."""
+        """Return when ``time_passed`` is due."""
         return min(self._report_at, self._store_at, self._silent_at)
 
 
 def describe_wait(waiting: RoundWaiting | None) -> str:
-    """Why there was no round, for an error message."""
+    """Describe why no round has formed, for an error message."""
     if waiting is None:
         return "the lighthouse did not answer"
     missing = f"; waiting for {', '.join(waiting.missing)}" if waiting.missing else ""

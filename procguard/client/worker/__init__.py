@@ -1,3 +1,3 @@
-"""A worker's end of the guard's ``zmq`` adapter: heartbeats and commands."""
+"""The worker's side of the guard's ``zmq`` adapter: heartbeats and commands."""
 
 from __future__ import annotations

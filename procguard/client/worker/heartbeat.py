@@ -1,14 +1,15 @@
-"""A worker's heartbeats to the guard that started it, and the guard's commands.
+"""Sends a worker's heartbeats to the guard that started it, and receives the guard's commands.
 
 ``progress`` sends heartbeats for ``report_progress()``, which shows that a loop is not hung. ``Heart`` also
-takes commands, and can send heartbeats from a thread, which shows only that the interpreter is running.
+receives commands, and can send heartbeats from a thread, which shows only that the interpreter is running.
 
-The guard is found by ``PROCGUARD_GUARD`` and ``PROCGUARD_WORKER_ID``, which it gives to each worker. Without
-them there is no guard, and all of this does nothing: the same program runs alone. Nothing here waits for the
-guard or fails for want of it; one that is started again is found again.
+The guard sets ``PROCGUARD_GUARD`` and ``PROCGUARD_WORKER_ID`` for each worker. Without them this module does
+nothing, so the same program also runs standalone. No call blocks or fails if the guard is unreachable, and
+the worker reconnects to a restarted guard.
 
-Commands are carried out where it can do no harm: within ``Heart.beat()``, a point that the program chose, on
-its own thread; or beside the beating thread, one at a time, so that a long one is not taken for a hang.
+Commands run inside ``Heart.beat()``, on the caller's thread and at a point that the program chose. With a
+heartbeat thread they run one at a time on a separate thread, so that a slow command does not look like a
+hang.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ from procguard.wire.messages import DATA_BYTES_MAX, Heartbeat, Hello, HelloWante
 CommandFunction = Callable[[str, Mapping[str, Any]], Any]
 
 EXCHANGE_INTERVAL_S = 0.05
-"""``beat()`` called more often than this returns at once: it may stand in a loop of microseconds."""
+"""``beat()`` calls within this interval return immediately, so that they are cheap in a tight loop."""
 HELLO_INTERVAL_S, HELLOS_BEFORE_PROBE = 0.5, 3
 RECEIVE_MAX = 100
 COMMANDS_WAITING_MAX = 16
@@ -140,7 +141,7 @@ class Heart:
         if now < self._exchange_at and (defers or not self._deferred):
             return True
         if not self._lock.acquire(blocking=False):
-            return True  # another thread is at it, or the line that a signal has interrupted
+            return True  # held by another thread, or by the code that a signal interrupted
         try:
             if self._transport is None or self._thread is not None:  # closed or started meanwhile
                 return self._transport is not None
@@ -150,7 +151,7 @@ class Heart:
                 commands, self._deferred = [], commands
         finally:
             self._lock.release()
-        for command in commands:  # without the lock: it may beat itself
+        for command in commands:  # outside the lock, because a command may call beat()
             answer = self._run_command(command)
             with self._lock:
                 if self._transport is not None:
@@ -186,7 +187,7 @@ class Heart:
             if transport is None:
                 return
             if self._welcome is None and not transport.receive(1):
-                transport.reconnect()  # drops what nobody took: the end need not wait for it
+                transport.reconnect()  # drops unsent messages, which would delay close()
             transport.close()
             self._wakeup.close()
 
@@ -196,10 +197,10 @@ class Heart:
     def __exit__(self, *exception: object) -> None:
         self.close()
 
-    # --- talking ------------------------------------------------------------------------------------
+    # --- protocol -----------------------------------------------------------------------------------
 
     def _exchange(self, transport: MemberTransport, now: float) -> list[Command]:
-        """Take in what has come, and beat if that is due; the commands are for the caller."""
+        """Handle received messages, send a heartbeat if one is due, and return the commands to run."""
         commands, self._deferred = self._deferred, []
         for frame in transport.receive(RECEIVE_MAX):
             try:
@@ -243,7 +244,7 @@ class Heart:
                     f"the result is {len(result)} bytes long (limit: {DATA_BYTES_MAX}); return a smaller "
                     "value"
                 )
-        except Exception as error:  # noqa: BLE001  # the program's own; it goes to whoever gave the command
+        except Exception as error:  # noqa: BLE001 - user code; the error is returned to the command's sender
             _log.warning("Command %s failed: %s: %s", command.name, type(error).__name__, error)
             text = f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS_MAX]
             return Answer(token, number, False, b"", text.encode(errors="replace").decode())
@@ -278,7 +279,7 @@ class Heart:
 def _find_guard(
     guard: str | None, worker_id: str | None, environ: Mapping[str, str]
 ) -> tuple[Address | None, str | None]:
-    """Where the guard is and who this is; nothing where there is no guard."""
+    """Return the guard's address and this worker's ID, or ``(None, None)`` without a guard."""
     found = WorkerSettings.read(environ)
     address = _argument("guard", parse_address, guard) if guard is not None else found.guard
     name = _argument("worker_id", parse_name, worker_id) if worker_id is not None else found.worker_id
