@@ -105,13 +105,13 @@ class Scenario:
         self.core = Core(options, epoch, self.now)
 
     def restart(self, epoch: int | None = None) -> None:
-        """Restart the lighthouse: it knows no member and no subscription."""
+        """Restart the lighthouse, which loses all members and subscriptions."""
         self.start_lighthouse(epoch or self.core.epoch + 1, restarted=True)
 
     # --- the transport
 
     def step(self, event: Event) -> list[Effect]:
-        """Give the core one event; returns its effects."""
+        """Pass one event to the core and return its effects."""
         effects = list(self.core.step(event, self.now))
         for effect in effects:
             self._perform(effect)
@@ -125,7 +125,7 @@ class Scenario:
 
     @contextmanager
     def one_batch(self) -> Iterator[None]:
-        """All that is sent within is one batch."""
+        """Deliver all messages sent inside the block as one batch."""
         self._batches_open += 1
         yield
         self._batches_open -= 1
@@ -168,7 +168,7 @@ class Scenario:
         return self.trainers[who] if isinstance(who, str) else who
 
     def new_trainer(self, name: str, **traits: Any) -> Trainer:
-        """A process that has not said Hello yet."""
+        """Create a trainer that has not sent Hello yet."""
         trainer = Trainer(name, next(self._numbers))
         for trait, value in traits.items():
             assert hasattr(trainer, trait)
@@ -177,7 +177,7 @@ class Scenario:
         return trainer
 
     def join(self, *names: str, **traits: Any) -> Trainer:
-        """Let new processes join, with a listener that sends heartbeats. Returns the last one."""
+        """Join new trainers whose listeners send heartbeats, and return the last trainer."""
         for name in names:
             trainer = self.new_trainer(name, **traits)
             self.rejoin(trainer)
@@ -186,7 +186,7 @@ class Scenario:
         return trainer
 
     def rejoin(self, who: str | Trainer) -> None:
-        """The trainer asks to join, anew or for the first time."""
+        """Send a Hello without a claim, as a trainer does when it joins or rejoins."""
         trainer = self.trainer(who)
         trainer.incarnation = None
         self.send(trainer.trainer_peer, trainer.hello())
@@ -194,7 +194,7 @@ class Scenario:
             self.come_back(trainer)
 
     def come_back(self, *trainers: str | Trainer) -> None:
-        """The listener connects and says Hello with its trainer's claim."""
+        """Connect each trainer's listener and send a Hello with the trainer's claim."""
         for who in trainers:
             trainer = self.trainer(who)
             self.step(TopicSubscribed(trainer.topic))
@@ -214,7 +214,7 @@ class Scenario:
             self.trainer(who).beating = False
 
     def cut(self, who: str | Trainer) -> None:
-        """The listener's connection is lost, and nothing more comes over it."""
+        """Drop the listener's connection and stop its heartbeats."""
         self.silence(who)
         self.step(TopicUnsubscribed(self.trainer(who).topic))
         self.end_turn()
@@ -222,7 +222,7 @@ class Scenario:
     def ask(
         self, *trainers: str | Trainer, step: int | None = None, ttl_s: float = 600.0, **asks: Any
     ) -> None:
-        """Ask for the quorum of the next round."""
+        """Request a quorum for the next round."""
         for who in trainers:
             trainer = self.trainer(who)
             trainer.round += 1
@@ -231,7 +231,7 @@ class Scenario:
             self.send(trainer.trainer_peer, trainer.asks)
 
     def ask_again(self, who: str | Trainer) -> None:
-        """The same round once more: the answer has not come within a tenth of a second."""
+        """Wait 0.1 s and repeat the current round's request, as if the response were lost."""
         self.advance(0.1)
         trainer = self.trainer(who)
         self.send(trainer.trainer_peer, QuorumRequest(trainer.token, 600.0, participant(trainer)))
@@ -243,7 +243,7 @@ class Scenario:
         self.send(trainer.trainer_peer, Leave(trainer.token, trainer.incarnation, step, reason))
 
     def kill(self, *trainers: str | Trainer, cause: Cause = KILLED) -> None:
-        """The processes die, and their listeners send the obituaries in one batch."""
+        """Simulate process exits. The listeners send the exit reports in one batch."""
         with self.one_batch():
             for who in trainers:
                 trainer = self.trainer(who)
@@ -255,7 +255,7 @@ class Scenario:
     # --- the clock
 
     def advance(self, seconds: float) -> None:
-        """Let time pass, with heartbeats at their interval and turns whenever the core has a deadline."""
+        """Advance the clock, sending periodic heartbeats and ending a turn at each deadline of the core."""
         end = self.now + seconds
         while self.now < end:
             beat_at = self._tick * self.settings.heartbeat_interval_s
@@ -271,16 +271,16 @@ class Scenario:
                 self.step(MessageReceived(trainer.listener_peer, trainer.heartbeat()))
 
     def stall(self, seconds: float) -> None:
-        """The lighthouse's own loop is held up; what was sent meanwhile is not yet read."""
+        """Simulate a stall of the lighthouse's event loop, during which it reads no messages."""
         self.now += seconds
         self.step(LoopStalled(seconds))
         while self._tick * self.settings.heartbeat_interval_s <= self.now:
             self._tick += 1
 
-    # --- what is expected
+    # --- assertions
 
     def expect(self, who: str | Trainer, kind: type[M]) -> M:
-        """Take the first message of that kind out of its inbox."""
+        """Remove and return the first message of type ``kind`` from the trainer's inbox."""
         inbox = self.trainer(who).inbox
         for message in inbox:
             if isinstance(message, kind):
@@ -293,7 +293,7 @@ class Scenario:
         assert not found, f"{who} got {found}"
 
     def expect_quorum(self, *names: str) -> Quorum:
-        """These members, and no others, are in one quorum, and each of them has got it."""
+        """Assert that exactly these members form one quorum and that each has received it."""
         quorums = [self.expect(name, QuorumFormed).quorum for name in names]
         assert all(quorum == quorums[0] for quorum in quorums)
         members = [self.trainer(name) for name in sorted(names)]
@@ -307,7 +307,7 @@ class Scenario:
             self.expect_nothing(name, QuorumFormed)
 
     def expect_waiting(self, who: str, reason: Reason, have: int, need: int) -> None:
-        """It is told within a beacon's interval what it waits for."""
+        """Assert that the member receives the reason for its wait within one beacon interval."""
         self.expect_nothing(who, QuorumFormed)
         self.trainer(who).inbox.clear()
         self.advance(0.5)
@@ -325,7 +325,7 @@ class Scenario:
     def expect_no_notice(self) -> None:
         assert self.notices == []
 
-    # --- what can be seen
+    # --- inspection
 
     def job(self, job_id: str = JOB) -> JobView:
         (view,) = self.core.snapshot(job_id, self.now).jobs

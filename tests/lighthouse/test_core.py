@@ -1,4 +1,4 @@
-"""Joining, lost connections and leases: how a member becomes one, and stays one."""
+"""Membership in the lighthouse core: joining, lost connections and leases."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ class TestHello:
         assert scenario.send(b"peer", Beacon(1, 1)) == []
         assert scenario.count("messages that only a lighthouse sends") == 1
 
-    def test_an_unknown_token_is_asked_for_a_hello(self) -> None:
+    def test_an_unknown_token_triggers_a_hello_request(self) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a", incarnation=Incarnation(EPOCH, 1))
         scenario.step(MessageReceived(a.listener_peer, a.heartbeat()))
@@ -139,7 +139,7 @@ class TestListener:
         scenario.step(TopicSubscribed(a.topic))
         scenario.expect_nothing(a, Welcome)
 
-    def test_a_listener_with_a_subscription_is_welcomed_at_once(self) -> None:
+    def test_a_subscribed_listener_is_welcomed_immediately(self) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a")
         scenario.send(a.trainer_peer, a.hello())
@@ -193,7 +193,7 @@ class TestListener:
         assert scenario.state("a") is FAILED
         assert scenario.expect_notice("a", CauseKind.CONNECTION_LOST).incarnation == a.incarnation
 
-    def test_a_hello_without_heartbeat_ends_the_suspicion(self) -> None:
+    def test_a_hello_without_a_heartbeat_clears_the_suspect_state(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.cut("a")
@@ -224,7 +224,7 @@ class TestListener:
         scenario.advance(0.11)
         scenario.expect_notice("a", CauseKind.CONNECTION_LOST)
 
-    def test_a_connection_that_was_made_again_can_be_lost_again(self) -> None:
+    def test_a_second_disconnect_makes_a_reconnected_member_suspect(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.cut("a")
@@ -342,7 +342,7 @@ class TestLease:
         assert scenario.state("c") is ALIVE
         assert scenario.count("stalls of the lighthouse's own loop") == 1
 
-    def test_hiccups_of_the_loop_keep_nobody_alive(self) -> None:
+    def test_short_event_loop_stalls_do_not_keep_a_silent_member_alive(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b")
         scenario.silence("a")

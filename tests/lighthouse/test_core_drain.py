@@ -1,4 +1,4 @@
-"""``Drain``: the next quorum tells a replica that it ends, and nobody loses a step by it."""
+"""``Drain``: the next quorum notifies a replica that it must stop, and no replica loses a step."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def stops(participants: tuple[Participant, ...]) -> dict[str, StopScope]:
 
 
 @pytest.mark.parametrize("scope", [GROUP, WHOLE_JOB])
-def test_members_of_a_standing_quorum_are_told_at_a_step_ahead(scope: StopScope) -> None:
+def test_a_drain_ends_a_standing_quorum_at_a_future_step(scope: StopScope) -> None:
     scenario = trained("a", "b")
     train(scenario, 3.0)
     assert drain(scenario, "a", scope) is OperatorResult.DONE
@@ -54,7 +54,7 @@ def test_members_of_a_standing_quorum_are_told_at_a_step_ahead(scope: StopScope)
     assert quorum.participants[0].stop_reason == "ann: new disk"
 
 
-def test_one_that_waits_in_vain_for_a_quorum_is_told_without_one() -> None:
+def test_a_member_that_cannot_get_a_quorum_receives_the_drain_directly() -> None:
     scenario = Scenario(min_replicas=3)
     scenario.join("a", "b")
     scenario.ask("a", "b")
@@ -65,7 +65,7 @@ def test_one_that_waits_in_vain_for_a_quorum_is_told_without_one() -> None:
     scenario.expect_nothing("b", Drain)
 
 
-def test_before_the_pace_is_known_it_waits_a_moment() -> None:
+def test_a_drain_is_delayed_until_the_step_rate_is_known() -> None:
     scenario = trained("a", "b")
     drain(scenario, "a")
     assert regroups(scenario) == []
@@ -73,7 +73,7 @@ def test_before_the_pace_is_known_it_waits_a_moment() -> None:
     assert len(regroups(scenario)) == 1
 
 
-def test_its_departure_says_who_wanted_it_and_why() -> None:
+def test_the_leave_notice_names_the_operator_and_the_reason() -> None:
     scenario = trained("a", "b")
     train(scenario, 3.0)
     drain(scenario, "a")
@@ -84,7 +84,7 @@ def test_its_departure_says_who_wanted_it_and_why() -> None:
     assert scenario.member("a").stop_reason == ""
 
 
-def test_one_that_has_been_told_and_goes_on_disturbs_nobody() -> None:
+def test_a_drained_member_that_keeps_training_causes_no_further_regroup() -> None:
     scenario = trained("a", "b")
     train(scenario, 3.0)
     drain(scenario, "a")
@@ -94,7 +94,7 @@ def test_one_that_has_been_told_and_goes_on_disturbs_nobody() -> None:
     assert regroups(scenario) == []
 
 
-def test_the_next_life_of_that_replica_is_not_meant() -> None:
+def test_a_drain_does_not_apply_to_the_next_incarnation() -> None:
     scenario = trained("a", "b")
     drain(scenario, "a")
     scenario.leave("a")
@@ -103,28 +103,28 @@ def test_the_next_life_of_that_replica_is_not_meant() -> None:
     assert set(stops(scenario.expect_quorum("a", "b").participants).values()) == {StopScope.NONE}
 
 
-def test_without_an_operators_key_it_is_refused() -> None:
+def test_a_drain_without_an_operator_key_is_rejected() -> None:
     scenario = trained("a")
     assert drain(scenario, "a", operator="") is OperatorResult.NOT_ALLOWED
     assert scenario.count("drains asked for without an operator's key") == 1
     assert scenario.member("a").stop_reason == ""
 
 
-def test_of_one_that_has_left_there_is_nothing_to_do() -> None:
+def test_draining_a_member_that_has_left_succeeds_without_effect() -> None:
     scenario = trained("a", "b")
     scenario.leave("a")
     assert drain(scenario, "a") is OperatorResult.DONE
     assert scenario.state("a") is MemberState.LEFT
 
 
-def test_a_signals_name_goes_the_same_way() -> None:
+def test_the_leave_notice_names_the_signal_that_stopped_the_replica() -> None:
     scenario = trained("a", "b")
     ask(scenario, "a", "b", step=7, stops=GROUP, stop_reason="SIGTERM at replica a")
     scenario.leave("a", 8)
     assert str(scenario.expect_notice("a", CauseKind.LEFT).cause) == "left (SIGTERM at replica a)"
 
 
-def test_the_others_go_on_while_it_saves_its_last_checkpoint() -> None:
+def test_peers_continue_while_a_drained_member_saves_its_last_checkpoint() -> None:
     scenario = trained("a", "b", "c")
     ask(scenario, "b", "c", step=7)
     ask(scenario, "a", step=7, stops=GROUP)
@@ -138,7 +138,7 @@ def test_the_others_go_on_while_it_saves_its_last_checkpoint() -> None:
 
 
 @pytest.mark.parametrize("scope", [GROUP, WHOLE_JOB])
-def test_nor_do_they_wait_for_one_that_would_not_wait_for_a_quorum(scope: StopScope) -> None:
+def test_peers_do_not_wait_for_a_stopping_member_that_withdraws_its_request(scope: StopScope) -> None:
     scenario = trained("a", "b", "c")
     ask(scenario, "b", "c", step=7)
     ask(scenario, "a", step=7, ttl_s=0.0, stops=scope)
@@ -146,7 +146,7 @@ def test_nor_do_they_wait_for_one_that_would_not_wait_for_a_quorum(scope: StopSc
     assert all((each is WHOLE_JOB) is (scope is WHOLE_JOB) for each in stops(quorum.participants).values())
 
 
-def test_one_that_withdraws_for_itself_does_not_undo_a_stop_of_the_job() -> None:
+def test_a_member_that_withdraws_for_a_local_stop_does_not_cancel_a_job_stop() -> None:
     scenario = trained("a", "b", "c")
     drain(scenario, "a", WHOLE_JOB)
     ask(scenario, "b", "c", step=7)
@@ -156,7 +156,7 @@ def test_one_that_withdraws_for_itself_does_not_undo_a_stop_of_the_job() -> None
     assert quorum.participants[0].stop_reason == "ann: new disk"
 
 
-def test_a_newcomer_waits_for_the_only_one_that_is_leaving() -> None:
+def test_a_joining_replica_waits_until_the_only_member_has_left() -> None:
     scenario = trained("a")
     ask(scenario, "a", step=7, stops=GROUP)
     scenario.expect_quorum("a")

@@ -1,4 +1,4 @@
-"""The end of a member: once, for one reason, and for good."""
+"""The end of a membership is reported once, has a single cause, and is permanent."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ NO_PROCESS = Process("", "", 0, 0)
 
 
 class TestEnd:
-    def test_an_obituary_fails_a_member_at_once(self) -> None:
+    def test_an_exit_report_fails_a_member_immediately(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         cause = Cause(CauseKind.PROCESS_EXIT, exit_code=3, text="ValueError: no")
@@ -44,7 +44,7 @@ class TestEnd:
         assert scenario.expect(a, Ack) == (KIND_OF[Obituary], a.token)
         assert scenario.member("a").cause == cause
 
-    def test_the_notice_is_published_before_the_obituary_is_acknowledged(self) -> None:
+    def test_the_notice_is_published_before_the_exit_report_is_acknowledged(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b")
         scenario.effects.clear()
@@ -52,14 +52,14 @@ class TestEnd:
         kinds = [type(e.message) for e in scenario.effects if isinstance(e, Publish | SendMessage)]
         assert kinds == [NoticeBatch, Ack]
 
-    def test_an_obituary_fails_a_suspect_member(self) -> None:
+    def test_an_exit_report_fails_a_suspect_member(self) -> None:
         scenario = Scenario()
         scenario.join("a")
         scenario.cut("a")
         scenario.kill("a")
         scenario.expect_notice("a", CauseKind.PROCESS_EXIT)
 
-    def test_an_obituary_may_name_the_process(self) -> None:
+    def test_an_exit_report_can_identify_a_member_by_its_process(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.join("b", "other:c")
@@ -83,7 +83,7 @@ class TestEnd:
         scenario.expect_no_notice()
         assert scenario.core.members.dead_tokens == {}
 
-    def test_an_obituary_of_a_process_fails_all_its_members(self) -> None:
+    def test_an_exit_report_for_a_process_fails_all_its_members(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.join("b", "c", process=a.process)
@@ -95,7 +95,7 @@ class TestEnd:
         scenario.expect_notice("c", CauseKind.PROCESS_EXIT)
         scenario.expect_no_notice()
 
-    def test_an_obituary_with_another_token_is_ignored(self) -> None:
+    def test_an_exit_report_with_another_token_is_ignored(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         replaced = Cause(CauseKind.PROCESS_REPLACED)  # exec: the pid and its start time stay
@@ -103,7 +103,7 @@ class TestEnd:
         scenario.expect_no_notice()
         assert scenario.state("a") is ALIVE
 
-    def test_an_obituary_before_the_hello_rejects_that_token(self) -> None:
+    def test_an_exit_report_before_the_hello_rejects_that_token(self) -> None:
         scenario = Scenario()
         a = scenario.new_trainer("a")
         scenario.kill(a)
@@ -157,7 +157,7 @@ class TestEnd:
         scenario.send(a.trainer_peer, Leave(a.token, earlier, 3))
         assert scenario.state("a") is ALIVE
 
-    def test_a_leave_after_a_restart_is_asked_for_a_hello_first(self) -> None:
+    def test_a_leave_after_a_lighthouse_restart_requires_a_hello_first(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.restart()
@@ -168,7 +168,7 @@ class TestEnd:
         scenario.leave("a", step=7)
         assert scenario.expect_notice("a", CauseKind.LEFT).step == 7
 
-    def test_an_obituary_with_cause_left_is_a_leave(self) -> None:
+    def test_an_exit_report_with_cause_left_is_a_leave(self) -> None:
         scenario = Scenario()
         scenario.join("a")
         scenario.kill("a", cause=Cause(CauseKind.LEFT))
@@ -274,7 +274,7 @@ class TestStalled:
         scenario.expect_notice("a", CauseKind.STALLED)
 
     @pytest.mark.parametrize("phase", [phase for phase in Phase if phase is not Phase.COMPUTE])
-    def test_only_compute_counts(self, phase: Phase) -> None:
+    def test_only_the_compute_phase_counts_toward_the_progress_timeout(self, phase: Phase) -> None:
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=3.0)
         a.phase = Phase.COMPUTE
@@ -284,7 +284,7 @@ class TestStalled:
         assert scenario.state("a") is ALIVE
 
     def test_a_stopped_process_is_reported_as_stopped_not_as_stalled(self) -> None:
-        """Whichever patience ends first."""
+        """The cause is STOPPED even if the progress timeout expires before the heartbeat timeout."""
         scenario = Scenario()
         a = scenario.join("a", progress_timeout_s=0.3)
         a.phase = Phase.COMPUTE
@@ -293,7 +293,7 @@ class TestStalled:
         scenario.advance(0.5)
         scenario.expect_notice("a", CauseKind.STOPPED)
 
-    def test_a_pause_on_one_rank_holds_for_the_others(self) -> None:
+    def test_a_pause_on_one_rank_suspends_the_progress_timeout_of_its_group(self) -> None:
         scenario = Scenario()
         group = {"group_world_size": 2, "group_run": "run", "progress_timeout_s": 3.0, "phase": Phase.COMPUTE}
         first, _ = scenario.join("a/0", **group), scenario.join("a/1", **group)
@@ -305,7 +305,7 @@ class TestStalled:
         scenario.advance(0.4)
         assert scenario.expect_notice("a", CauseKind.STALLED).cause.text.startswith("rank 1")
 
-    def test_off_by_default(self) -> None:
+    def test_the_progress_timeout_is_off_by_default(self) -> None:
         scenario = Scenario()
         scenario.join("a").phase = Phase.COMPUTE
         scenario.advance(600.0)
@@ -313,7 +313,7 @@ class TestStalled:
 
 
 class TestEarlierIncarnations:
-    def test_a_late_heartbeat_never_resurrects(self) -> None:
+    def test_a_late_heartbeat_does_not_revive_a_failed_member(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.kill("a")
@@ -321,7 +321,7 @@ class TestEarlierIncarnations:
         assert scenario.state("a") is FAILED
         assert scenario.expect(a, Rejoin) == (a.token, a.incarnation, Cause(CauseKind.PROCESS_EXIT, signal=9))
 
-    def test_heartbeats_of_the_same_process_with_an_earlier_incarnation(self) -> None:
+    def test_a_heartbeat_of_an_earlier_incarnation_gets_a_rejoin_and_renews_no_lease(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         earlier = a.heartbeat()
@@ -340,7 +340,7 @@ class TestEarlierIncarnations:
         scenario.advance(0.1)
         assert scenario.state("a") is FAILED, "nor is a lease renewed by it"
 
-    def test_heartbeats_of_an_earlier_process_with_that_replica_id(self) -> None:
+    def test_a_heartbeat_of_a_superseded_process_gets_a_rejoin(self) -> None:
         scenario = Scenario()
         first = scenario.join("a")
         scenario.cut("a")
@@ -352,7 +352,7 @@ class TestEarlierIncarnations:
         scenario.expect(first, Rejoin)
         scenario.expect_nothing(first, QuorumFormed)
 
-    def test_a_quorum_request_of_a_failed_incarnation(self) -> None:
+    def test_a_quorum_request_of_a_failed_incarnation_gets_a_rejoin(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.silence("a")
@@ -361,7 +361,7 @@ class TestEarlierIncarnations:
         assert scenario.expect(a, Rejoin).cause.kind is CauseKind.HEARTBEAT_TIMEOUT
         scenario.expect_no_quorum()
 
-    def test_a_quorum_request_of_an_earlier_incarnation_of_a_live_member(self) -> None:
+    def test_a_quorum_request_of_an_earlier_incarnation_of_a_live_member_gets_a_rejoin(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         earlier = QuorumRequest(a.token, 600.0, participant(a))

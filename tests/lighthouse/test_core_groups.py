@@ -1,4 +1,4 @@
-"""Replica groups of several ranks: many processes, one member."""
+"""Replica groups with several ranks, whose processes form a single member."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ RUN: dict[str, Any] = {"group_world_size": 2, "group_run": "run 1"}
 
 
 def group(scenario: Scenario, *names: str, **traits: Any) -> None:
-    """Replica groups of two ranks say Hello, rank 0 with the address at which it serves its group."""
+    """Join replica groups of two ranks. Rank 0 reports the address of its group server."""
     for name in names:
         scenario.join(name, **(RUN | {"group_address": f"server-of-{name}:1"} | traits))
         scenario.join(f"{name}/1", **(RUN | traits))
@@ -107,7 +107,7 @@ class TestJoining:
 
 
 class TestEnd:
-    def test_the_end_of_one_rank_is_the_end_of_the_group(self) -> None:
+    def test_the_exit_of_one_rank_fails_the_group(self) -> None:
         scenario = Scenario()
         group(scenario, "a", "b")
         scenario.kill("a/1")
@@ -162,7 +162,7 @@ class TestEnd:
 
 
 class TestQuorum:
-    def test_rank_0_asks_for_all_and_is_answered(self) -> None:
+    def test_rank_0_requests_and_receives_the_quorum_for_its_group(self) -> None:
         scenario = Scenario()
         group(scenario, "a", "b")
         scenario.ask("a", "b")
@@ -170,7 +170,7 @@ class TestQuorum:
         assert [len(p.ranks) for p in quorum.participants] == [2, 2]
         scenario.expect_nothing("a/1", QuorumFormed)
 
-    def test_an_incomplete_group_cannot_ask(self) -> None:
+    def test_an_incomplete_group_cannot_request_a_quorum(self) -> None:
         scenario = Scenario()
         scenario.join("a", **RUN)
         scenario.ask("a")
@@ -203,7 +203,7 @@ class TestQuorum:
         scenario.send(a.listener_peer, AnswerWanted(a.token, a.incarnation, 1))
         assert scenario.expect("a", QuorumFormed).quorum == quorum
 
-    def test_every_rank_of_an_excluded_group_is_told(self) -> None:
+    def test_every_rank_of_an_excluded_group_is_notified(self) -> None:
         scenario = Scenario()
         group(scenario, "a", "b", "c")
         scenario.ask("a", "b", "c")
@@ -254,7 +254,7 @@ class TestLookup:
         assert scenario.state("a") is MemberState.SUSPECT
 
     @pytest.mark.parametrize("is_heard", [True, False])
-    def test_of_two_new_listeners_the_one_that_stays_serves_whichever_is_heard_last(
+    def test_the_connected_listener_serves_the_group_even_if_another_sent_a_later_hello(
         self, is_heard: bool
     ) -> None:
         scenario = Scenario()
@@ -309,7 +309,7 @@ class TestRestart:
             scenario.trainer(f"{name}/1").claimed = scenario.trainer(name).claimed
         return scenario
 
-    def test_every_rank_comes_back_to_its_slot(self) -> None:
+    def test_every_rank_reconnects_to_its_slot_after_a_lighthouse_restart(self) -> None:
         scenario = self.both_trained()
         incarnations = [scenario.trainer(name).incarnation for name in ("a", "b")]
         scenario.restart()

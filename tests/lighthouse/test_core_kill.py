@@ -1,4 +1,4 @@
-"""``Kill``: an operator can end a replica's incarnation, and nobody else can."""
+"""``Kill`` evicts an incarnation of a replica and requires an operator key."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def incarnation_of(scenario: Scenario, name: str) -> Incarnation:
 
 
 def ask(scenario: Scenario, kill: Kill, operator: str = "ann") -> OperatorResult:
-    """What is answered, once time has passed."""
+    """Send ``kill`` and return the result in the lighthouse's response."""
     scenario.effects.clear()
     with scenario.one_batch():
         scenario.step(MessageReceived(PEER, kill, operator))
@@ -87,7 +87,9 @@ def test_a_kill_ends_a_suspect_member(scenario: Scenario) -> None:
 
 
 @pytest.mark.parametrize(("job_id", "name", "later"), [("nope", "a", 0), (JOB, "zz", 0), (JOB, "a", 1)])
-def test_a_kill_of_an_unknown_incarnation(scenario: Scenario, job_id: str, name: str, later: int) -> None:
+def test_a_kill_of_an_unknown_incarnation_returns_unknown(
+    scenario: Scenario, job_id: str, name: str, later: int
+) -> None:
     epoch, number = incarnation_of(scenario, "a")
     number += later * 100
     assert ask(scenario, Kill(job_id, name, Incarnation(epoch, number))) is UNKNOWN
@@ -108,7 +110,7 @@ def test_the_log_names_the_operator(scenario: Scenario) -> None:
     assert [line for line in lines if "Replica a failed: ended by an operator (ann) (pid " in line]
 
 
-def test_an_obituary_cannot_name_an_operator(scenario: Scenario) -> None:
+def test_an_exit_report_cannot_claim_an_operator_as_its_cause(scenario: Scenario) -> None:
     scenario.kill("a", cause=Cause(CauseKind.OPERATOR, text="ann"))
     assert scenario.state("a") is MemberState.ALIVE
     scenario.expect_no_notice()

@@ -1,4 +1,4 @@
-"""Every table of the core has a limit, and reaching it harms no member that is in already."""
+"""Every table in the core has a size limit, and reaching it does not affect existing members."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def test_ended_members_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(scenario.core.members.by_topic) == 3
 
 
-def test_ended_members_are_forgotten_after_a_while_and_then_their_job(
+def test_ended_members_and_their_empty_job_expire(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(member_list, "ENDED_KEPT_S", 10.0)
@@ -98,7 +98,7 @@ def test_ended_members_are_forgotten_after_a_while_and_then_their_job(
     assert len(scenario.beacons()) == beacons
 
 
-def test_a_job_that_failed_can_be_asked_for_until_the_next_day(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_job_stays_visible_until_its_incidents_expire(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(member_list, "ENDED_KEPT_S", 10.0)
     monkeypatch.setattr(log, "KEPT_S", 60.0)
     scenario = Scenario()
@@ -123,7 +123,7 @@ def test_a_job_that_failed_can_be_asked_for_until_the_next_day(monkeypatch: pyte
     assert scenario.core.snapshot("", scenario.now).jobs == ()
 
 
-def test_of_many_jobs_none_is_kept_that_has_no_members(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_jobs_without_members_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(member_list, "ENDED_KEPT_S", 10.0)
     monkeypatch.setattr(member_list, "ENDED_JOBS_MAX", 2)
     scenario = Scenario()

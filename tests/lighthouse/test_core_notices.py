@@ -66,7 +66,7 @@ class TestBatches:
 
 
 class TestBeacons:
-    def test_twice_a_second_each_job_gets_its_last_sequence_number(self) -> None:
+    def test_each_job_gets_a_beacon_with_its_last_sequence_number_twice_per_second(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b", "other:a")
         scenario.advance(0.4)
@@ -123,7 +123,7 @@ class TestResync:
         scenario.send(a.listener_peer, Resync(a.token, EPOCH, 1))
         assert names(scenario.expect(a, NoticeBatch)) == ["b", "c", "d", "e", "f", "g"]
 
-    def test_a_failed_member_is_answered_too(self) -> None:
+    def test_a_failed_member_can_resync(self) -> None:
         scenario = Scenario()
         a = scenario.join("a")
         scenario.kill("a")
@@ -143,7 +143,7 @@ class TestResync:
 
 
 class TestSnapshot:
-    def test_it_shows_members_quorum_and_notices(self) -> None:
+    def test_a_snapshot_shows_members_quorum_and_notices(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b", "c")
         scenario.advance(1.0)
@@ -175,7 +175,7 @@ class TestSnapshot:
         assert [shown.notice.replica_id for shown in job.notices] == ["c"]
         assert Counter("members that failed", 1) in view.counters
 
-    def test_it_holds_no_token_and_no_checkpoint_address(self) -> None:
+    def test_a_snapshot_contains_no_token_and_no_checkpoint_address(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b")
         scenario.ask("a", "b", data=b"of no interest")
@@ -186,7 +186,7 @@ class TestSnapshot:
         assert b"password of" not in frame
         assert b"of no interest" not in frame
 
-    def test_it_shows_one_job_or_all(self) -> None:
+    def test_a_snapshot_shows_one_job_or_all_jobs(self) -> None:
         scenario = Scenario()
         scenario.join("a", "other:a", "third:a")
 

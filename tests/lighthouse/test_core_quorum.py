@@ -1,4 +1,4 @@
-"""Quorums: when they form, who is in them, and which round an answer is for."""
+"""Quorums: when they form, which members they contain, and which round a response belongs to."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from tests.lighthouse.trainer import participant
 
 
 def scenario_of(*names: str, **options: object) -> Scenario:
-    """Everyone is in a first quorum."""
+    """Return a scenario in which the named members have formed their first quorum."""
     scenario = Scenario(**options)
     scenario.join(*names)
     scenario.ask(*names)
@@ -35,7 +35,7 @@ def scenario_of(*names: str, **options: object) -> Scenario:
     return scenario
 
 
-def test_states_that_differ_are_said_once_and_shown() -> None:
+def test_diverged_states_are_logged_once_and_shown_in_the_job_view() -> None:
     scenario = scenario_of("a", "b", "c")
 
     def ask(**sums: int) -> None:
@@ -95,14 +95,16 @@ class TestForming:
         monkeypatch.setattr(requests, "decide", counting)
         for name in names:
             scenario.ask(name)
-        assert [type(outcome) for outcome in decisions] == [Waiting, Waiting]  # at the first, at a majority
+        # At the first request and at a majority.
+        assert [type(outcome) for outcome in decisions] == [Waiting, Waiting]
         scenario.expect_quorum(*names)
 
-        scenario.ask("r000", shrink_only=True)  # may mean another whole: worth a look
+        # This can change the expected membership, so it triggers a decision.
+        scenario.ask("r000", shrink_only=True)
         scenario.ask("r001", shrink_only=True)
         assert len(decisions) == 4
 
-    def test_the_quorum_id_stays_while_the_members_do(self) -> None:
+    def test_the_quorum_id_is_stable_while_the_membership_is_unchanged(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b")
         ids = set()
@@ -132,7 +134,7 @@ class TestForming:
             f"Quorum {scenario.job().quorum.quorum_id} of job train: 2 replicas (a, b)"
         ]
 
-    def test_of_many_a_line_of_the_log_names_some(self) -> None:
+    def test_the_log_line_of_a_large_quorum_truncates_the_member_list(self) -> None:
         names = [f"m{number:02d}" for number in range(60)]
         scenario = scenario_of(*names)
         scenario.ask(*names)
@@ -151,7 +153,7 @@ class TestForming:
         scenario.ask("a", "b")
         assert scenario.expect_quorum("a", "b").quorum_id == second
 
-    def test_a_member_that_is_starting_does_not_hold_up_the_others(self) -> None:
+    def test_a_starting_member_does_not_block_the_others(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.join("n")
         scenario.ask("a", "b")
@@ -185,7 +187,7 @@ class TestForming:
         scenario.ask("a")
         scenario.expect_quorum("a", "c")
 
-    def test_two_jobs_with_the_same_ids_never_meet(self) -> None:
+    def test_jobs_with_the_same_replica_ids_are_isolated(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b", "other:a", "other:b")
         scenario.ask("a", "other:b")
@@ -205,7 +207,7 @@ class TestForming:
 
 class TestSuspects:
     @pytest.mark.parametrize("sign_of_life", [Scenario.come_back, Scenario.beat])
-    def test_a_suspect_member_is_no_candidate_and_its_request_stands(self, sign_of_life) -> None:
+    def test_a_suspect_member_is_not_a_candidate_but_keeps_its_request(self, sign_of_life) -> None:
         scenario = scenario_of("a", "b")
         scenario.ask("b")
         scenario.cut("b")
@@ -235,15 +237,15 @@ class TestRounds:
         scenario.ask_again("a")
         assert scenario.expect("a", QuorumFormed).quorum == quorum
 
-    def test_an_answer_that_is_under_way_is_not_sent_again(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(requests, "RANKS_TOLD_PER_S", 4)  # so the answer takes a second
+    def test_a_response_in_transit_is_not_sent_again(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(requests, "RANKS_TOLD_PER_S", 4)  # The response then takes one second to send.
         scenario = scenario_of("a", "b")
         a = scenario.trainer("a")
         scenario.advance(0.8)
         scenario.ask_again("a")
         scenario.expect_nothing("a", QuorumFormed)
         scenario.send(a.listener_peer, QuorumRequest(a.token, 9.0, participant(a)))
-        scenario.expect("a", QuorumFormed)  # what was sent on a connection that is gone is lost
+        scenario.expect("a", QuorumFormed)  # A response sent on an earlier connection may be lost.
         scenario.ask_again("a")
         scenario.expect("a", QuorumFormed)
         scenario.ask_again("a")
@@ -279,7 +281,7 @@ class TestRounds:
         scenario.expect_quorum("a", "b")
         scenario.expect_no_quorum()
 
-    def test_an_older_round_changes_nothing(self) -> None:
+    def test_a_request_for_an_older_round_is_ignored(self) -> None:
         scenario = scenario_of("a", "b")
         a = scenario.trainer("a")
         older = QuorumRequest(a.token, 9.0, participant(a)._replace(round=0))
@@ -318,7 +320,7 @@ class TestRounds:
         scenario.ask_again("a")
         scenario.expect_quorum("a", "b")
 
-    def test_one_that_is_taken_back_is_in_no_quorum(self) -> None:
+    def test_a_withdrawn_request_is_not_included_in_a_quorum(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.ask("a")
         scenario.trainer("a").round -= 1
@@ -327,7 +329,7 @@ class TestRounds:
         scenario.ask("b")
         scenario.expect_no_quorum()
 
-    def test_one_that_is_only_taken_back_is_none(self) -> None:
+    def test_a_withdrawal_alone_does_not_count_as_a_request(self) -> None:
         scenario = scenario_of("a", "b")
         scenario.ask("b")
         with scenario.one_batch():
@@ -343,7 +345,7 @@ class TestRounds:
         scenario.advance(4.0)
         assert scenario.member("a").waiting
 
-    def test_a_new_incarnation_counts_its_rounds_anew(self) -> None:
+    def test_a_new_incarnation_restarts_its_round_count(self) -> None:
         scenario = scenario_of("a", "b")
         a = scenario.trainer("a")
         scenario.silence("a")
@@ -355,7 +357,7 @@ class TestRounds:
 
 
 class TestMinReplicas:
-    def test_fewer_members_never_form_a_quorum(self) -> None:
+    def test_no_quorum_forms_below_min_replicas(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b", "c", min_replicas=3)
         scenario.ask("a", "b")
@@ -369,7 +371,7 @@ class TestMinReplicas:
         scenario.advance(200.0)
         scenario.expect_no_quorum()
 
-    def test_the_lighthouse_may_ask_for_more(self) -> None:
+    def test_the_lighthouse_can_require_a_higher_min_replicas(self) -> None:
         scenario = Scenario(min_replicas=2)
         scenario.join("a", min_replicas=1)
         scenario.ask("a")

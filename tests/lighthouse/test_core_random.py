@@ -1,7 +1,7 @@
-"""Random events: valid messages, lost connections, stalls and time, in any order.
+"""Property test of the core with valid messages, lost connections, stalls and delays in random order.
 
-Nobody here behaves like a client. There are hellos with true and false claims, heartbeats of incarnations
-long ended, obituaries of live processes. Whatever happens, the invariants below hold after every step.
+The simulated peers do not follow the client protocol. They send hellos with true and false claims, heartbeats
+of ended incarnations, and exit reports for live processes. The invariants must hold after every step.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ LIMITS = {
 TRAINERS_MAX = 8
 
 GROUP = "d"
-"""A replica group of two ranks; the others have one."""
+"""The only replica group with two ranks. All others have one rank."""
 
 names = st.sampled_from([*"aabbccde", "a", "b", "c", "d", "d/1", "d/1", "other:a", "other:b", "third:a"])
 who = st.integers(0, TRAINERS_MAX - 1)
@@ -116,13 +116,13 @@ class Checked(Scenario):
             self.noticed.add(ended)
 
     def take_hello_wanted(self) -> list[Trainer]:
-        """Trainers that were asked to say Hello and have not yet."""
+        """Return and clear the trainers that have a pending request for a Hello."""
         trainers = list(dict.fromkeys(self._hello_wanted))
         self._hello_wanted.clear()
         return trainers
 
     def turn(self) -> None:
-        """End a turn, and check that every waiting member is told why within a beacon's interval."""
+        """End a turn, and check that each waiting member receives the reason within a beacon interval."""
         effects = self.end_turn()
         heard = {effect.job_id for effect in effects if isinstance(effect, Publish)}
         told = {
@@ -192,7 +192,7 @@ class Chaos(RuleBasedStateMachine):
 
     @rule(index=who)
     def come_back(self, index: int) -> None:
-        """As a client does that was cut off, or whose lighthouse has restarted."""
+        """Reconnect, as a client does after a lost connection or a lighthouse restart."""
         self.hello(index, claim=True, listener=True, held=True)
         self.beat(index, Phase.QUORUM, False, 0)
 
@@ -223,7 +223,7 @@ class Chaos(RuleBasedStateMachine):
         epoch=st.sampled_from([0, 0, EPOCH, EPOCH + 2]),
     )
     def lie(self, index: int, incarnation: Incarnation | None, quorum: QuorumClaim, epoch: int) -> None:
-        """Claim to have been in that quorum, as whom one is or as somebody else."""
+        """Claim membership in ``quorum``, with the trainer's own incarnation or a false one."""
         trainer = self.trainer(index)
         claim = Claim(incarnation or trainer.incarnation, quorum)
         self.send(trainer.trainer_peer, trainer.hello()._replace(claim=claim, epoch=epoch))
@@ -280,7 +280,7 @@ class Chaos(RuleBasedStateMachine):
 
     @rule(index=who, seconds=st.sampled_from([0.2, 0.5, 2.0]))
     def freeze(self, index: int, seconds: float) -> None:
-        """Everything about it goes wrong at once."""
+        """Report the trainer as stopped, drop its connection, and let time pass without heartbeats."""
         self.beat(index, Phase.COMPUTE, True, 1)
         self.connection(index, held=False)
         self.silence(seconds)
@@ -347,7 +347,7 @@ class Chaos(RuleBasedStateMachine):
 
     @invariant()
     def live_members_are_found_and_have_deadlines(self) -> None:
-        self.scenario.core.snapshot("", self.scenario.now)  # does what was put off
+        self.scenario.core.snapshot("", self.scenario.now)  # Applies deferred updates.
         timers = self.scenario.core.timers
         for member in self.live():
             if not member.slots or timers.runs(Timer.RETURN, member):
@@ -367,7 +367,7 @@ class Chaos(RuleBasedStateMachine):
             assert (member.request is not None) == timers.runs(Timer.REQUEST, member)
 
     def check_deadline(self, timeouts: Timeouts[Any], key: Any) -> None:
-        """It runs, and the core asks to be woken for it in time."""
+        """Assert that the timer is running and that the core's next deadline is not later."""
         assert self.scenario.core.next_deadline() <= timeouts._ends[key]
 
     @invariant()

@@ -1,4 +1,4 @@
-"""A restart of the lighthouse: live members keep their incarnation, absent ones fail, no job is split."""
+"""After a lighthouse restart, live members keep their incarnation, absent ones fail, and no job splits."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ALIVE, SUSPECT, FAILED, _ = MemberState
 
 
 def trained(*names: str) -> Scenario:
-    """Everyone is in a quorum."""
+    """Return a scenario in which the named members have formed a quorum."""
     scenario = Scenario()
     scenario.join(*names)
     scenario.ask(*names)
@@ -60,7 +60,7 @@ class TestComingBack:
         assert quorum.quorum_id.packed > before.packed
         assert quorum.quorum_id.epoch == scenario.core.epoch
 
-    def test_requests_that_waited_wait_again(self) -> None:
+    def test_a_pending_request_can_be_resent_after_a_restart(self) -> None:
         scenario = trained("a", "b")
         scenario.ask("a")
         scenario.restart()
@@ -69,13 +69,13 @@ class TestComingBack:
         scenario.ask("b")
         scenario.expect_quorum("a", "b")
 
-    def test_a_trainer_may_come_back_before_its_listener(self) -> None:
+    def test_a_trainer_may_reconnect_before_its_listener(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.ask("a", "b")
         scenario.expect_quorum("a", "b")
 
-    def test_members_that_do_not_come_back_fail_after_two_timeouts(self) -> None:
+    def test_members_that_do_not_reconnect_fail_after_two_timeouts(self) -> None:
         scenario = trained("a", "b", "c")
         scenario.restart()
         scenario.silence("c")
@@ -92,7 +92,7 @@ class TestComingBack:
         (line,) = [e.text for e in scenario.effects if isinstance(e, Log) and "Replica c failed" in e.text]
         assert "pid" not in line, "nobody has said yet which process it was"
 
-    def test_a_member_that_comes_back_too_late_may_join_again(self) -> None:
+    def test_a_member_that_reconnects_too_late_may_rejoin(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.silence("b")
@@ -131,7 +131,7 @@ class TestComingBack:
         scenario.advance(3.0)
         scenario.expect_no_notice()
 
-    def test_a_stall_of_the_loop_gives_absent_members_their_time_again(self) -> None:
+    def test_an_event_loop_stall_restarts_the_timeout_of_absent_members(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.silence("b")
@@ -147,10 +147,10 @@ class TestComingBack:
 
 
 class TestReturnOfMany:
-    """Their connections come up one after the other, for longer than one member is waited for."""
+    """Members reconnect one at a time, which takes longer in total than the timeout for one member."""
 
     def restarted(self, count: int, **traits: Any) -> tuple[Scenario, list[str]]:
-        """So many are in a quorum, of which the lighthouse knows nothing any more."""
+        """Form a quorum of ``count`` members, silence them, and restart the lighthouse."""
         names = [f"m{number:03}" for number in range(count)]
         ranks = names + [
             f"{name}/{rank}" for rank in range(1, traits.get("group_world_size", 1)) for name in names
@@ -174,7 +174,7 @@ class TestReturnOfMany:
         scenario.expect_no_notice()
         assert {member.state for member in scenario.job().members} == {ALIVE}
 
-    def test_the_last_one_gets_as_much_time_as_all_others_took(self) -> None:
+    def test_the_last_member_gets_as_long_to_reconnect_as_all_others_took(self) -> None:
         scenario, ranks = self.restarted(10)
         for rank in ranks[:-1]:
             scenario.come_back(rank)
@@ -184,14 +184,14 @@ class TestReturnOfMany:
         scenario.advance(0.2)
         scenario.expect_notice("m009", CauseKind.LOST_IN_RESTART)
 
-    def test_one_that_is_gone_is_not_waited_for_as_long_as_others_come_back(self) -> None:
+    def test_reconnecting_peers_do_not_extend_the_wait_for_an_absent_member_indefinitely(self) -> None:
         scenario, ranks = self.restarted(70)
         for rank in ranks[:-1]:
             scenario.come_back(rank)
             scenario.advance(1.9)
         scenario.expect_notice("m069", CauseKind.LOST_IN_RESTART)
 
-    def test_a_new_member_waits_as_long_as_others_come_back(self) -> None:
+    def test_a_new_member_waits_while_others_are_still_reconnecting(self) -> None:
         scenario, ranks = self.restarted(3)
         scenario.join("other:n")
         scenario.ask("other:n")
@@ -216,7 +216,7 @@ class TestFirstQuorumAfterRestart:
         scenario.ask("a", "b")
         assert scenario.expect_quorum("a", "b", "n")
 
-    def test_a_new_member_forms_a_quorum_alone_if_nobody_comes_back(self) -> None:
+    def test_a_new_member_forms_a_quorum_alone_if_no_member_reconnects(self) -> None:
         scenario = Scenario(restarted=True)
         scenario.join("n")
         scenario.ask("n")
@@ -234,7 +234,7 @@ class TestFirstQuorumAfterRestart:
         scenario.advance(0.02)
         scenario.expect_quorum("n")
 
-    def test_a_first_start_waits_for_nobody(self) -> None:
+    def test_the_first_lighthouse_start_does_not_wait_for_earlier_members(self) -> None:
         scenario = Scenario()
         scenario.join("n")
         scenario.ask("n")
@@ -256,7 +256,7 @@ class TestFirstQuorumAfterRestart:
         scenario.advance(3.0)
         scenario.expect_quorum("n")
 
-    def test_nobody_waits_for_claimed_members_that_have_all_ended(self) -> None:
+    def test_claimed_members_that_have_all_ended_do_not_delay_a_quorum(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.advance(3.0)
@@ -266,7 +266,7 @@ class TestFirstQuorumAfterRestart:
         scenario.ask("n")
         scenario.expect_quorum("n")
 
-    def test_nobody_waits_for_claimed_members_that_have_all_rejoined(self) -> None:
+    def test_claimed_members_that_have_all_rejoined_do_not_delay_a_quorum(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.advance(3.0)
@@ -439,7 +439,7 @@ class TestEpochs:
             f"Epoch raised to {EPOCH + 8}: a has seen epoch {EPOCH + 7}"
         )
 
-    def test_an_earlier_epoch_changes_nothing(self) -> None:
+    def test_a_hello_with_an_earlier_epoch_does_not_change_the_epoch(self) -> None:
         scenario = Scenario()
         scenario.join("a", epoch=EPOCH)
         scenario.join("b", epoch=3)
@@ -454,7 +454,7 @@ class TestEpochs:
         assert scenario.count("absurd epochs claimed") > 0
         assert scenario.state("a") is ALIVE
 
-    def test_a_raised_epoch_changes_nothing_else(self) -> None:
+    def test_raising_the_epoch_does_not_affect_membership(self) -> None:
         scenario = trained("a", "b")
         before = scenario.trainer("a").claimed.quorum_id
         scenario.join("n", epoch=EPOCH + 7)
@@ -466,7 +466,7 @@ class TestEpochs:
         scenario.ask("n")
         assert scenario.expect_quorum("n"), "the quorum before was our own: nobody can come back to it"
 
-    def test_an_epoch_raised_right_before_a_failure(self) -> None:
+    def test_raising_the_epoch_before_a_failure_does_not_delay_the_next_quorum(self) -> None:
         scenario = trained("a", "b")
         scenario.join("n", epoch=EPOCH + 7)
         scenario.kill("a", "b")
@@ -501,9 +501,9 @@ class TestEpochs:
 
 
 class TestPartlyAnsweredQuorum:
-    """The lighthouse died when some had the answer, and not all of those that it names."""
+    """The lighthouse crashed after it had sent a quorum to only some of the quorum's members."""
 
-    def test_members_that_wait_in_a_collective_are_told_that_it_is_over(self) -> None:
+    def test_members_blocked_in_a_collective_are_notified_that_the_quorum_is_invalid(self) -> None:
         scenario = trained("a", "b", "c")
         scenario.restart()
         scenario.advance(0.2)
@@ -517,7 +517,7 @@ class TestPartlyAnsweredQuorum:
         scenario.ask("b", "c")
         scenario.expect_quorum("a", "b", "c")
 
-    def test_the_quorum_is_called_off_once(self) -> None:
+    def test_a_claimed_quorum_is_invalidated_only_once(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.advance(0.2)
@@ -527,7 +527,7 @@ class TestPartlyAnsweredQuorum:
         scenario.advance(10.0)
         scenario.expect_nothing("b", Excluded)
 
-    def test_a_quorum_is_not_called_off_while_nobody_asks(self) -> None:
+    def test_a_claimed_quorum_is_not_invalidated_without_a_pending_request(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         scenario.advance(10.0)
@@ -538,7 +538,7 @@ class TestPartlyAnsweredQuorum:
         for name in ("a", "b"):
             scenario.expect_nothing(name, Excluded)
 
-    def test_a_quorum_formed_since_the_restart_is_not_called_off(self) -> None:
+    def test_a_quorum_formed_by_the_current_lighthouse_is_not_invalidated(self) -> None:
         scenario = trained("a", "b")
         scenario.ask("a")
         scenario.advance(10.0)

@@ -1,4 +1,4 @@
-"""A quorum that stands: when it does, who calls it off and how, and what is not formed beside it."""
+"""Standing quorums: when they form, how they are invalidated, and how they block other quorums."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def ask(scenario: Scenario, *names: str, step: int = 5, **asks: Any) -> None:
 
 
 def trained(*names: str, **asks: Any) -> Scenario:
-    """These members are in a quorum that may stand."""
+    """Return a scenario in which the named members have formed a quorum that allows reuse."""
     scenario = Scenario(settings=STANDS)
     scenario.join(*names)
     ask(scenario, *names, **asks)
@@ -43,14 +43,14 @@ def trained(*names: str, **asks: Any) -> Scenario:
 
 
 def claimed(scenario: Scenario, name: str = "a") -> QuorumClaim:
-    """The last quorum that it was in."""
+    """Return the member's claim of its most recent quorum."""
     claim = scenario.trainer(name).claimed
     assert claim is not None
     return claim
 
 
 def train(scenario: Scenario, seconds: float, *names: str, step_s: float = STEP_S) -> None:
-    """Its members take steps meanwhile, and ask nobody."""
+    """Let the members take steps for ``seconds`` without requesting a quorum."""
     for _ in range(round(seconds / step_s)):
         for name in names or tuple(scenario.trainers):
             scenario.trainer(name).step += 1
@@ -58,7 +58,7 @@ def train(scenario: Scenario, seconds: float, *names: str, step_s: float = STEP_
 
 
 def hear(scenario: Scenario, *names: str, asked_at: float | None = None) -> list[NoticeBatch]:
-    """Their listeners renew the standing lease. Returns what they are told."""
+    """Renew the standing lease from each member's listener and return the responses."""
     told = []
     for name in names:
         trainer = scenario.trainer(name)
@@ -73,27 +73,27 @@ def regroups(scenario: Scenario) -> list[Regroup]:
 
 
 class TestWhichQuorumStands:
-    def test_one_of_members_that_are_all_equally_far(self) -> None:
+    def test_a_quorum_of_members_at_the_same_step_is_standing(self) -> None:
         assert claimed(trained("a", "b")).formation == 1
 
-    def test_not_at_the_first_step(self) -> None:
+    def test_a_quorum_at_the_first_step_is_not_standing(self) -> None:
         assert claimed(trained("a", "b", step=0)).formation == 0
 
-    def test_not_without_a_lease(self) -> None:
+    def test_a_quorum_is_not_standing_without_a_standing_lease(self) -> None:
         scenario = Scenario()
         scenario.join("a")
         ask(scenario, "a")
         assert scenario.expect_quorum("a").formation == 0
 
     @pytest.mark.parametrize("odd", [{"step": 4}, {"committed_in": 7}, {"can_stand": False}])
-    def test_not_if_one_is_behind_or_cannot(self, odd: dict[str, Any]) -> None:
+    def test_a_quorum_is_not_standing_if_a_member_is_behind_or_opts_out(self, odd: dict[str, Any]) -> None:
         scenario = Scenario(settings=STANDS)
         scenario.join("a", "b")
         ask(scenario, "a")
         scenario.ask("b", **{"step": 5, "can_stand": True, **odd})
         assert scenario.expect_quorum("a", "b").formation == 0
 
-    def test_the_status_says_so_until_it_is_over(self) -> None:
+    def test_the_status_shows_a_standing_quorum_until_it_is_invalidated(self) -> None:
         scenario = trained("a", "b")
         quorum = scenario.job().quorum
         assert quorum is not None
@@ -105,7 +105,7 @@ class TestWhichQuorumStands:
 
 
 class TestAMemberAsks:
-    def test_the_others_are_told_at_once_that_its_step_is_in_vain(self) -> None:
+    def test_a_request_from_one_member_immediately_invalidates_the_standing_quorum(self) -> None:
         scenario = trained("a", "b", "c")
         quorum = claimed(scenario)
         ask(scenario, "a", step=7)
@@ -114,18 +114,18 @@ class TestAMemberAsks:
         again = scenario.expect_quorum("a", "b", "c")
         assert (again.quorum_id, again.formation) == (quorum.quorum_id, 2)
 
-    def test_nobody_is_told_when_all_ask_at_once(self) -> None:
+    def test_no_regroup_is_published_if_all_members_request_together(self) -> None:
         scenario = trained("a", "b")
         ask(scenario, "a", "b", step=7)
         assert regroups(scenario) == []
 
-    def test_an_answer_that_was_lost_calls_nothing_off(self) -> None:
+    def test_a_repeated_request_does_not_invalidate_the_standing_quorum(self) -> None:
         scenario = trained("a", "b")
         scenario.ask_again("a")
         assert scenario.expect("a", QuorumFormed).quorum.formation == 1
         assert regroups(scenario) == []
 
-    def test_who_missed_it_is_told_again(self) -> None:
+    def test_a_resync_repeats_a_missed_regroup(self) -> None:
         scenario = trained("a", "b")
         ask(scenario, "a", step=7)
         (told,) = hear(scenario, "b")
@@ -133,7 +133,7 @@ class TestAMemberAsks:
 
 
 class TestANewcomerAsks:
-    def test_the_members_are_told_of_a_step_that_they_have_not_come_to(self) -> None:
+    def test_a_joining_replica_schedules_a_regroup_at_a_future_step(self) -> None:
         scenario = trained("a", "b")
         train(scenario, 3.0, "a", "b")
         step = scenario.trainer("a").step
@@ -149,7 +149,7 @@ class TestANewcomerAsks:
         assert len(regroups(scenario)) == 1, "all came to that step, so nobody needed to be told more"
 
     @pytest.mark.parametrize("step_s", [30.0, 5.0])
-    def test_where_steps_are_long_it_is_the_next(self, step_s: float) -> None:
+    def test_the_regroup_is_at_the_next_step_if_steps_are_long(self, step_s: float) -> None:
         scenario = trained("a", "b")
         train(scenario, 5 * step_s, step_s=step_s)
         scenario.trainer("a").step += 1
@@ -158,7 +158,7 @@ class TestANewcomerAsks:
         ask(scenario, "c", step=0)
         assert regroups(scenario)[0].at_step == scenario.trainer("a").step + 1
 
-    def test_a_pause_does_not_put_it_off(self) -> None:
+    def test_a_pause_does_not_delay_the_regroup(self) -> None:
         scenario = trained("a", "b")
         train(scenario, 3.0)
         scenario.advance(600.0)
@@ -166,17 +166,17 @@ class TestANewcomerAsks:
         ask(scenario, "c", step=0)
         assert regroups(scenario)[0].at_step <= scenario.trainer("a").step + 1 + 2 / STEP_S
 
-    def test_steps_that_one_heartbeat_tells_of_were_not_taken_in_a_moment(self) -> None:
+    def test_several_steps_in_one_heartbeat_do_not_inflate_the_step_rate(self) -> None:
         scenario = trained("a", "b")
         scenario.join("c")
         ask(scenario, "c", step=0)
         scenario.trainer("a").step += 10
         scenario.beat("a")
         scenario.ask_again("c")
-        scenario.advance(1.0)  # a pause: no more is seen of their pace
+        scenario.advance(1.0)  # A pause, which adds no samples of the step rate.
         assert regroups(scenario)[0].at_step <= scenario.trainer("a").step + 100
 
-    def test_who_comes_before_the_pace_is_known_waits_a_moment(self) -> None:
+    def test_a_regroup_is_delayed_until_the_step_rate_is_known(self) -> None:
         scenario = trained("a", "b")
         scenario.join("c")
         ask(scenario, "c", step=0)
@@ -184,7 +184,7 @@ class TestANewcomerAsks:
         train(scenario, 1.5, "a", "b")
         assert len(regroups(scenario)) == 1
 
-    def test_newcomers_that_ask_again_all_the_time_wait_no_longer(self) -> None:
+    def test_repeated_requests_of_a_joining_replica_do_not_delay_the_regroup(self) -> None:
         scenario = trained("a", "b")
         scenario.join("c")
         ask(scenario, "c", step=0)
@@ -193,7 +193,7 @@ class TestANewcomerAsks:
             scenario.ask_again("c")
         assert len(regroups(scenario)) == 1
 
-    def test_one_that_does_not_come_there_asks_wherever_it_is(self) -> None:
+    def test_a_regroup_step_that_is_never_reached_is_replaced_by_an_immediate_regroup(self) -> None:
         scenario = trained("a", "b")
         train(scenario, 3.0)
         scenario.join("c")
@@ -201,7 +201,7 @@ class TestANewcomerAsks:
         scenario.advance(LEASE_S + 1.0)
         assert regroups(scenario)[1:] == [regroups(scenario)[0]._replace(at_step=0)]
 
-    def test_one_that_came_there_and_one_that_did_not_are_told(self) -> None:
+    def test_the_quorum_is_invalidated_if_only_some_members_reach_the_regroup_step(self) -> None:
         scenario = trained("a", "b")
         train(scenario, 3.0)
         scenario.join("c")
@@ -212,7 +212,7 @@ class TestANewcomerAsks:
         scenario.advance(1.0)
         assert regroups(scenario)[1:] == [named._replace(is_over=True)]
 
-    def test_a_newcomers_wait_is_not_held_against_a_member_that_comes_a_moment_later(self) -> None:
+    def test_the_wait_of_a_joining_replica_does_not_exclude_a_slightly_late_member(self) -> None:
         scenario = trained("a", "b")
         train(scenario, 3.0)
         scenario.join("c")
@@ -225,7 +225,7 @@ class TestANewcomerAsks:
         ask(scenario, "b", step=scenario.trainer("a").step)
         scenario.expect_quorum("a", "b", "c")
 
-    def test_a_quorum_that_wants_no_newcomer_is_left_alone(self) -> None:
+    def test_a_joining_replica_does_not_interrupt_a_shrink_only_quorum(self) -> None:
         scenario = trained("a", "b", shrink_only=True)
         train(scenario, 3.0)
         scenario.join("c")
@@ -233,7 +233,7 @@ class TestANewcomerAsks:
         train(scenario, 3.0)
         assert regroups(scenario) == []
 
-    def test_no_quorum_is_formed_beside_it(self) -> None:
+    def test_no_second_quorum_forms_alongside_a_standing_quorum(self) -> None:
         scenario = trained("a")
         scenario.join("b", "c", "d")
         ask(scenario, "b", "c", "d", step=0)
@@ -258,7 +258,7 @@ class TestOutOfReach:
         scenario.expect_no_notice()
         assert {scenario.state("a"), scenario.state("b")} == {MemberState.ALIVE}
 
-    def test_their_connections_may_end_by_and_by(self) -> None:
+    def test_a_late_disconnect_does_not_fail_members_that_went_silent_together(self) -> None:
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         scenario.advance(25.0)
@@ -266,13 +266,13 @@ class TestOutOfReach:
         scenario.advance(1.0)
         scenario.expect_no_notice()
 
-    def test_one_that_is_silent_alone_has_failed(self) -> None:
+    def test_a_member_fails_if_it_alone_is_silent(self) -> None:
         scenario = trained("a", "b")
         scenario.silence("a")
         scenario.advance(1.5)
         scenario.expect_notice("a", CauseKind.HEARTBEAT_TIMEOUT)
 
-    def test_so_has_one_that_stays_silent_when_the_others_are_back(self) -> None:
+    def test_a_member_fails_if_it_stays_silent_after_the_others_reconnect(self) -> None:
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         scenario.advance(3.0)
@@ -283,7 +283,7 @@ class TestOutOfReach:
         scenario.expect_notice("b", CauseKind.HEARTBEAT_TIMEOUT)
         scenario.expect_no_notice()
 
-    def test_who_is_back_has_no_longer_lease_than_before(self) -> None:
+    def test_a_reconnected_member_has_the_normal_heartbeat_timeout(self) -> None:
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         scenario.advance(10.0)
@@ -293,7 +293,7 @@ class TestOutOfReach:
         scenario.advance(1.5)
         scenario.expect_notice("b", CauseKind.HEARTBEAT_TIMEOUT)
 
-    def test_a_newcomer_waits_until_their_lease_is_over(self) -> None:
+    def test_a_joining_replica_waits_for_the_lease_of_silent_members_to_expire(self) -> None:
         scenario = trained("a", "b")
         scenario.advance(10.0)
         hear(scenario, "a", "b")
@@ -308,7 +308,7 @@ class TestOutOfReach:
         scenario.advance(scenario.settings.join_timeout_s)
         scenario.expect_quorum("c")
 
-    def test_a_newcomer_does_not_renew_their_lease(self) -> None:
+    def test_a_joining_replica_does_not_renew_the_standing_lease(self) -> None:
         scenario = trained("a")
         scenario.silence("a")
         scenario.join("b")
@@ -318,7 +318,7 @@ class TestOutOfReach:
             hear(scenario, "b")
         scenario.expect_quorum("b")
 
-    def test_it_need_not_wait_once_one_of_them_has_ended_for_certain(self) -> None:
+    def test_an_exit_report_ends_the_wait_for_the_standing_lease(self) -> None:
         scenario = trained("a", "b")
         scenario.silence("a", "b")
         scenario.advance(5.0)
@@ -328,7 +328,7 @@ class TestOutOfReach:
         scenario.advance(3.0)
         scenario.expect_quorum("c")
 
-    def test_nor_once_the_end_of_one_that_had_failed_is_known(self) -> None:
+    def test_an_exit_report_for_a_failed_member_ends_the_wait_for_the_standing_lease(self) -> None:
         scenario = trained("a")
         scenario.trainer("a").stopped = True
         scenario.advance(2.0)
@@ -343,7 +343,7 @@ class TestOutOfReach:
 
 
 class TestAfterARestart:
-    def test_members_are_found_in_their_quorum_and_none_is_asked_for(self) -> None:
+    def test_a_standing_quorum_survives_a_lighthouse_restart(self) -> None:
         scenario = trained("a", "b")
         train(scenario, 3.0)
         scenario.restart()
@@ -352,7 +352,7 @@ class TestAfterARestart:
         assert regroups(scenario) == []
         scenario.expect_no_notice()
 
-    def test_a_newcomer_is_let_in_as_ever(self) -> None:
+    def test_a_replica_can_join_a_standing_quorum_after_a_lighthouse_restart(self) -> None:
         scenario = trained("a", "b")
         scenario.restart()
         train(scenario, 3.0)
@@ -363,7 +363,7 @@ class TestAfterARestart:
         ask(scenario, "a", "b", step=regroup.at_step)
         scenario.expect_quorum("a", "b", "c")
 
-    def test_one_that_is_still_in_an_earlier_quorum_is_told_that_it_is_over(self) -> None:
+    def test_a_claim_of_an_outdated_standing_quorum_is_invalidated(self) -> None:
         scenario = trained("a", "b")
         early = claimed(scenario)
         ask(scenario, "a", "b", step=8)
@@ -376,8 +376,8 @@ class TestAfterARestart:
         scenario.advance(1.0)
         assert Regroup(early.quorum_id, early.formation, 0, is_over=True) in regroups(scenario)
 
-    def test_one_that_had_been_given_up_is_told_too(self) -> None:
-        """Its quorum was of a lighthouse whose state is lost, and another has formed meanwhile."""
+    def test_a_standing_quorum_unknown_to_the_new_lighthouse_is_invalidated(self) -> None:
+        """The lighthouse that formed the quorum lost its state, and another quorum has formed since."""
         scenario = trained("a")
         scenario.silence("a")
         scenario.start_lighthouse(EPOCH + 1)
@@ -389,8 +389,8 @@ class TestAfterARestart:
         assert (regroup.quorum_id.epoch, regroup.at_step, regroup.is_over) == (EPOCH, 0, True)
 
 
-def test_a_lease_is_renewed_only_by_an_answer_that_holds_all() -> None:
-    """What is published at the end of the batch would be missing in it."""
+def test_a_lease_is_renewed_only_by_a_response_that_includes_all_notices() -> None:
+    """A response sent during a batch lacks the notices that are published at the end of that batch."""
     scenario = trained("a", "b")
     a = scenario.trainer("a")
     with scenario.one_batch():

@@ -1,4 +1,4 @@
-"""Waiting for a quorum: for how long, for whom, and what the waiting members are told."""
+"""Waiting for a quorum: timeouts, which members are awaited, and what waiting members receive."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.lighthouse.scenario import SETTINGS, Scenario
 
 
 def scenario_of(*names: str, **options: object) -> Scenario:
-    """Everyone is in a first quorum."""
+    """Return a scenario in which the named members have formed their first quorum."""
     scenario = Scenario(**options)
     scenario.join(*names)
     scenario.ask(*names)
@@ -47,7 +47,7 @@ class TestJoinTimeout:
         scenario.ask("a", "b")
         scenario.expect_quorum("a", "b", "c")
 
-    def test_an_excluded_member_without_a_listener_harms_nobody(self) -> None:
+    def test_excluding_a_member_without_a_listener_does_not_affect_the_quorum(self) -> None:
         scenario = Scenario(settings=SETTINGS._replace(join_timeout_s=2.0))
         mute = scenario.new_trainer("mute")
         scenario.join("a", "b")
@@ -59,7 +59,7 @@ class TestJoinTimeout:
         scenario.advance(2.1)
         scenario.expect_quorum("a", "b")
 
-    def test_a_member_that_never_asks_holds_up_the_first_quorum_for_the_join_timeout(self) -> None:
+    def test_a_member_without_a_request_delays_the_first_quorum_by_the_join_timeout(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b")
         scenario.ask("a")
@@ -80,7 +80,7 @@ class TestJoinTimeout:
         scenario.advance(0.2)
         scenario.expect_quorum("a", "b")
 
-    def test_an_excluded_member_is_told_on_the_connection_of_its_last_heartbeat(self) -> None:
+    def test_an_excluded_member_is_notified_on_the_connection_of_its_last_heartbeat(self) -> None:
         scenario = scenario_of("a", "b", "c")
         c = scenario.trainer("c")
         scenario.silence("c")
@@ -114,7 +114,7 @@ class TestJoinTimeout:
         scenario.ask("c")
         scenario.expect_quorum("a", "b", "c")
 
-    def test_hiccups_of_the_loop_do_not_prolong_the_join_timeout_for_ever(self) -> None:
+    def test_short_event_loop_stalls_do_not_extend_the_join_timeout_indefinitely(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.ask("a", "b")
         for _ in range(8):
@@ -189,7 +189,7 @@ class TestProgressBound:
         scenario.advance(60.0)
         scenario.expect_quorum("a")
 
-    def test_a_trainer_that_hangs_does_not_block_the_others_for_ever(self) -> None:
+    def test_a_hung_trainer_does_not_block_the_others_indefinitely(self) -> None:
         scenario = scenario_of("a", "b", "c", "d")
         scenario.ask("a", "b")
         scenario.expect_waiting("a", Reason.NO_MAJORITY, have=2, need=3)
@@ -198,7 +198,7 @@ class TestProgressBound:
 
 
 class TestShrinkOnly:
-    def test_new_members_wait_while_shrink_only_is_asked_and_are_told(self) -> None:
+    def test_new_members_wait_during_shrink_only_and_receive_the_reason(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.kill("c")
         scenario.join("c", "d", "e")
@@ -212,7 +212,7 @@ class TestShrinkOnly:
 
 
 class TestWaiters:
-    def test_waiting_members_are_told_why_with_each_beacon(self) -> None:
+    def test_waiting_members_receive_the_reason_with_each_beacon(self) -> None:
         scenario = scenario_of("a", "b", "c")
         scenario.ask("a")
         scenario.expect_nothing("a", QuorumWaiting)
@@ -243,7 +243,7 @@ class TestWaiters:
 
 
 @pytest.mark.parametrize("join_timeout_s", [2.2, 60.0])
-def test_settings_are_those_of_the_welcome(join_timeout_s: float) -> None:
+def test_the_join_timeout_follows_the_settings(join_timeout_s: float) -> None:
     scenario = scenario_of("a", "b", "c", settings=SETTINGS._replace(join_timeout_s=join_timeout_s))
     scenario.ask("a", "b")
     scenario.advance(join_timeout_s - 0.1)

@@ -1,4 +1,4 @@
-"""The smallest set of replicas that explains a failed step, and stragglers."""
+"""Attribution of a failed step to the smallest set of replicas, and straggler detection."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def test_a_local_error_explains_everything_else():
 
 
 @pytest.mark.parametrize("report", [PEER, LOCAL, WAITED, HEAL])
-def test_no_replica_is_blamed_if_all_fail_alike(report):
+def test_no_replica_is_blamed_if_all_report_the_same_failure(report):
     assert faults(others=report) == {}
 
 
@@ -38,7 +38,7 @@ def test_a_cut_is_blamed_on_the_replica_that_is_cut_off(victim, direction):
     assert faults(links) == {victim: Fault.UNREACHABLE}
 
 
-def test_one_bad_link_costs_one_replica_and_not_the_one_with_the_state():
+def test_one_bad_link_is_blamed_on_one_replica_and_spares_the_up_to_date_one():
     assert faults([("a", "c")]) == {"c": Fault.UNREACHABLE}
     assert faults([("a", "c")], up_to_date="c") == {"a": Fault.UNREACHABLE}
 
@@ -60,7 +60,7 @@ def test_a_replica_that_cannot_heal_is_blamed():
     assert faults(others=StepReport(), c=HEAL) == {"c": Fault.CANNOT_HEAL}
 
 
-def test_the_cover_is_as_small_as_any_other():
+def test_the_cover_of_failed_links_is_minimal():
     random, names = Random(1), "abcdefg"
     for _ in range(100):
         links = random.sample(list(combinations(names, 2)), random.randint(1, 8))

@@ -1,4 +1,4 @@
-"""progress_timeout="auto": when the others continue without a replica."""
+"""``progress_timeout="auto"``: when a job evicts a hung replica and continues without it."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class AutoJob(TrainingJob):
                 trainer.progress += 1
 
     def hang(self, name, limit_s=700):
-        """Let the others wait, and return the seconds after which the replica is left behind."""
+        """Block the peers in a collective, and return the seconds until ``name`` is evicted, or None."""
         self.set_phase(self.members.replace(name, ""), Phase.COLLECTIVE)
         for seconds in range(1, limit_s):
             self.advance(1.0)
@@ -158,7 +158,7 @@ def test_a_replica_that_hangs_while_it_heals_is_left_behind_but_a_slow_transfer_
     assert (job.state("a"), job.state("b")) == (MemberState.ALIVE, MemberState.FAILED)
 
 
-def test_a_source_that_hangs_after_its_receiver_has_given_up_is_left_behind():
+def test_a_source_that_hangs_after_its_receiver_aborts_is_left_behind():
     job = AutoJob()
     job.set_phase("b", Phase.HEAL)
     assert job.hang("b") == 16
