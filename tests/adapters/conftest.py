@@ -1,4 +1,4 @@
-"""Fixtures that several of these tests share."""
+"""Shared fixtures for the adapter tests."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.replicas import LONG, World
 
 @pytest.fixture
 def world() -> Iterator[World]:
-    """Two replicas over Gloo; for tests that have PyTorch."""
+    """Yield two replicas that communicate over Gloo. Requires PyTorch."""
     from procguard.adapters.torch import ProcessGroupGloo
 
     world = World([ProcessGroupGloo(LONG) for _ in range(2)])

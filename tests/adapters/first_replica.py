@@ -1,4 +1,4 @@
-"""Another replica, which comes before the one under test and writes for both as long as it lives."""
+"""A fake peer that precedes the replica under test, so it is the checkpoint writer until it exits."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ __all__ = ["HASTE", "KILLED", "LEFT", "FirstReplica"]
 
 NAME = "!"
 HASTE = SimpleNamespace(monotonic=count(step=100).__next__, sleep=lambda seconds: None)
-"""A ``time`` in which nobody waits for long."""
+"""A replacement for the ``time`` module in which timeouts expire almost immediately."""
 
 
 class FirstReplica:
-    """Seems to be in all quorums of this process from now on.
+    """A fake replica that appears in every subsequent quorum of this process.
 
     Attributes:
-        present: False: no longer, though it lives.
+        present: Set to False to omit the replica from quorums without reporting a failure.
     """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,5 +35,5 @@ class FirstReplica:
         monkeypatch.setattr(Replica, "failures", lambda replica: self._notices)
 
     def ends(self, cause: Cause) -> None:
-        """All hear of it."""
+        """Deliver a notification that this replica has exited."""
         self._notices.append(notice(NAME, cause=cause))

@@ -105,7 +105,7 @@ def with_transformers(directory, steps, after_step, **options):
         checkpoint_dir=directory / "checkpoints",
         manager=options,
     )
-    trainer._get_train_sampler = lambda dataset=None: None  # in order
+    trainer._get_train_sampler = lambda dataset=None: None  # disables shuffling
     trainer.train()
     return trained
 

@@ -51,7 +51,7 @@ def flat(model):
 
 
 def pace(owner):
-    """Have a survivor that may train alone wait until the restarted replica is about to catch up."""
+    """Make a survivor that may train alone wait until the restarted replica is about to catch up."""
     if os.environ.get("REPLICA_GROUP_ID") == "1" and owner.manager.num_participants() == 1:
         await_file("started again" if Path("killed").exists() else "started")
         time.sleep(1.0)
@@ -112,7 +112,7 @@ def lightning_recipe(ported):
 
 
 class Warmup(transformers.TrainerCallback):
-    """Has state to heal, and derives a setting from the epoch."""
+    """A callback that has state to heal and derives a setting from the epoch."""
 
     def __init__(self):
         self.steps = 0

@@ -1,4 +1,4 @@
-"""Ranks of a process group for tests, of whatever library: groups in this process, a thread for each."""
+"""Runs the ranks of any process group type in this process, with one thread per rank."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ G = TypeVar("G", bound=FencedGroup[Any])
 
 
 class GroupRanks(ABC, Generic[G]):
-    """Process groups of one test, each driven by a thread of its own."""
+    """The process groups of one test, each driven by its own thread."""
 
     def __init__(self) -> None:
         self.groups: list[G] = []
@@ -36,7 +36,7 @@ class GroupRanks(ABC, Generic[G]):
 
     @abstractmethod
     def full(self, size: int, value: float) -> Any:
-        """What the groups reduce, with this in each place."""
+        """Return a buffer of the type that the groups reduce, filled with ``value``."""
 
     def add(self, count: int, timeout: timedelta = LONG) -> list[G]:
         added = [self.make(timeout) for _ in range(count)]
@@ -47,7 +47,7 @@ class GroupRanks(ABC, Generic[G]):
         return self._threads.submit(call, *args)
 
     def outcomes(self, call: Callable[[int, G], Any], groups: list[G]) -> list[Any]:
-        """What ``call`` returned or raised on each rank, all ranks running at once."""
+        """Run ``call`` concurrently on all ranks, and return each rank's result or exception."""
         futures = [self.start(call, rank, group) for rank, group in enumerate(groups)]
         assert not wait(futures, DEADLINE_S).not_done, "a rank is blocked"
         return [future.exception() or future.result() for future in futures]

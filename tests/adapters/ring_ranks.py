@@ -1,4 +1,4 @@
-"""Ranks of a ring for tests, and what else its tests ask of sockets."""
+"""In-process ranks of ``RingProcessGroup``, and socket helpers for their tests."""
 
 from __future__ import annotations
 
@@ -54,5 +54,5 @@ def sockets() -> set[int]:
             if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
                 found.add(int(name))
         except FileNotFoundError:
-            pass  # the directory listing's own
+            pass  # the descriptor that listdir() itself used
     return found

@@ -1,4 +1,4 @@
-"""Without Lightning or Transformers, or with another version of them, their adapters say what to install."""
+"""The framework adapters report what to install if their framework is missing or has another version."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from tests.client.fakes import DEADLINE_S
     ("adapter", "absent"),
     [("lightning", "lightning"), ("accelerate", "accelerate"), ("transformers", "accelerate transformers")],
 )
-def test_an_absent_one(adapter: str, absent: str) -> None:
-    """As a machine without them would say it."""
+def test_a_missing_framework_is_reported(adapter: str, absent: str) -> None:
+    """Hiding the modules simulates a machine on which they are not installed."""
     hide = f"sys.modules.update(dict.fromkeys({absent.split()}))"
     assert "which is not installed" in refusal(adapter, hide)
 
@@ -30,15 +30,15 @@ def test_an_absent_one(adapter: str, absent: str) -> None:
         ("transformers", "6.0.0.dev0", "Transformers 5"),
     ],
 )
-def test_another_version(adapter: str, version: str, made_for: str) -> None:
-    """Before anything of it is used, which may not be there."""
+def test_an_unsupported_version_is_reported(adapter: str, version: str, made_for: str) -> None:
+    """The version check must run before the adapter uses any API that this version may lack."""
     names = [adapter, "accelerate"]
     other = f"sys.modules.update(dict.fromkeys({names}, types.SimpleNamespace(__version__={version!r})))"
     assert f"{made_for}, but {version} is installed" in refusal(adapter, other)
 
 
 def refusal(adapter: str, prepare: str) -> str:
-    """The last line of an import that fails, which names the remedy."""
+    """Check that importing the adapter fails with an install hint, and return the last line of stderr."""
     program = f"import sys, types; {prepare}; import procguard.adapters.{adapter}"
     ended = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=DEADLINE_S, check=False

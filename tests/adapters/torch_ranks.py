@@ -1,4 +1,4 @@
-"""Ranks of a torch process group for tests."""
+"""In-process ranks of ``ProcessGroupGloo``."""
 
 from __future__ import annotations
 

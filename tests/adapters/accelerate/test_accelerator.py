@@ -33,7 +33,7 @@ def lighthouse():
 
 @pytest.fixture
 def setup(lighthouse, monkeypatch):
-    """Prepare a line on 12 samples in batches of 2, each time in a new job."""
+    """Return a function that prepares a linear model on 12 samples in batches of 2, in a new job."""
     made = []
 
     def setup(kind=Accelerator, data=None, **options):
@@ -60,7 +60,7 @@ def setup(lighthouse, monkeypatch):
 
 
 def train(run, epochs, before_backward=lambda: None, after_epoch=lambda epoch: None):
-    """Accelerate's standard loop. Returns the number of steps that it counts."""
+    """Run Accelerate's standard loop and return the number of steps that it counts."""
     steps, accelerator = 0, run.accelerator
     for epoch in epochs:
         for batch in run.loader:

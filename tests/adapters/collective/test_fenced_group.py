@@ -1,4 +1,4 @@
-"""What every fenced process group does, whatever moves its bytes: the ring's and torch's alike."""
+"""Behavior that the ring and torch process groups share through ``FencedGroup``."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def ranks(request: pytest.FixtureRequest) -> Iterator[GroupRanks[Any]]:
         (0, 1, timedelta(0), "not positive"),
     ],
 )
-def test_configure_says_what_it_cannot_do(
+def test_configure_rejects_invalid_arguments(
     ranks: GroupRanks[Any], rank: int, quorum_id: int, timeout: timedelta, words: str
 ) -> None:
     (group,) = ranks.add(1)
@@ -39,7 +39,7 @@ def test_configure_says_what_it_cannot_do(
     ranks.configure([group], 1)
 
 
-def test_allreduce_before_configure(ranks: GroupRanks[Any]) -> None:
+def test_allreduce_before_configure_is_rejected(ranks: GroupRanks[Any]) -> None:
     with pytest.raises(UsageError, match="before configure"):
         ranks.add(1)[0].allreduce([ranks.full(1, 1.0)])
 
@@ -57,7 +57,7 @@ def test_a_quorum_is_configured_once(ranks: GroupRanks[Any]) -> None:
         groups[0].configure(handles, 0, 5, LONG)
 
 
-def test_an_abort_touches_no_other_quorum(ranks: GroupRanks[Any]) -> None:
+def test_an_abort_does_not_affect_other_quorums(ranks: GroupRanks[Any]) -> None:
     groups = ranks.connected(2, quorum_id=5)
     for quorum_id in (*range(5), *range(7, 7 + ABORTED_COUNT_MAX // 2)):
         groups[0].abort(quorum_id)
@@ -66,7 +66,7 @@ def test_an_abort_touches_no_other_quorum(ranks: GroupRanks[Any]) -> None:
         groups[0].configure([group.handle() for group in groups], 0, 9, LONG)
 
 
-def test_what_was_aborted_is_remembered_within_bounds(ranks: GroupRanks[Any]) -> None:
+def test_the_set_of_aborted_quorums_is_bounded(ranks: GroupRanks[Any]) -> None:
     (group,) = ranks.add(1)
     for quorum_id in range(2 * ABORTED_COUNT_MAX):
         group.abort(quorum_id)

@@ -1,4 +1,4 @@
-"""The numpy process group as its callers see it: calls, aborts, its life and its end."""
+"""The public behavior of the NumPy process group: collectives, aborts, reconfiguration and shutdown."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def test_one_replica_needs_no_sockets(ranks: Ranks) -> None:
         ([np.broadcast_to(1.0, 3)], "sum", "buffer 0 is read-only"),
     ],
 )
-def test_allreduce_says_what_it_cannot_do(ranks: Ranks, buffers: list[Any], op: str, words: str) -> None:
+def test_allreduce_rejects_invalid_arguments(ranks: Ranks, buffers: list[Any], op: str, words: str) -> None:
     groups = ranks.connected(2)
     with pytest.raises(UsageError, match=words):
         groups[0].allreduce(buffers, op)
@@ -95,7 +95,7 @@ def test_allreduce_says_what_it_cannot_do(ranks: Ranks, buffers: list[Any], op: 
         (["a:1", "b:99999"], "'b:99999'"),
     ],
 )
-def test_configure_says_which_handle_is_none(ranks: Ranks, handles: list[str], words: str) -> None:
+def test_configure_names_the_invalid_handle(ranks: Ranks, handles: list[str], words: str) -> None:
     (group,) = ranks.add(1)
     with pytest.raises(UsageError, match=words):
         group.configure(handles, 0, 1, LONG)
@@ -113,7 +113,7 @@ def test_abort_frees_a_blocked_wait(ranks: Ranks) -> None:
         assert isinstance(error, CollectiveAborted) and error.quorum_id == 3
     assert mine.tolist() == [1, 1, 1, 1]
     assert isinstance(first.errored(), CollectiveAborted)
-    # The peer notices: the ring is closed.
+    # The peer detects the abort because the ring is closed.
     error = error_of(second.allreduce([np.ones(4)]).get_future())
     assert type(error) is CollectiveError and f"rank 0 ({first.handle()})" in str(error)
 
@@ -143,14 +143,14 @@ def test_abort_is_sticky_also_before_configure(ranks: Ranks) -> None:
         first.configure(handles, 0, 7, LONG)
     with pytest.raises(CollectiveAborted):
         first.allreduce([np.ones(1)]).wait()
-    # The peer is told so at once instead of waiting for its timeout.
+    # The peer is rejected immediately instead of waiting for its timeout.
     with pytest.raises(CollectiveError, match="refused"):
         second.configure(handles, 1, 7, LONG)
     ranks.configure(groups, 8)
     assert_works(ranks, groups)
 
 
-def test_a_loop_that_never_waits(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_too_many_collectives_in_flight_are_rejected(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process_group, "TASK_COUNT_MAX", 3)
     first, _ = ranks.connected(2)
     for _ in range(3):
@@ -159,7 +159,7 @@ def test_a_loop_that_never_waits(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) 
         first.allreduce([np.ones(1)])
 
 
-def test_abort_names_one_quorum(ranks: Ranks) -> None:
+def test_abort_applies_only_to_the_given_quorum(ranks: Ranks) -> None:
     groups = ranks.connected(2, quorum_id=5)
     for group in groups:
         group.abort(4)
@@ -170,7 +170,7 @@ def test_abort_names_one_quorum(ranks: Ranks) -> None:
     assert_works(ranks, groups)
 
 
-def test_configure_ends_the_old_quorum(ranks: Ranks) -> None:
+def test_configure_aborts_the_previous_quorum(ranks: Ranks) -> None:
     groups = ranks.connected(2)
     old = groups[0].allreduce([np.ones(1)])
     ranks.configure(groups, 2)
@@ -179,7 +179,7 @@ def test_configure_ends_the_old_quorum(ranks: Ranks) -> None:
     assert_works(ranks, groups)
 
 
-def test_configure_ends_a_blocked_configure(ranks: Ranks) -> None:
+def test_configure_aborts_a_blocked_configure(ranks: Ranks) -> None:
     groups = ranks.add(2)
     handles = [group.handle() for group in groups]
     blocked = ranks.start(groups[0].configure, handles, 0, 1, LONG)
@@ -193,7 +193,7 @@ def test_an_abandoned_operation_never_touches_the_buffers(ranks: Ranks) -> None:
     first, second = groups = ranks.add(2)
     abandoned = []
     for quorum_id in range(1, 41):
-        ranks.configure(groups, quorum_id)  # the I/O threads have done with the quorum before
+        ranks.configure(groups, quorum_id)  # the I/O threads are now done with the previous quorum
         assert all((array == 7).all() for array in abandoned)
         mine = np.ones(50_000)
         work = first.allreduce([mine])
@@ -284,7 +284,7 @@ def test_many_quick_reconfigures(ranks: Ranks) -> None:
     assert_works(ranks, groups)
 
 
-def test_nothing_leaks(ranks: Ranks) -> None:
+def test_no_sockets_or_threads_leak(ranks: Ranks) -> None:
     fds, threads = sockets(), threading.active_count()
     groups = [RingProcessGroup(LONG) for _ in range(3)]
     pool = Ranks()
@@ -303,7 +303,7 @@ def test_nothing_leaks(ranks: Ranks) -> None:
     assert threading.active_count() == threads
 
 
-def test_shutdown_frees_whoever_waits(ranks: Ranks) -> None:
+def test_shutdown_aborts_a_blocked_wait(ranks: Ranks) -> None:
     first, _ = ranks.connected(2)
     waiting = ranks.start(first.allreduce([np.ones(1)]).wait)
     first.shutdown()
@@ -336,13 +336,15 @@ def test_handle_and_advertise(ranks: Ranks) -> None:
         group.advertise("")
 
 
-def test_a_forked_child_holds_nothing(ranks: Ranks) -> None:
+def test_a_forked_child_keeps_no_sockets(ranks: Ranks) -> None:
     before = sockets()
     groups = ranks.connected(2)
     ours = sockets() - before
     assert ours and not any(os.get_inheritable(fd) for fd in ours)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # forking beside threads is what is tested
+        warnings.simplefilter(
+            "ignore", DeprecationWarning
+        )  # the test deliberately forks with threads running
         child = os.fork()
     if child == 0:
         try:
@@ -360,7 +362,7 @@ def test_a_forked_child_holds_nothing(ranks: Ranks) -> None:
     assert_works(ranks, groups)
 
 
-def test_without_numpy_the_remedy_is_said() -> None:
+def test_import_without_numpy_suggests_installing_it() -> None:
     program = "import sys; sys.modules['numpy'] = None; import procguard.adapters.collective"
     ended = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=DEADLINE_S, check=False

@@ -1,4 +1,4 @@
-"""How a ring is formed: peers that are early, late or gone, and strangers on the port."""
+"""Ring formation with early, late or failed peers, and with unknown clients on the port."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def test_faster_ranks_wait_for_the_slower(ranks: Ranks) -> None:
     assert_works(ranks, groups)
 
 
-def test_a_rank_behind_is_refused(ranks: Ranks) -> None:
+def test_a_rank_in_an_older_quorum_is_rejected(ranks: Ranks) -> None:
     groups = ranks.connected(2, quorum_id=6)
     (late,) = ranks.add(1)
     with pytest.raises(CollectiveError, match=r"quorum 0.5: rank 0 .* refused"):
@@ -55,7 +55,7 @@ def test_configure_times_out_and_names_the_peers(ranks: Ranks) -> None:
     assert isinstance(groups[0].errored(), CollectiveTimeout)
 
 
-def test_a_peer_that_listens_no_more(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_configure_fails_if_a_peer_refuses_connections(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collective_rendezvous, "REFUSED_GRACE_S", 0.1)
     groups = ranks.add(2)
     groups[1].shutdown()
@@ -63,16 +63,16 @@ def test_a_peer_that_listens_no_more(ranks: Ranks, monkeypatch: pytest.MonkeyPat
         groups[0].configure([group.handle() for group in groups], 0, 1, LONG)
 
 
-def test_a_failed_configure_frees_the_one_before(ranks: Ranks) -> None:
+def test_an_aborted_configure_unblocks_the_preceding_rank(ranks: Ranks) -> None:
     groups = ranks.add(3)
     handles = [group.handle() for group in groups]
     blocked = [ranks.start(groups[rank].configure, handles, rank, 1, LONG) for rank in (0, 1)]
-    groups[1].abort(1)  # rank 2 never comes
+    groups[1].abort(1)  # rank 2 never calls configure
     assert isinstance(error_of(blocked[1]), CollectiveAborted)
     assert f"rank 1 ({handles[1]})" in str(error_of(blocked[0]))
 
 
-def test_another_program_on_the_peers_port(ranks: Ranks) -> None:
+def test_another_program_on_the_peers_port_is_reported(ranks: Ranks) -> None:
     (group,) = ranks.add(1)
     with socket.create_server(("127.0.0.1", 0)) as server:
         handle = f"127.0.0.1:{server.getsockname()[1]}"
@@ -83,7 +83,7 @@ def test_another_program_on_the_peers_port(ranks: Ranks) -> None:
             assert f"rank 1 ({handle}) is not a ProcGuard process group" in str(error_of(blocked))
 
 
-def test_an_evicted_early_caller_calls_again(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_early_peer_reconnects_after_being_dropped(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collective_rendezvous, "EARLY_TIMEOUT_S", 0.001)
     groups = ranks.add(2)
     handles = [group.handle() for group in groups]
@@ -101,11 +101,11 @@ def test_garbage_on_the_port_changes_nothing(ranks: Ranks) -> None:
     for group in groups:
         call_port(group.handle()).close()
         silent += [call_port(group.handle()) for _ in range(5)]
-        silent += [call_port(group.handle(), b"PGRING\r\n\0")]  # begins well, and says no more
+        silent += [call_port(group.handle(), b"PGRING\r\n\0")]  # a valid prefix, then no more data
         talkers += [call_port(group.handle(), b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 100)]
         talkers += [call_port(group.handle(), os.urandom(4096))]
         talkers += [call_port(group.handle(), b"PGRING\r\n" + bytes(20))]
-    for group in groups[:2]:  # rank 1 calls rank 2 and nobody else
+    for group in groups[:2]:  # rank 1 is only expected to connect to rank 2
         talkers.append(call_port(group.handle()))
         greet(talkers[-1], Kind.HELLO, place)
     ranks.configure(groups, 2)
@@ -116,19 +116,19 @@ def test_garbage_on_the_port_changes_nothing(ranks: Ranks) -> None:
         stranger.close()
 
 
-def test_a_flood_of_silent_callers(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_connections_do_not_block_configure(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collective_rendezvous, "GREETING_TIMEOUT_S", DEADLINE_S * 10)
     groups = ranks.connected(2)
     handle = groups[0].handle()
     silent = [call_port(handle) for _ in range(collective_rendezvous.CONNECTION_COUNT_MAX + 20)]
     ranks.configure(groups, 2)
-    assert is_closed_by_peer(silent[0])  # the oldest had to go
+    assert is_closed_by_peer(silent[0])  # the oldest connection was dropped
     assert_works(ranks, groups)
     for stranger in silent:
         stranger.close()
 
 
-def test_silent_callers_are_dropped(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_without_a_greeting_are_closed(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collective_rendezvous, "GREETING_TIMEOUT_S", 0.02)
     (group,) = ranks.add(1)
     with call_port(group.handle(), b"PGRING") as silent, call_port(group.handle(), b"GET /") as browser:
@@ -136,7 +136,7 @@ def test_silent_callers_are_dropped(ranks: Ranks, monkeypatch: pytest.MonkeyPatc
         assert is_closed_by_peer(silent)
 
 
-def test_out_of_file_descriptors_for_a_while(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_accept_retries_when_out_of_file_descriptors(ranks: Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(collective_rendezvous, "ACCEPT_PAUSE_S", 0.01)
     accept, failures = socket.socket.accept, iter([errno.EMFILE] * 5)
 

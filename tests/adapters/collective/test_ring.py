@@ -1,4 +1,4 @@
-"""What the ring computes, and what it says when a rank disagrees, is late, leaves or dies."""
+"""Ring allreduce results, and the errors when a rank disagrees, is late, leaves or crashes."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_reduces_every_dtype_and_size(ranks: Ranks, count: int, op: str) -> None
     groups = ranks.connected(count)
     random = np.random.default_rng(7)
     shapes = [(1,), (0,), (2,), (7, 3), (), (1001,)]
-    # Whole numbers whose sums float16 holds exactly, and that every world size divides.
+    # Integers that every world size divides and whose sums are exact in float16.
     inputs = [[random.integers(0, 20, shape) * 60 for shape in shapes * 5] for _ in groups]
     dtypes = DTYPES * len(shapes)
     buffers = [[np.asarray(a, d) for a, d in zip(own, dtypes, strict=True)] for own in inputs]
@@ -73,7 +73,7 @@ def test_average_of_integers_rounds_down(ranks: Ranks) -> None:
     assert buffers[0][0].tolist() == buffers[1][0].tolist() == [1, -2]
 
 
-def test_infinities_are_the_owners_business(ranks: Ranks) -> None:
+def test_nonfinite_values_propagate_without_an_error(ranks: Ranks) -> None:
     buffers = [[np.array([np.inf, 1e308])], [np.array([-np.inf, 1e308])]]
     assert ranks.reduce(ranks.connected(2), buffers) == [True, True]
     assert np.isnan(buffers[0][0][0]) and np.isposinf(buffers[0][0][1])
@@ -98,7 +98,7 @@ def test_non_contiguous_buffers(ranks: Ranks) -> None:
 
 
 @pytest.mark.parametrize("buffers", [[], [np.empty(0)]])
-def test_nothing_to_reduce(ranks: Ranks, buffers: list[Any]) -> None:
+def test_empty_buffers_are_accepted(ranks: Ranks, buffers: list[Any]) -> None:
     groups = ranks.connected(3)
     assert ranks.reduce(groups, [buffers] * 3) == [True] * 3
     assert_works(ranks, groups)
@@ -116,7 +116,9 @@ def test_nothing_to_reduce(ranks: Ranks, buffers: list[Any]) -> None:
         ([np.ones(300_000)], "sum", "of 300000 .*of 10|of 10 .*of 300000"),
     ],
 )
-def test_ranks_that_disagree_are_told(ranks: Ranks, buffers: list[Any], op: str, words: str) -> None:
+def test_mismatched_collectives_fail_on_all_ranks(
+    ranks: Ranks, buffers: list[Any], op: str, words: str
+) -> None:
     first, second = groups = ranks.connected(2)
     mine = np.ones(10)
     futures = [first.allreduce([mine]).get_future(), second.allreduce(buffers, op).get_future()]
@@ -130,7 +132,7 @@ def test_ranks_that_disagree_are_told(ranks: Ranks, buffers: list[Any], op: str,
     assert_works(ranks, groups)
 
 
-def test_collective_times_out_though_nobody_waits(ranks: Ranks) -> None:
+def test_collective_times_out_without_a_call_to_wait(ranks: Ranks) -> None:
     first, second = ranks.connected(2, timeout=timedelta(milliseconds=50))
     error = error_of(first.allreduce([np.ones(2)]).get_future())
     assert isinstance(error, CollectiveTimeout)
@@ -180,7 +182,7 @@ def test_a_killed_process_is_named(ranks: Ranks) -> None:
             peer.stdin.flush()
             group.configure([group.handle(), handle], 0, 1, LONG)
             assert peer.stdout.readline() == "configured\n"
-            mine = np.ones(1 << 20)  # more than the sockets hold: blocked in sending as well
+            mine = np.ones(1 << 20)  # exceeds the socket buffers, so sending blocks too
             work = group.allreduce([mine])
         finally:
             peer.kill()
@@ -190,7 +192,7 @@ def test_a_killed_process_is_named(ranks: Ranks) -> None:
     assert (mine == 1).all()
 
 
-def test_leaving_after_the_last_collective_does_not_void_it_for_the_peers(ranks: Ranks) -> None:
+def test_leaving_after_a_collective_does_not_fail_it_for_the_peers(ranks: Ranks) -> None:
     def run(rank: int, group: RingProcessGroup) -> bool:
         done = group.allreduce([np.ones(30_000)]).wait()
         if rank == 1:
@@ -203,8 +205,8 @@ def test_leaving_after_the_last_collective_does_not_void_it_for_the_peers(ranks:
         assert groups[0].errored() is None
 
 
-def test_a_successor_that_has_all_may_leave_before_its_predecessor_has() -> None:
-    """Rank 2 completes the operation and is gone before the last segment from rank 0 reaches rank 1."""
+def test_a_finished_rank_may_exit_before_its_predecessor_finishes() -> None:
+    """Rank 2 completes the operation and exits before the last segment from rank 0 reaches rank 1."""
     place = Place(1, 0, ("a:1", "b:1", "c:1"))
     (out0, held), (relay, in1), (out1, in2), (out2, in0) = (socket.socketpair() for _ in range(4))
     wakeup = Wakeup()

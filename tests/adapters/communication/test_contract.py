@@ -1,6 +1,6 @@
-"""What every communication adapter promises (procguard/adapters/communication/base.py), held against ours.
+"""The contract in procguard/adapters/communication/base.py, checked against the mock and ZeroMQ adapters.
 
-A worker is played by what the adapter has for one: in memory a callback, on the wire ``procguard.client``.
+The worker is a callback for the mock adapter, and ``procguard.client`` for the ZeroMQ adapter.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class MemoryWorld:
         self.adapter = MockCommunicationAdapter()
 
     def worker(self, worker_id: str, do: Do | None = None) -> Callable[[], object]:
-        """Someone who does what is said; returns how to have it beat."""
+        """Start a worker that passes commands to ``do``. Return a function that sends its heartbeat."""
         self.adapter.set_command_callback(worker_id, do)
         return lambda: self.adapter.send_heartbeat(worker_id)
 
@@ -43,7 +43,7 @@ class ZmqWorld:
         heart = Heart(do or (lambda command, arguments: None), environ=self.adapter.environment(worker_id))
         self._hearts.append(heart)
         heart.start()
-        return lambda: None  # it beats by itself
+        return lambda: None  # the client sends heartbeats automatically
 
     def close(self) -> None:
         for heart in self._hearts:
@@ -68,7 +68,7 @@ def adapter(world: World) -> CommunicationAdapter:
 
 
 def eventually(look: Callable[[], Any]) -> Any:
-    """What ``look`` says once it is true; at the latest when the deadline is over."""
+    """Poll ``look`` until its result is truthy or the deadline expires, and return the last result."""
     deadline = time.monotonic() + DEADLINE_S
     while not (found := look()) and time.monotonic() < deadline:
         time.sleep(0.005)
@@ -76,7 +76,7 @@ def eventually(look: Callable[[], Any]) -> Any:
 
 
 def connected(world: World, worker_id: str, do: Do | None = None) -> Callable[[], object]:
-    """A registered worker that can be given commands."""
+    """Register a worker, wait until it is connected, and return its heartbeat function."""
     world.adapter.register_worker(worker_id)
     beat = world.worker(worker_id, do)
     assert eventually(lambda: worker_id in world.adapter.connected_workers())
@@ -97,7 +97,7 @@ def test_a_command_is_carried_out_and_answered(world, adapter):
     assert seen == [("checkpoint", {"step": 7, "name": "\u00e9"})]
 
 
-def test_send_command_says_whether_it_was(world, adapter):
+def test_send_command_returns_whether_the_command_succeeded(world, adapter):
     def do(command, arguments):
         if arguments["step"] != 1:
             raise ValueError("not that step")
@@ -107,7 +107,7 @@ def test_send_command_says_whether_it_was(world, adapter):
     assert adapter.send_command("a", "checkpoint", step=2) is False
 
 
-def test_a_workers_exception_is_the_answer(world, adapter):
+def test_a_worker_exception_is_returned_as_an_error(world, adapter):
     def do(command, arguments):
         raise OSError("disk full")
 
@@ -117,7 +117,7 @@ def test_a_workers_exception_is_the_answer(world, adapter):
     assert answer.error == "OSError: disk full"
 
 
-def test_a_result_that_cannot_be_sent_is_a_refusal(world, adapter):
+def test_an_unserializable_result_is_returned_as_an_error(world, adapter):
     connected(world, "a", lambda command, arguments: {1, 2})
     answer = adapter.request("a", "look")
     assert not answer.ok
@@ -131,7 +131,7 @@ def test_commands_arrive_in_order_once_each(world, adapter):
     assert seen == list(range(50))
 
 
-def test_each_worker_gets_its_own(world, adapter):
+def test_commands_reach_only_the_addressed_worker(world, adapter):
     for name in ("a", "b", "c"):
         connected(world, name, lambda command, arguments, name=name: name)
     assert [adapter.request(name, "who").result for name in ("b", "c", "a")] == ["b", "c", "a"]
@@ -154,19 +154,19 @@ def test_commands_from_many_threads(world, adapter):
 
 
 @pytest.mark.parametrize("arguments", [{"x": object()}, {"x": {1}}, {"x": float("nan")}, {"x": b"raw"}])
-def test_arguments_that_cannot_be_sent_are_the_callers_mistake(world, adapter, arguments):
+def test_unserializable_arguments_raise_a_usage_error(world, adapter, arguments):
     connected(world, "a")
     with pytest.raises(UsageError, match=r"the arguments of 'look' cannot be sent.*JSON"):
         adapter.request("a", "look", arguments)
 
 
 @pytest.mark.parametrize("command", ["", 5, None])
-def test_a_command_has_a_name(adapter, command):
+def test_an_invalid_command_name_is_rejected(adapter, command):
     with pytest.raises(UsageError, match="invalid command"):
         adapter.request("a", command)
 
 
-def test_nobody_there_is_an_answer_too(adapter):
+def test_a_request_to_an_unknown_worker_returns_an_error(adapter):
     answer = adapter.request("nobody", "look")
     assert not answer.ok
     assert answer.error == "no worker 'nobody' is registered"
@@ -181,10 +181,10 @@ def test_an_unregistered_worker_is_not_given_commands(world, adapter):
     assert adapter.send_command("a", "look") is False
 
 
-# --- beats
+# --- heartbeats
 
 
-def test_a_beat_reaches_the_callback(world, adapter):
+def test_a_heartbeat_reaches_the_callback(world, adapter):
     heard = []
     adapter.set_heartbeat_callback(heard.append)
     beat = connected(world, "a")
@@ -192,7 +192,7 @@ def test_a_beat_reaches_the_callback(world, adapter):
     assert set(heard) == {"a"}
 
 
-def test_a_beat_can_be_said_for_a_worker(adapter):
+def test_send_heartbeat_works_only_for_registered_workers(adapter):
     heard = []
     adapter.set_heartbeat_callback(heard.append)
     adapter.register_worker("a")
@@ -202,7 +202,7 @@ def test_a_beat_can_be_said_for_a_worker(adapter):
     assert heard == ["a"]
 
 
-def test_a_callback_that_fails_does_no_harm(world, adapter, caplog):
+def test_a_failing_heartbeat_callback_does_not_stop_the_adapter(world, adapter, caplog):
     heard = []
 
     def fails(worker_id):
@@ -216,7 +216,7 @@ def test_a_callback_that_fails_does_no_harm(world, adapter, caplog):
     assert "heartbeat callback failed" in caplog.text
 
 
-def test_a_callback_cannot_give_commands(world, adapter):
+def test_a_heartbeat_callback_cannot_send_commands(world, adapter):
     refused = []
 
     def asks(worker_id):
@@ -231,23 +231,23 @@ def test_a_callback_cannot_give_commands(world, adapter):
     assert "use another thread" in refused[0]
 
 
-def test_without_a_callback_beats_are_nothing(world, adapter):
+def test_heartbeats_are_accepted_without_a_callback(world, adapter):
     beat = connected(world, "a")
     beat()
     adapter.set_heartbeat_callback(None)
     assert adapter.send_heartbeat("a") is True
 
 
-# --- coming and going
+# --- lifecycle
 
 
-def test_registered_again_it_goes_on(world, adapter):
+def test_a_reregistered_worker_still_receives_commands(world, adapter):
     connected(world, "a", lambda command, arguments: "here")
     adapter.register_worker("a")
     assert eventually(lambda: adapter.request("a", "look").result == "here")
 
 
-def test_initialize_and_close_can_be_said_again(world, adapter):
+def test_initialize_and_close_are_idempotent(world, adapter):
     adapter.initialize()
     connected(world, "a")
     for _ in range(3):
@@ -257,7 +257,7 @@ def test_initialize_and_close_can_be_said_again(world, adapter):
     assert adapter.send_heartbeat("a") is False
 
 
-def test_it_can_be_had_with_a_with(world):
+def test_the_adapter_is_a_context_manager(world):
     world.adapter.close()
     with world.adapter as adapter:
         adapter.register_worker("a")
@@ -265,7 +265,7 @@ def test_it_can_be_had_with_a_with(world):
     assert adapter.send_heartbeat("a") is False
 
 
-def test_what_others_know_more_of(adapter):
+def test_optional_methods_have_working_defaults(adapter):
     adapter.set_failure_callback(print)
     adapter.register_worker("a")
     assert adapter.wait_ready(["a"], 0.0) is True

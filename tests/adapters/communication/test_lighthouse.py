@@ -1,6 +1,6 @@
-"""The guard beside a lighthouse: whose beats it hears, which failures it passes on, when workers are ready.
+"""``LighthouseAdapter``: the heartbeats and failures that it forwards to the guard, and worker readiness.
 
-What the lighthouse says is written by the test, but for the last one, in which all of it is real.
+The lighthouse is a fake, except in the last test, which uses a real lighthouse and real trainers.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def job(*members, quorum=(), age_s=1.0, number=1, notices=(), job_id="default") 
 
 
 class FakeLine:
-    """A lighthouse that answers each question with what the test says it knows."""
+    """A fake lighthouse connection that answers each snapshot request with the jobs that the test sets."""
 
     def __init__(self) -> None:
         self.news = threading.Condition()
@@ -85,7 +85,7 @@ class FakeLine:
         self.closed = False
 
     def knows(self, *jobs: JobView) -> None:
-        """And has been asked since."""
+        """Set the jobs, and wait until the adapter has polled them."""
         with self.news:
             self.jobs = jobs
             asked = self.asked
@@ -134,7 +134,7 @@ class FakeLine:
 
 
 class Watched:
-    """An adapter beside a fake lighthouse, and what it has told."""
+    """An adapter connected to a fake lighthouse, with the heartbeats and failures that it has reported."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, **options: object) -> None:
         monkeypatch.setattr("procguard.adapters.communication.lighthouse.LOOK_INTERVAL_S", 0.005)
@@ -157,21 +157,21 @@ def watched(monkeypatch: pytest.MonkeyPatch) -> Iterator[Watched]:
     made.adapter.close()
 
 
-# --- beats and failures
+# --- heartbeats and failures
 
 
-def test_it_listens_where_notices_are(watched: Watched) -> None:
+def test_the_adapter_subscribes_to_failure_notifications(watched: Watched) -> None:
     assert watched.line.topics == (29511, [b"default\0"])
 
 
-def test_a_new_beat_of_a_live_member_is_a_beat(watched: Watched) -> None:
+def test_heartbeats_of_live_registered_members_are_forwarded(watched: Watched) -> None:
     watched.line.knows(job(member("a"), member("b", state=MemberState.FAILED), member("stranger")))
     assert eventually(lambda: len(watched.beats) >= 1)
     assert set(watched.beats) == {"a"}
     assert watched.adapter.connected_workers() == ["a"]
 
 
-def test_silence_is_no_beat(watched: Watched) -> None:
+def test_a_stale_heartbeat_is_not_forwarded_again(watched: Watched) -> None:
     began = time.monotonic()
     watched.line.knows(job(member("a", beat_age_s=0.0)))
     assert eventually(lambda: watched.beats)
@@ -188,7 +188,7 @@ def test_silence_is_no_beat(watched: Watched) -> None:
     assert len(watched.beats) == before
 
 
-def test_a_failure_that_only_the_lighthouse_knows_is_told_once(watched: Watched) -> None:
+def test_a_failure_detected_by_the_lighthouse_is_reported_once(watched: Watched) -> None:
     watched.line.knows(job(member("a")))
     watched.line.publish(NoticeBatch(7, 1, (notice("a"), notice("stranger"))))
     assert eventually(lambda: watched.failures)
@@ -196,14 +196,14 @@ def test_a_failure_that_only_the_lighthouse_knows_is_told_once(watched: Watched)
     assert watched.failures == [WorkerFailure("a", "heartbeat timed out", 77, "elsewhere")]
 
 
-def test_a_notice_that_was_lost_is_found_in_the_snapshot(watched: Watched) -> None:
+def test_a_lost_notification_is_recovered_from_the_snapshot(watched: Watched) -> None:
     watched.line.knows(job(member("a")))
     watched.line.knows(job(member("a", 2), notices=[notice("a")]))
     assert eventually(lambda: watched.failures)
     assert watched.failures == [WorkerFailure("a", "heartbeat timed out", 0, "")]
 
 
-def test_what_was_over_before_the_first_look_is_old_news(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failures_before_the_first_poll_are_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     watched = Watched(monkeypatch)
     watched.line.jobs = (job(member("a", 2), notices=[notice("a")]),)
     with watched.adapter:
@@ -217,14 +217,14 @@ def test_what_was_over_before_the_first_look_is_old_news(monkeypatch: pytest.Mon
     "kind",
     [CauseKind.LEFT, CauseKind.PROCESS_EXIT, CauseKind.PROCESS_REPLACED, CauseKind.SUPERSEDED],
 )
-def test_what_the_guard_sees_itself_is_not_told(watched: Watched, kind: CauseKind) -> None:
+def test_causes_that_the_guard_detects_itself_are_not_reported(watched: Watched, kind: CauseKind) -> None:
     watched.line.knows(job(member("a"), member("b")))
     watched.line.publish(NoticeBatch(7, 1, (notice("a", cause=Cause(kind)), notice("b"))))
     assert eventually(lambda: watched.failures)
     assert [failure.worker_id for failure in watched.failures] == ["b"]
 
 
-def test_callbacks_that_fail_and_frames_that_are_garbage_do_no_harm(watched: Watched) -> None:
+def test_failing_callbacks_and_invalid_frames_do_not_stop_the_adapter(watched: Watched) -> None:
     def fails(told: object) -> None:
         raise RuntimeError("mine")
 
@@ -238,7 +238,7 @@ def test_callbacks_that_fail_and_frames_that_are_garbage_do_no_harm(watched: Wat
     assert eventually(lambda: watched.adapter.connected_workers() == ["a"])
 
 
-def test_it_carries_no_commands_and_says_who_does(watched: Watched) -> None:
+def test_commands_fail_with_a_hint_to_use_the_zmq_adapter(watched: Watched) -> None:
     assert watched.adapter.send_command("a", "save") is False
     assert "adapter_type zmq" in watched.adapter.request("a", "save").error
     assert watched.adapter.send_heartbeat("a") is True
@@ -263,7 +263,7 @@ def test_a_member_may_have_another_name_than_the_worker(monkeypatch: pytest.Monk
     assert LighthouseAdapter().environment("a")["PROCGUARD_JOB_ID"] == "default"
 
 
-def test_the_ranks_of_a_group_may_be_workers_each(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_several_workers_can_be_ranks_of_one_replica(monkeypatch: pytest.MonkeyPatch) -> None:
     watched = Watched(monkeypatch, replica_ids={"a": "group-0", "b": "group-0"})
     with watched.adapter as adapter:
         watched.line.knows(job(member("group-0")))
@@ -276,7 +276,7 @@ def test_the_ranks_of_a_group_may_be_workers_each(monkeypatch: pytest.MonkeyPatc
         assert adapter.connected_workers() == ["b"]
 
 
-def test_no_lighthouse_is_said_once_and_looked_for(
+def test_an_unreachable_lighthouse_is_logged_and_retried(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     watched = Watched(monkeypatch)
@@ -292,7 +292,7 @@ def test_no_lighthouse_is_said_once_and_looked_for(
 
 
 @pytest.mark.parametrize("wrong", [{"keys": "/no/such.key"}, {"port_base": 0}, {"host": ""}])
-def test_what_cannot_be_is_said_at_the_start(wrong: dict[str, Any]) -> None:
+def test_initialize_rejects_an_invalid_configuration(wrong: dict[str, Any]) -> None:
     with pytest.raises(UsageError, match=r"communication\.adapter_config: "):
         LighthouseAdapter(**wrong).initialize()
 
@@ -306,7 +306,7 @@ def goes_on_beating(watched: Watched) -> bool:
 
 
 def told_after(watched: Watched) -> set[str]:
-    """Whose beats come from here on."""
+    """Return the IDs of the workers whose heartbeats are reported from now on."""
     before = len(watched.beats)
     assert goes_on_beating(watched)
     return set(watched.beats[before:])
@@ -318,7 +318,7 @@ def falls_silent(line: FakeLine) -> None:
         line.incoming.clear()
 
 
-def test_an_outage_of_the_lighthouse_fails_nobody(watched: Watched) -> None:
+def test_a_lighthouse_outage_does_not_fail_workers(watched: Watched) -> None:
     timeout_s = 0.5
     failed: list[str] = []
     monitor = ProcessMonitor(heartbeat_timeout=timeout_s, zombie_detection=False)
@@ -337,7 +337,7 @@ def test_an_outage_of_the_lighthouse_fails_nobody(watched: Watched) -> None:
 
 
 @pytest.mark.parametrize("broken", [False, True])
-def test_it_beats_for_those_that_were_well_while_nobody_can_tell(watched: Watched, broken: bool) -> None:
+def test_live_workers_get_heartbeats_during_an_outage(watched: Watched, broken: bool) -> None:
     watched.adapter.register_worker("c")
     over = member("b", state=MemberState.FAILED)
     watched.line.knows(job(member("a"), over, member("c", state=MemberState.SUSPECT)))
@@ -347,16 +347,16 @@ def test_it_beats_for_those_that_were_well_while_nobody_can_tell(watched: Watche
     assert told_after(watched) == {"a", "c"}
 
 
-def test_who_was_started_again_meanwhile_is_not_beaten_for(watched: Watched) -> None:
+def test_a_worker_restarted_during_an_outage_gets_no_heartbeats(watched: Watched) -> None:
     watched.line.knows(job(member("a"), member("b")))
     falls_silent(watched.line)
     assert goes_on_beating(watched)
     watched.adapter.register_worker("a")
-    watched.line.knows()  # a look that had begun is over
+    watched.line.knows()  # lets a poll that was in progress finish
     assert told_after(watched) == {"b"}
 
 
-def test_a_process_that_is_gone_is_not_beaten_for(watched: Watched) -> None:
+def test_an_exited_process_gets_no_heartbeats_during_an_outage(watched: Watched) -> None:
     own = this_process()
     gone = own._replace(start_time=own.start_time + 1)
     watched.line.knows(job(member("a", process=gone), member("b", process=own)))
@@ -365,7 +365,7 @@ def test_a_process_that_is_gone_is_not_beaten_for(watched: Watched) -> None:
     assert told_after(watched) == {"b"}
 
 
-def test_an_answer_ends_the_doubt(watched: Watched) -> None:
+def test_substitute_heartbeats_stop_when_the_lighthouse_answers(watched: Watched) -> None:
     watched.line.knows(job(member("a"), member("b")))
     falls_silent(watched.line)
     assert goes_on_beating(watched)
@@ -383,7 +383,7 @@ def test_a_lighthouse_that_has_just_started_waits_for_its_members(watched: Watch
     assert told_after(watched) == {"a"}
 
 
-def test_without_its_transport_nobody_is_ready_or_connected_and_nothing_hangs(watched: Watched) -> None:
+def test_a_broken_transport_reports_no_ready_workers_and_does_not_block(watched: Watched) -> None:
     watched.line.knows(job(member("a"), quorum=["a"]))
     watched.line.breaks = True
     assert eventually(lambda: watched.adapter.connected_workers() == [])
@@ -392,7 +392,7 @@ def test_without_its_transport_nobody_is_ready_or_connected_and_nothing_hangs(wa
     assert watched.adapter.send_heartbeat("a") is True
 
 
-# --- a quorum
+# --- readiness
 
 
 @pytest.mark.parametrize(
@@ -409,14 +409,14 @@ def test_without_its_transport_nobody_is_ready_or_connected_and_nothing_hangs(wa
         (job(member("a"), member("b"), quorum=["a", "b"], job_id="other"), False),
     ],
 )
-def test_ready_is_alive_in_one_quorum_that_is_younger_than_all(
+def test_ready_requires_live_members_in_a_quorum_formed_after_they_joined(
     watched: Watched, seen: JobView, is_ready: bool
 ) -> None:
     watched.line.knows(seen)
     assert watched.adapter.wait_ready(["a", "b"], 20.0 if is_ready else 0.05) is is_ready
 
 
-def test_a_member_whose_process_is_gone_is_not_ready_though_the_lighthouse_believes_so(
+def test_an_exited_process_is_not_ready_even_if_the_lighthouse_lists_it(
     watched: Watched,
 ) -> None:
     own = this_process()
@@ -426,7 +426,7 @@ def test_a_member_whose_process_is_gone_is_not_ready_though_the_lighthouse_belie
     assert watched.adapter.wait_ready(["a"], 0.05) is False
 
 
-def test_who_was_in_the_quorum_stays_in_it_though_it_was_suspect_meanwhile(watched: Watched) -> None:
+def test_a_briefly_suspect_member_stays_ready_but_a_new_incarnation_is_not(watched: Watched) -> None:
     watched.line.knows(job(member("a"), quorum=["a"]))
     watched.line.knows(job(member("a", in_state_s=0.1), quorum=["a"], age_s=2.0))
     assert watched.adapter.wait_ready(["a"], 20.0) is True
@@ -434,7 +434,7 @@ def test_who_was_in_the_quorum_stays_in_it_though_it_was_suspect_meanwhile(watch
     assert watched.adapter.wait_ready(["a"], 0.05) is False
 
 
-def test_waiting_ends_when_they_are_ready_and_when_it_closes(watched: Watched) -> None:
+def test_wait_ready_returns_on_readiness_or_on_close(watched: Watched) -> None:
     answers: list[bool] = []
 
     def wait() -> None:
@@ -453,7 +453,7 @@ def test_waiting_ends_when_they_are_ready_and_when_it_closes(watched: Watched) -
     assert watched.adapter.wait_ready([], 0.0) is True
 
 
-def test_living_is_told_of_ones_own_machine_only() -> None:
+def test_living_here_detects_exits_only_on_the_local_machine() -> None:
     own = this_process()
     assert living_here(own)
     assert not living_here(own._replace(start_time=own.start_time + 1))
@@ -467,7 +467,7 @@ def test_living_is_told_of_ones_own_machine_only() -> None:
     assert living_here(FAR)
 
 
-# --- all of it real
+# --- end to end
 
 
 def test_with_a_lighthouse_and_trainers(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""What only the adapter in memory has: a record of what was sent."""
+"""Behavior specific to the mock adapter, such as its record of sent commands."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from procguard.adapters import MockCommunicationAdapter
 from procguard.adapters.communication.mock import SENT_KEPT_MAX, Sent
 
 
-def test_what_was_sent_is_kept_as_it_was_then() -> None:
+def test_sent_commands_are_recorded_as_copies_up_to_a_limit() -> None:
     with MockCommunicationAdapter() as adapter:
         adapter.register_worker("a")
         step = {"folders": ["x"]}
@@ -19,7 +19,7 @@ def test_what_was_sent_is_kept_as_it_was_then() -> None:
         assert len(adapter.sent) == SENT_KEPT_MAX
 
 
-def test_who_was_given_nothing_to_do_does_nothing_well() -> None:
+def test_commands_succeed_after_the_callback_is_removed() -> None:
     with MockCommunicationAdapter(host="h", port_base=1, timeout=2) as adapter:
         adapter.register_worker("a")
         adapter.set_command_callback("a", lambda command, arguments: 1 / 0)

@@ -1,4 +1,4 @@
-"""``communication.adapter_type``: ours by short names, one's own by its place; what is said of the rest."""
+"""``communication.adapter_type``: built-in names, custom classes by import path, and invalid values."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ class Other:
 
 @pytest.fixture
 def mine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Modules of a user's own in the working directory."""
+    """Create user-defined adapter modules in the working directory."""
     (tmp_path / "my_adapters.py").write_text(MODULE)
     (tmp_path / "my_broken.py").write_text("1 / 0\n")
     (tmp_path / "my_needy.py").write_text("import no_such_library\n")
@@ -85,13 +85,13 @@ def settings(adapter_type: str, **adapter_config: Any) -> CommunicationConfig:
     ("name", "kind"),
     [("mock", MockCommunicationAdapter), ("zmq", ZMQCommunicationAdapter), ("lighthouse", LighthouseAdapter)],
 )
-def test_ours(name: str, kind: type) -> None:
+def test_built_in_adapters_are_created_by_name(name: str, kind: type) -> None:
     assert name in BUILT_IN_ADAPTERS
     assert type(make(settings(name))) is kind
     assert type(make(settings(name, host="::1", port_base=4, timeout=5))) is kind
 
 
-def test_workers_are_told_how_often_to_beat() -> None:
+def test_workers_receive_the_heartbeat_interval() -> None:
     adapter = make(settings("zmq", port_base=0), monitoring=MonitoringConfig(interval=0.5))
     with adapter, closing(Heart(guard=adapter.environment("a")["PROCGUARD_GUARD"], worker_id="a")) as heart:
         adapter.register_worker("a")
@@ -101,7 +101,7 @@ def test_workers_are_told_how_often_to_beat() -> None:
         assert heart._welcome.settings.heartbeat_timeout_s == 10.0
 
 
-def test_a_worker_is_the_member_that_its_env_says() -> None:
+def test_the_replica_id_comes_from_the_worker_environment() -> None:
     workers = tuple(
         WorkerConfig(worker_id=worker_id, command=("x",), env=env)
         for worker_id, env in [
@@ -116,7 +116,7 @@ def test_a_worker_is_the_member_that_its_env_says() -> None:
     assert adapter.environment("a")["PROCGUARD_JOB_ID"] == "j"
 
 
-def test_ones_own_gets_exactly_what_stands_in_the_file(mine: None) -> None:
+def test_a_custom_adapter_receives_exactly_the_configured_keys(mine: None) -> None:
     made = make(settings("my_adapters:Mine", colour="red", host="h"))
     assert (made.colour, made.more) == ("red", {"host": "h"})  # type: ignore[attr-defined]
     assert "" in sys.path or str(Path.cwd()) not in sys.path
@@ -139,12 +139,12 @@ def test_ones_own_gets_exactly_what_stands_in_the_file(mine: None) -> None:
         ("my_adapters:Fails", "OSError: no such queue"),
     ],
 )
-def test_one_that_will_not_do(mine: None, place: str, said: str) -> None:
+def test_an_invalid_custom_adapter_is_rejected(mine: None, place: str, said: str) -> None:
     with pytest.raises(ConfigError, match=rf"communication\.adapter_type = '{place}'.*{said}"):
         make(settings(place))
 
 
-def test_a_key_that_it_does_not_take_is_found_without_making_it(mine: None) -> None:
+def test_an_unknown_key_is_rejected_without_instantiating_the_adapter(mine: None) -> None:
     with pytest.raises(ConfigError, match="got an unexpected keyword argument 'size'"):
         adapter_class(settings("my_adapters:Fails", size=3))
     assert adapter_class(settings("my_adapters:Fails")).__name__ == "Fails"

@@ -1,4 +1,4 @@
-"""Who speaks for whom."""
+"""``WorkerConnections``: how processes and connections map to workers."""
 
 from __future__ import annotations
 
@@ -29,28 +29,28 @@ def connections(*worker_ids: str) -> WorkerConnections:
     return made
 
 
-def test_a_worker_says_hello_and_beats() -> None:
+def test_a_worker_connects_and_sends_heartbeats() -> None:
     made = connections("a")
     assert made.hello(b"p", said("a")) == Welcome(9, Incarnation(9, 1), 2, 0, SETTINGS)
     assert made.heartbeat(b"p", beat()) == "a"
     assert (made.connected(), made.peer_of("a")) == (["a"], b"p")
 
 
-def test_hello_again_is_the_same_life_on_another_connection() -> None:
+def test_a_repeated_hello_keeps_the_incarnation_and_updates_the_connection() -> None:
     made = connections("a")
     first = made.hello(b"p", said("a"))
     assert made.hello(b"q", said("a")) == first
     assert made.peer_of("a") == b"q"
 
 
-def test_a_beat_on_another_connection_moves_the_commands_there() -> None:
+def test_a_heartbeat_on_a_new_connection_reroutes_commands() -> None:
     made = connections("a")
     made.hello(b"p", said("a"))
     assert made.heartbeat(b"q", beat()) == "a"
     assert made.peer_of("a") == b"q"
 
 
-def test_whom_nobody_knows_is_asked_or_refused() -> None:
+def test_unknown_peers_are_asked_for_a_hello_or_rejected() -> None:
     made = connections("a")
     assert made.heartbeat(b"p", beat()) == HelloWanted(9)
     stranger = made.hello(b"p", said("b"))
@@ -62,7 +62,7 @@ def test_whom_nobody_knows_is_asked_or_refused() -> None:
     assert made.connected() == []
 
 
-def test_registered_anew_it_has_to_say_hello_anew() -> None:
+def test_a_reregistered_worker_must_send_a_new_hello() -> None:
     made = connections("a")
     made.hello(b"p", said("a"))
     made.register("a")
@@ -73,7 +73,7 @@ def test_registered_anew_it_has_to_say_hello_anew() -> None:
     made.unregister("a")
 
 
-def test_several_processes_of_one_worker_all_beat_and_the_last_takes_commands() -> None:
+def test_all_processes_of_a_worker_send_heartbeats_and_the_latest_gets_commands() -> None:
     made = connections("a")
     made.hello(b"p", said("a", 1))
     made.hello(b"q", said("a", 2))
@@ -83,7 +83,7 @@ def test_several_processes_of_one_worker_all_beat_and_the_last_takes_commands() 
     assert made.peer_of("a") == b"p"
 
 
-def test_a_process_that_changes_its_worker_speaks_for_the_new_one_only() -> None:
+def test_a_process_belongs_only_to_the_worker_of_its_latest_hello() -> None:
     made = connections("a", "b")
     made.hello(b"p", said("a"))
     made.hello(b"p", said("b"))
@@ -93,7 +93,7 @@ def test_a_process_that_changes_its_worker_speaks_for_the_new_one_only() -> None
     assert made.heartbeat(b"p", beat()) == "b"
 
 
-def test_processes_beyond_reason_are_forgotten_oldest_first() -> None:
+def test_the_oldest_process_is_dropped_above_the_limit() -> None:
     made = connections("a")
     for number in range(PROCESSES_PER_WORKER_MAX + 1):
         made.hello(b"p", said("a", number))

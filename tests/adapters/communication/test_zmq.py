@@ -1,4 +1,4 @@
-"""What only the wire can do wrong: ports that are taken, garbage, workers that go or never answer."""
+"""Failures specific to the ZeroMQ adapter: ports in use, invalid frames, and lost or silent workers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def said_on(line: ZmqMemberTransport) -> GuardMessage:
     return GUARD.decode(frame)
 
 
-def test_a_port_that_is_taken_names_the_key_and_the_remedy(adapter: ZMQCommunicationAdapter) -> None:
+def test_a_port_in_use_is_reported_with_the_key_and_a_hint(adapter: ZMQCommunicationAdapter) -> None:
     port = int(adapter.address.rpartition(":")[2])
     with pytest.raises(
         UsageError, match=rf"communication\.adapter_config: .*port_base {port}.*another port_base"
@@ -61,7 +61,9 @@ def test_the_address_is_one_that_workers_reach() -> None:
             assert ":" in host, "only IPv6 may be missing here"
 
 
-def test_garbage_stops_nobody(adapter: ZMQCommunicationAdapter, caplog: pytest.LogCaptureFixture) -> None:
+def test_invalid_frames_are_dropped(
+    adapter: ZMQCommunicationAdapter, caplog: pytest.LogCaptureFixture
+) -> None:
     with line_to(adapter) as line:
         for frame in (b"", b"\xc1", b"GET / HTTP/1.1", bytes(1000)):
             line.send(frame)
@@ -70,7 +72,7 @@ def test_garbage_stops_nobody(adapter: ZMQCommunicationAdapter, caplog: pytest.L
     assert "a frame was dropped" in caplog.text
 
 
-def test_an_answer_nobody_asked_for_is_nothing(adapter: ZMQCommunicationAdapter) -> None:
+def test_an_unsolicited_answer_is_ignored(adapter: ZMQCommunicationAdapter) -> None:
     adapter.register_worker("a")
     with line_to(adapter) as line:
         line.send(GUARD.encode(Answer(bytes(16), 1, True, b"not JSON", "")))
@@ -79,7 +81,7 @@ def test_an_answer_nobody_asked_for_is_nothing(adapter: ZMQCommunicationAdapter)
     assert adapter.connected_workers() == ["a"]
 
 
-def test_a_worker_that_does_not_answer_costs_the_timeout(adapter: ZMQCommunicationAdapter) -> None:
+def test_a_request_to_a_silent_worker_times_out(adapter: ZMQCommunicationAdapter) -> None:
     adapter.register_worker("a")
     with line_to(adapter) as line:
         line.send(GUARD.encode(hello("a", job_id="guard")))
@@ -88,7 +90,7 @@ def test_a_worker_that_does_not_answer_costs_the_timeout(adapter: ZMQCommunicati
     assert (answer.ok, answer.error) == (False, "worker 'a' did not answer within 0.05 s")
 
 
-def test_a_worker_that_has_gone_is_known_to_have(adapter: ZMQCommunicationAdapter) -> None:
+def test_a_request_reports_a_disconnected_worker(adapter: ZMQCommunicationAdapter) -> None:
     adapter.register_worker("a")
     with line_to(adapter) as line:
         line.send(GUARD.encode(hello("a", job_id="guard")))
@@ -97,12 +99,12 @@ def test_a_worker_that_has_gone_is_known_to_have(adapter: ZMQCommunicationAdapte
     assert eventually(lambda: adapter.request("a", "save", timeout_s=0.05).error == gone)
 
 
-def test_a_worker_that_never_came_is_told_apart(adapter: ZMQCommunicationAdapter) -> None:
+def test_a_request_reports_a_worker_that_never_connected(adapter: ZMQCommunicationAdapter) -> None:
     adapter.register_worker("a")
     assert "has not connected" in adapter.request("a", "save").error
 
 
-def test_who_waits_when_it_closes_is_answered(adapter: ZMQCommunicationAdapter) -> None:
+def test_close_fails_pending_requests(adapter: ZMQCommunicationAdapter) -> None:
     adapter.register_worker("a")
     begun, release = threading.Event(), threading.Event()
 
@@ -122,13 +124,13 @@ def test_who_waits_when_it_closes_is_answered(adapter: ZMQCommunicationAdapter) 
     assert [answer.error for answer in answers] == ["the adapter was closed while the command was pending"]
 
 
-def test_too_long_arguments_are_the_callers_mistake(adapter: ZMQCommunicationAdapter) -> None:
+def test_oversized_arguments_raise_a_usage_error(adapter: ZMQCommunicationAdapter) -> None:
     with pytest.raises(UsageError, match="limit: 65536"):
         adapter.request("a", "save", {"x": "y" * 70_000})
 
 
 @pytest.mark.parametrize("worker_id", ["", "x" * 256, None])
-def test_a_worker_has_a_name(adapter: ZMQCommunicationAdapter, worker_id: str) -> None:
+def test_an_invalid_worker_id_is_rejected(adapter: ZMQCommunicationAdapter, worker_id: str) -> None:
     with pytest.raises(UsageError, match="invalid worker_id"):
         adapter.register_worker(worker_id)
 
@@ -137,7 +139,7 @@ def test_a_worker_has_a_name(adapter: ZMQCommunicationAdapter, worker_id: str) -
 
 
 class Breaking(ZmqLighthouseTransport):
-    """The real one, until it breaks."""
+    """The real transport, except that ``wait`` raises an error once ``broken`` is set."""
 
     broken = False
 
@@ -148,7 +150,7 @@ class Breaking(ZmqLighthouseTransport):
 
 
 class Losing:
-    """An adapter that has heard of worker a, and not of b, and may lose its transport."""
+    """An adapter whose transport can be broken. Worker a has connected, and worker b has not."""
 
     def __init__(self) -> None:
         self.opened: list[Breaking] = []
@@ -181,7 +183,7 @@ def losing(monkeypatch: pytest.MonkeyPatch) -> Iterator[Losing]:
     assert not [each for each in threading.enumerate() if each.name == "procguard-workers"]
 
 
-def test_the_loss_of_the_transport_fails_nobody(losing: Losing) -> None:
+def test_losing_the_transport_does_not_fail_workers(losing: Losing) -> None:
     timeout_s = 0.5
     failed: list[str] = []
     monitor = ProcessMonitor(heartbeat_timeout=timeout_s, zombie_detection=False)
@@ -199,19 +201,19 @@ def test_the_loss_of_the_transport_fails_nobody(losing: Losing) -> None:
         monitor.stop()
 
 
-def test_after_the_loss_it_beats_for_those_it_had_heard_of(losing: Losing) -> None:
+def test_connected_workers_get_heartbeats_after_the_transport_is_lost(losing: Losing) -> None:
     losing.lose()
     before = len(losing.beats)
     assert eventually(lambda: len(losing.beats) >= before + 5)
     assert set(losing.beats) == {"a"}
-    losing.adapter.register_worker("a")  # started again, and never heard of since
+    losing.adapter.register_worker("a")  # restarted, and has not connected since
     losing.adapter.close()
     last = len(losing.beats)
     assert losing.adapter.send_heartbeat("a") is False
     assert len(losing.beats) == last
 
 
-def test_after_the_loss_every_call_still_says_what_is(losing: Losing) -> None:
+def test_the_adapter_stays_usable_after_the_transport_is_lost(losing: Losing) -> None:
     losing.lose()
     assert "the connection to the workers was lost" in losing.adapter.request("a", "save").error
     assert losing.adapter.environment("a")["PROCGUARD_WORKER_ID"] == "a"

@@ -1,4 +1,4 @@
-"""What a ``Trainer`` cannot do under ``ProcGuardStrategy`` is said before it joins, with the remedy."""
+"""``ProcGuardStrategy`` rejects unsupported ``Trainer`` options, with a hint, before it joins the job."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from lightning.pytorch.callbacks import (
 
 from tests.adapters.lightning.test_strategy import Line, batches, trainer
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # Lightning has many to give, of its own and of torch's
+pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and torch
 
 
 @pytest.mark.parametrize(
@@ -46,6 +46,8 @@ pytestmark = pytest.mark.filterwarnings("ignore")  # Lightning has many to give,
     ],
     ids=lambda given: "-".join(given) if isinstance(given, dict) else "",
 )
-def test_what_cannot_work_is_refused(tmp_path: Path, arguments: dict[str, Any], words: str) -> None:
+def test_unsupported_trainer_options_are_rejected(
+    tmp_path: Path, arguments: dict[str, Any], words: str
+) -> None:
     with pytest.raises(UsageError, match=words):
         trainer(tmp_path, **arguments).fit(Line(), batches())

@@ -1,4 +1,4 @@
-"""Replicas that write into one folder, one after the other or again."""
+"""Replicas that write to the same log directory, in turn or repeatedly."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
 from procguard.adapters.lightning.internals import share_folder
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # Lightning has many to give, of its own and of torch's
+pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and torch
 
 
 @pytest.fixture(autouse=True)
 def writes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As each replica does until its first quorum."""
+    """Act as rank 0, as each replica does until its first quorum."""
     monkeypatch.setattr(rank_zero_only, "rank", 0)
 
 
@@ -55,7 +55,7 @@ def test_hyperparameters_that_were_logged_before_are_kept(tmp_path: Path) -> Non
     assert shared(logger).experiment.hparams == {"layers": 3}
 
 
-def test_all_replicas_of_a_command_line_save_its_config(tmp_path: Path) -> None:
+def test_each_replica_can_save_the_lightning_cli_config(tmp_path: Path) -> None:
     class Parser:
         def save(self, config: str, path: str, **options: Any) -> None:
             Path(path).write_text(config)

@@ -1,4 +1,4 @@
-"""``ProcGuardStrategy`` in a real ``Trainer``, of one replica whose steps are voided now and then."""
+"""``ProcGuardStrategy`` in a real ``Trainer``, with one replica that occasionally discards a step."""
 
 from __future__ import annotations
 
@@ -32,13 +32,13 @@ from procguard.adapters.lightning import ProcGuardStrategy
 from procguard.adapters.lightning.internals import TrainingLoops
 from procguard.adapters.torch import trainer_manager
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # Lightning has many to give, of its own and of torch's
+pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and torch
 
 SAMPLES = 30
 
 
 class Line(lightning.LightningModule):  # type: ignore[misc]
-    """Learns nothing in particular; voids each third try at a step, after its backward pass has begun."""
+    """A linear model that reports an error in every third ``training_step``, which discards the step."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -92,7 +92,7 @@ def job(lighthouse, monkeypatch):
 
 
 @pytest.mark.parametrize("parts", [1, 2])
-def test_only_steps_that_count_are_counted_and_a_checkpoint_goes_on(tmp_path: Path, parts: int) -> None:
+def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, parts: int) -> None:
     steps_an_epoch = SAMPLES // 3 // parts
     module = Line()
     first = trainer(tmp_path, max_epochs=1, accumulate_grad_batches=parts)
@@ -113,8 +113,8 @@ def test_only_steps_that_count_are_counted_and_a_checkpoint_goes_on(tmp_path: Pa
 
 
 @pytest.mark.parametrize("last", [5, 4])
-def test_a_stop_that_was_asked_for_ends_the_training(tmp_path: Path, last: int) -> None:
-    """Also if no further step counts."""
+def test_a_requested_stop_ends_training(tmp_path: Path, last: int) -> None:
+    """The stop takes effect even if no further step commits."""
 
     class Preempted(Line):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
@@ -141,10 +141,10 @@ def test_a_stop_that_was_asked_for_ends_the_training(tmp_path: Path, last: int) 
         ("at the end", LEFT),
     ],
 )
-def test_a_checkpoint_whose_writer_ended_is_written_by_another(
+def test_a_peer_writes_the_checkpoint_if_the_writer_exits(
     tmp_path: Path, when: str, cause: Cause, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The writer of the first step's ends before it is due here, in the next step, or after the last one."""
+    """The writer exits before the checkpoint is due, during the next step, or after the last step."""
     first, saved = FirstReplica(monkeypatch), tmp_path / "step=1.ckpt"
     saved.write_bytes(b"of an earlier training")
 
@@ -167,7 +167,7 @@ def test_a_checkpoint_whose_writer_ended_is_written_by_another(
     assert (tmp_path / "final.ckpt").exists(), "nobody else would write it"
 
 
-def test_what_another_replica_has_written_is_left_to_it(
+def test_a_checkpoint_written_by_a_peer_is_not_overwritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, ranks = FirstReplica(monkeypatch), []
@@ -192,10 +192,10 @@ def test_what_another_replica_has_written_is_left_to_it(
     assert ranks == [1]
 
 
-def test_all_replicas_leave_an_earlier_trainings_checkpoints_alone(
+def test_checkpoints_of_an_earlier_run_are_not_overwritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first one finds a new name for its own, and the others find the same."""
+    """The writer picks a new file name, and the other replicas pick the same one."""
     first, names = FirstReplica(monkeypatch), []
     (tmp_path / "last.ckpt").write_bytes(b"of an earlier training")
 
@@ -215,7 +215,7 @@ def test_all_replicas_leave_an_earlier_trainings_checkpoints_alone(
     assert (tmp_path / "last.ckpt").read_bytes() == b"of an earlier training"
 
 
-def test_a_trainer_whose_checkpoints_another_one_writes_can_train_again(
+def test_a_trainer_that_is_not_the_writer_can_fit_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     FirstReplica(monkeypatch)
@@ -228,7 +228,7 @@ def test_a_trainer_whose_checkpoints_another_one_writes_can_train_again(
 
 
 @pytest.mark.parametrize("plugin", [None, AsyncCheckpointIO])
-def test_a_file_stays_as_it_was_until_the_next_one_is_whole(
+def test_a_checkpoint_file_is_replaced_atomically(
     tmp_path: Path, plugin: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fill_the_disk(plugin: Any, checkpoint: Any, path: Any, options: Any) -> None:
@@ -248,7 +248,7 @@ def test_a_file_stays_as_it_was_until_the_next_one_is_whole(
     assert [*tmp_path.iterdir()] == [saved]
 
 
-def test_who_heals_has_the_others_counters_and_its_own_progress_since(tmp_path: Path) -> None:
+def test_healing_loads_the_peers_counters_and_keeps_progress_in_the_step(tmp_path: Path) -> None:
     ahead, behind = (trainer(tmp_path, max_steps=1) for _ in range(2))
     loops = [TrainingLoops(each) for each in (ahead, behind)]
     ahead.fit_loop.epoch_progress.current.processed = 4
@@ -266,7 +266,7 @@ def test_who_heals_has_the_others_counters_and_its_own_progress_since(tmp_path: 
 
 
 class Tuned(Line):
-    """Trains its first layer from the second epoch on, and heals in its first step if there is a state."""
+    """A module whose backbone trains from the second epoch. Given a state, it heals in its first step."""
 
     def __init__(self, state: Any = None) -> None:
         super().__init__()
@@ -291,7 +291,7 @@ def tuning() -> dict[str, Any]:
     return {"callbacks": [BackboneFinetuning(1)], "enable_checkpointing": False}
 
 
-def test_who_heals_after_layers_were_unfrozen_trains_them_too(tmp_path: Path) -> None:
+def test_a_healed_replica_trains_layers_that_were_unfrozen(tmp_path: Path) -> None:
     ahead = Tuned()
     trainer(tmp_path, max_epochs=2, **tuning()).fit(ahead, batches())
     behind = Tuned(ahead.state)
@@ -300,7 +300,7 @@ def test_who_heals_after_layers_were_unfrozen_trains_them_too(tmp_path: Path) ->
 
 
 class Healing(Line):
-    """Heals in its first step, or gives out the state that one would heal from after two steps."""
+    """A module that heals in its first step or, without a state, captures its own after two steps."""
 
     def __init__(self, state: Any = None) -> None:
         super().__init__()
@@ -315,8 +315,8 @@ class Healing(Line):
             self.state = copy.deepcopy(state.save())
 
 
-def test_who_heals_leaves_the_checkpoint_of_the_last_step_to_the_others(tmp_path: Path) -> None:
-    """It would write one from the middle of the next step."""
+def test_a_healing_replica_does_not_write_the_previous_checkpoint(tmp_path: Path) -> None:
+    """That checkpoint would contain state from the middle of the next step."""
     usual = {"max_steps": 3, "accumulate_grad_batches": 2}
     ahead = Healing()
     trainer(tmp_path, enable_checkpointing=False, callbacks=[], **usual).fit(ahead, batches())
@@ -328,7 +328,7 @@ def test_who_heals_leaves_the_checkpoint_of_the_last_step_to_the_others(tmp_path
 
 
 class Watched(Line):
-    """Keeps the counters that a replica would take over that heals in this step."""
+    """A module that records, per step, the counters that a healing replica would load."""
 
     def __init__(self, *, disturbed: bool) -> None:
         super().__init__()
@@ -343,7 +343,7 @@ class Watched(Line):
         return loss.mean()
 
 
-def test_counters_do_not_tell_how_often_a_step_was_taken(tmp_path: Path) -> None:
+def test_counters_do_not_depend_on_retried_steps(tmp_path: Path) -> None:
     counted = []
     for disturbed in (True, False):
         module = Watched(disturbed=disturbed)
@@ -354,7 +354,7 @@ def test_counters_do_not_tell_how_often_a_step_was_taken(tmp_path: Path) -> None
 
 
 class Deciding(Line):
-    """Has a schedule that goes by a metric."""
+    """A module whose learning rate scheduler monitors a metric."""
 
     def __init__(self, monitor: str) -> None:
         super().__init__()
@@ -374,7 +374,7 @@ class Deciding(Line):
         return {"optimizer": sgd, "lr_scheduler": {"scheduler": plateau, "monitor": self.monitor}}
 
 
-def test_only_a_validation_decides(tmp_path: Path) -> None:
+def test_only_validation_metrics_can_be_monitored(tmp_path: Path) -> None:
     def fit(schedule_by: str, stop_by: str) -> None:
         stopping = trainer(
             tmp_path, max_epochs=1, callbacks=[EarlyStopping(stop_by)], enable_checkpointing=False
@@ -393,7 +393,7 @@ def test_only_a_validation_decides(tmp_path: Path) -> None:
 
 
 class Twice(Deciding):
-    """Logs a validation's loss by the name that it has while training."""
+    """A module that logs the validation loss under the same name as the training loss."""
 
     def validation_step(self, batch: Any, batch_idx: int) -> None:
         super().validation_step(batch, batch_idx)
@@ -401,7 +401,7 @@ class Twice(Deciding):
 
 
 @pytest.mark.parametrize("sanity_steps", [0, 2])
-def test_a_validation_decides_by_what_training_logs_too(tmp_path: Path, sanity_steps: int) -> None:
+def test_a_validation_metric_may_share_a_training_metric_name(tmp_path: Path, sanity_steps: int) -> None:
     usual = {"enable_checkpointing": False, "num_sanity_val_steps": sanity_steps, "max_epochs": 2}
     stopping = EarlyStopping("loss")
     trainer(tmp_path, callbacks=[stopping], **usual).fit(Twice("loss"), batches(), batches())
@@ -412,8 +412,8 @@ def test_a_validation_decides_by_what_training_logs_too(tmp_path: Path, sanity_s
         )
 
 
-def test_validations_draw_alike(tmp_path: Path) -> None:
-    """As those of replicas have to that have trained more or less."""
+def test_validations_draw_the_same_random_numbers(tmp_path: Path) -> None:
+    """Replicas must validate identically, however many steps each has run."""
     drawn: list[float] = []
 
     class Noting(Line):
@@ -427,7 +427,7 @@ def test_validations_draw_alike(tmp_path: Path) -> None:
     assert len({*drawn}) == 1
 
 
-def test_what_cannot_work_is_said(tmp_path: Path) -> None:
+def test_unsupported_configurations_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"one device.*got 2"):
         trainer(tmp_path, devices=2)
     module = Line()
@@ -441,7 +441,7 @@ def test_what_cannot_work_is_said(tmp_path: Path) -> None:
 
 
 class Validated(Healing):
-    """Logs a loss when it validates."""
+    """A module that logs a validation loss and records the steps at which it validates."""
 
     def __init__(self, state: Any = None) -> None:
         super().__init__(state)
@@ -454,7 +454,7 @@ class Validated(Healing):
         self.validated_after.append(self.trainer.global_step)
 
 
-def test_who_heals_knows_what_the_last_validation_found(tmp_path: Path) -> None:
+def test_healing_restores_the_last_validation_metrics(tmp_path: Path) -> None:
     usual = {"enable_checkpointing": False, "callbacks": [], "max_steps": 3}
     ahead = Validated()
     trainer(tmp_path, val_check_interval=1, **usual).fit(ahead, batches(), batches())
@@ -463,13 +463,13 @@ def test_who_heals_knows_what_the_last_validation_found(tmp_path: Path) -> None:
     assert behind.callback_metrics["val_loss"] == 1.0
 
 
-def test_who_takes_over_while_it_validates_logs_what_it_finds(
+def test_a_replica_that_becomes_the_writer_during_validation_logs_the_result(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, logger = FirstReplica(monkeypatch), lightning.pytorch.loggers.CSVLogger(tmp_path, version="run")
     metrics = Path(logger.log_dir, "metrics.csv")
     metrics.parent.mkdir(parents=True)
-    metrics.write_text("loss,step\n0.5,0\n")  # by the first
+    metrics.write_text("loss,step\n0.5,0\n")  # written by the first replica
 
     def die(*told: Any) -> None:
         training.strategy._take_rank(1)
@@ -487,14 +487,16 @@ def test_who_takes_over_while_it_validates_logs_what_it_finds(
 
 
 @pytest.mark.parametrize(("limit", "steps_an_epoch"), [(4, 4), (100, SAMPLES // 3)])
-def test_an_epoch_ends_with_the_data_or_before(tmp_path: Path, limit: int, steps_an_epoch: int) -> None:
+def test_an_epoch_ends_with_the_data_or_the_batch_limit(
+    tmp_path: Path, limit: int, steps_an_epoch: int
+) -> None:
     module = Validated()
     usual = {"enable_checkpointing": False, "callbacks": [], "num_sanity_val_steps": 0}
     trainer(tmp_path, max_epochs=2, limit_train_batches=limit, **usual).fit(module, batches(), batches())
     assert module.validated_after == [steps_an_epoch, 2 * steps_an_epoch]
 
 
-def test_a_trainer_that_trains_again_goes_on_with_the_next_epoch(tmp_path: Path) -> None:
+def test_a_second_fit_continues_with_the_next_epoch(tmp_path: Path) -> None:
     module, training = Line(), trainer(tmp_path, max_epochs=2)
     training.fit(module, batches())
     training.fit_loop.max_epochs = 4
@@ -503,7 +505,7 @@ def test_a_trainer_that_trains_again_goes_on_with_the_next_epoch(tmp_path: Path)
     assert module.learned == dict.fromkeys(range(SAMPLES), 4)
 
 
-def test_a_checkpoint_that_was_only_validated_is_not_trained_on(tmp_path: Path) -> None:
+def test_fit_does_not_resume_a_checkpoint_passed_to_validate(tmp_path: Path) -> None:
     trainer(tmp_path, max_epochs=2).fit(Line(), batches())
     module, training = Validated(), trainer(tmp_path, max_epochs=2)
     training.validate(module, batches(), ckpt_path=str(tmp_path / "last.ckpt"))
@@ -511,7 +513,7 @@ def test_a_checkpoint_that_was_only_validated_is_not_trained_on(tmp_path: Path) 
     assert module.learned == dict.fromkeys(range(SAMPLES), 2)
 
 
-def test_loaders_of_earlier_epochs_are_let_go(tmp_path: Path) -> None:
+def test_loaders_of_earlier_epochs_are_released(tmp_path: Path) -> None:
     class Reloading(Line):
         def train_dataloader(self) -> Any:
             return batches()
@@ -525,7 +527,7 @@ def test_loaders_of_earlier_epochs_are_let_go(tmp_path: Path) -> None:
 
 
 class StepTimer(lightning.pytorch.callbacks.Timer):  # type: ignore[misc]
-    """A step takes a second."""
+    """A timer that counts one second per step."""
 
     steps = 0
 
@@ -537,7 +539,7 @@ class StepTimer(lightning.pytorch.callbacks.Timer):  # type: ignore[misc]
         return self.steps
 
 
-def test_whose_time_is_up_stops_when_all_do(tmp_path: Path) -> None:
+def test_a_timer_stops_training_through_the_manager(tmp_path: Path) -> None:
     class Timed(Line):
         def on_train_end(self) -> None:
             agreed.append(self.trainer.strategy.manager.should_stop())
@@ -552,7 +554,7 @@ def test_whose_time_is_up_stops_when_all_do(tmp_path: Path) -> None:
     assert training.should_stop, "elsewhere it decides by itself"
 
 
-def test_only_a_validation_gathers(tmp_path: Path) -> None:
+def test_all_gather_is_allowed_only_in_validation(tmp_path: Path) -> None:
     class Contrastive(Line):
         def training_step(self, batch: Any, batch_idx: int) -> Any:
             return self.all_gather(super().training_step(batch, batch_idx))
@@ -594,7 +596,7 @@ def test_epochs_of_a_fixed_global_batch_end_with_the_data(tmp_path, streams):
 
 
 class OneCycle(Line):
-    """Its scheduler raises an error if training takes more steps than it was sized for."""
+    """A module whose scheduler raises an error if training exceeds ``estimated_stepping_batches``."""
 
     def configure_optimizers(self):
         sgd, self.total = torch.optim.SGD(self.parameters()), self.trainer.estimated_stepping_batches

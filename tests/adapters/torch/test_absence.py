@@ -1,4 +1,4 @@
-"""What a train loop of torch sees: a Manager whose futures are torch's, the wrapped model and optimizer."""
+"""The PyTorch interface of a training loop: Manager futures, the optimizer wrapper and the sampler."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.replicas import World  # noqa: E402
 # --- the Manager, on tensors ---
 
 
-def test_works_give_out_futures_of_torch(world: World) -> None:
+def test_allreduce_returns_torch_futures(world: World) -> None:
     def step(rank: int, replica: Replica) -> Any:
         replica.start_quorum()
         mine = torch.full((2,), float(rank))
@@ -45,7 +45,7 @@ def test_works_give_out_futures_of_torch(world: World) -> None:
     assert world.all_do(step) == [([1.0, 1.0], [0.5, 0.5], True)] * 2
 
 
-def test_ops_by_torchs_names_and_a_parameter_that_autograd_watches(world: World) -> None:
+def test_allreduce_accepts_torch_reduce_ops_and_parameters(world: World) -> None:
     def step(rank: int, replica: Replica) -> Any:
         replica.start_quorum()
         weight = torch.nn.Parameter(torch.full((2,), float(rank)))
@@ -58,7 +58,7 @@ def test_ops_by_torchs_names_and_a_parameter_that_autograd_watches(world: World)
     assert world.all_do(step) == [([1.0, 1.0], [1, 20], True)] * 2
 
 
-def test_a_failure_is_reported_and_the_future_holds_the_tensor_as_it_was(world: World) -> None:
+def test_a_failed_allreduce_is_reported_and_leaves_the_tensor_unchanged(world: World) -> None:
     world.gather()
     world.all_do(lambda rank, replica: (replica.start_quorum(), replica.wait_quorum()))
     survivor = world.replicas[0]
@@ -72,7 +72,7 @@ def test_a_failure_is_reported_and_the_future_holds_the_tensor_as_it_was(world: 
     assert not survivor.should_commit()
 
 
-def test_wrap_future_speaks_both_kinds(world: World) -> None:
+def test_wrap_future_accepts_torch_and_concurrent_futures(world: World) -> None:
     world.gather()
     world.all_do(lambda rank, replica: (replica.start_quorum(), replica.wait_quorum()))
     replica = world.replicas[0]
@@ -97,7 +97,7 @@ def test_wrap_future_speaks_both_kinds(world: World) -> None:
 
 
 class Committee:
-    """A Manager that only says whether a step counts."""
+    """A fake Manager that returns scripted commit decisions."""
 
     def __init__(self, *verdicts: bool) -> None:
         self.verdicts = list(verdicts)
@@ -133,7 +133,7 @@ def test_the_optimizer_begins_and_ends_the_step() -> None:
         optimizer.step(lambda: 0.0)
 
 
-def test_two_optimizers_that_belong_together_are_told_how() -> None:
+def test_stepping_two_wrapped_optimizers_is_rejected_with_a_hint() -> None:
     manager, weight = Committee(True), torch.nn.Parameter(torch.zeros(1))
     first, second = (Optimizer(manager, torch.optim.SGD([weight])) for _ in range(2))
     first.step()
@@ -141,7 +141,7 @@ def test_two_optimizers_that_belong_together_are_told_how() -> None:
         second.step()
 
 
-def test_the_optimizer_is_one_of_torchs() -> None:
+def test_the_wrapper_behaves_like_a_torch_optimizer() -> None:
     weight = torch.nn.Parameter(torch.zeros(1))
     inner = torch.optim.SGD([weight], lr=1.0)
     optimizer = OptimizerWrapper(Committee(True, True), inner)
@@ -166,7 +166,7 @@ def scheduled(manager: Committee, make: Any) -> Any:
     return Optimizer(manager, sgd, make(sgd))
 
 
-def test_a_schedule_moves_with_the_steps_that_count_and_heals_with_the_state() -> None:
+def test_a_scheduler_advances_only_on_committed_steps_and_heals() -> None:
     def milestones(sgd: Any) -> Any:
         return torch.optim.lr_scheduler.MultiStepLR(sgd, [2, 3], gamma=0.5)
 
@@ -187,20 +187,20 @@ def test_a_schedule_moves_with_the_steps_that_count_and_heals_with_the_state() -
 
 
 def state_stream_copy(state: Any) -> Any:
-    """As it arrives at a replica that heals."""
+    """Return the state as a healing replica receives it, after encoding and decoding."""
     stream = io.BytesIO(b"".join(state_stream.encode(state).parts()))
     length = len(stream.getvalue())
     return state_stream.decode(stream.readinto, length, length)
 
 
-def test_two_schedules_of_one_manager_stay_apart() -> None:
+def test_two_schedulers_of_one_manager_register_separate_state() -> None:
     manager = Committee()
     for _ in range(2):
         scheduled(manager, lambda sgd: torch.optim.lr_scheduler.StepLR(sgd, 1))
     assert len(manager.parts) == 2
 
 
-def test_a_schedule_that_wants_a_metric_is_refused_with_the_remedy() -> None:
+def test_a_scheduler_that_needs_a_metric_is_rejected_with_a_hint() -> None:
     with pytest.raises(UsageError, match=r"ReduceLROnPlateau\.step .*'metrics'.* when optimizer\.step\(\)"):
         scheduled(Committee(), torch.optim.lr_scheduler.ReduceLROnPlateau)
     with pytest.raises(UsageError, match="scheduler is a float without step"):
@@ -210,7 +210,7 @@ def test_a_schedule_that_wants_a_metric_is_refused_with_the_remedy() -> None:
 # --- DistributedSampler ---
 
 
-def test_shares_are_apart_and_together_all_there_is(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sampler_shards_are_disjoint_and_cover_the_dataset(monkeypatch: pytest.MonkeyPatch) -> None:
     def sync_stores(replica_rank: int, group_rank: int) -> list[int]:
         sampler = DistributedSampler(range(12), replica_rank, 3, group_rank, 2, shuffle=True, seed=3)
         assert sampler.global_world_size == 6
@@ -227,8 +227,8 @@ def test_shares_are_apart_and_together_all_there_is(monkeypatch: pytest.MonkeyPa
             DistributedSampler(range(12), *arguments)
 
 
-def test_without_torch_the_remedy_is_said(tmp_path: Path) -> None:
-    """As a machine without it would say it."""
+def test_import_without_torch_suggests_installing_it(tmp_path: Path) -> None:
+    """Hiding the module simulates a machine on which it is not installed."""
     program = "import sys; sys.modules['torch'] = None; import procguard.adapters.torch"
     ended = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, timeout=DEADLINE_S, check=False

@@ -1,4 +1,4 @@
-"""Each sample once an epoch, whatever happens: schedules of changes in virtual time, and a count."""
+"""Each sample is trained on once per epoch, under random simulated membership changes."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ ROUNDS = 15
 
 
 class State(NamedTuple):
-    """Of one replica, as healing carries it over: how far it is, and what its weights have learned from."""
+    """The state of one replica that healing transfers: its progress and the samples it has trained on."""
 
     step: int = 0
     committed_in: int = 0
     batches: int = 0
     learned: tuple[Any, ...] = ()
-    """The samples of each committed step, before those of the steps before it: ``(samples, learned)``."""
+    """A linked list of the samples of each committed step, newest first: ``(samples, learned)``."""
 
 
 class Job:
-    """Replicas that come and go. The rules of who contributes and who heals are the real ones."""
+    """Simulated replicas that join and leave. The real recovery plan selects which contribute and heal."""
 
     def __init__(self, random: Random) -> None:
         self.random = random
@@ -43,7 +43,7 @@ class Job:
             seed=random.randint(0, 99),
         )
         self.heals_first = random.random() < 0.5
-        """As with ``use_async_quorum=False``."""
+        """Whether replicas heal before the step, as with ``use_async_quorum=False``."""
         self.init_sync = random.random() < 0.8
         self.states: dict[str, State] = {"a": State()}
 
@@ -51,7 +51,7 @@ class Job:
         random, states = self.random, self.states
         for name in "abcde":
             if random.random() < 0.15:
-                states[name] = State()  # killed, or a newcomer
+                states[name] = State()  # restarted or newly joined
             elif random.random() < 0.05 and len(states) > 1:
                 states.pop(name, None)  # left
         here = sorted(name for name in states if random.random() < 0.9) or [min(states)]
@@ -65,9 +65,9 @@ class Job:
         before = {name: states[name] if name in sources else newest for name in here}
         contributors = tuple(range(len(here))) if self.heals_first else contributors
         if self.heals_first and cannot_heal:
-            return  # who would leave its samples out voids the step
+            return  # the step is discarded because a replica's samples would be missing
         samples = [self.share(before[here[rank]].batches + at) for at, rank in enumerate(contributors)]
-        if random.random() < 0.2:  # somebody died in the middle: some may have seen its end, some not
+        if random.random() < 0.2:  # a replica crashed mid-step, so only some of the others commit
             cannot_heal |= {name for name in here if random.random() < 0.7}
         for name in set(here) - cannot_heal:
             old = before[name]
@@ -75,7 +75,7 @@ class Job:
             states[name] = State(old.step + 1, number, batches, (samples, old.learned))
 
     def share(self, number: int) -> list[int]:
-        """What all ranks of a group take, each by itself."""
+        """Return the samples that the ranks of one replica select independently for a batch number."""
         return [
             sample
             for rank in range(self.order.group_world_size)
@@ -84,7 +84,7 @@ class Job:
         ]
 
     def check(self) -> None:
-        """In the history of all weights each epoch is there once; the last one as far as it got."""
+        """Check that each replica trained on every sample once per epoch. The last epoch may be partial."""
         size = self.order.dataset_size
         for state in self.states.values():
             steps, learned = [], state.learned
@@ -99,7 +99,7 @@ class Job:
             assert self.order.epochs_before(state.batches) == len(row) // size
 
 
-def test_each_sample_is_learned_once_an_epoch() -> None:
+def test_each_sample_is_trained_on_once_per_epoch() -> None:
     longest = 0
     for seed in range(SCHEDULES):
         job = Job(Random(seed))
@@ -131,8 +131,8 @@ def test_reading_ahead_follows_a_change_and_reads_nothing_twice() -> None:
 
     ahead.aim(Place(1), 2, {})
     assert read(3) == [1, 3, 5]
-    ahead.aim(Place(3), 2, {})  # as foreseen
+    ahead.aim(Place(3), 2, {})  # as predicted
     assert read(1) == [7]
-    ahead.aim(Place(4), 1, {Place(6): "kept"})  # alone since: 5 and 7 are under way already
+    ahead.aim(Place(4), 1, {Place(6): "kept"})  # now the only replica; 5 and 7 are already being read
     assert read(4) == [4, 5, 6, 7]
     assert [ahead.arrived().share for _ in range(4)] == [1, 3, 5, 7]

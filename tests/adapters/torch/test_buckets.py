@@ -61,7 +61,7 @@ def test_a_failed_step_leaves_no_gradient_that_weight_decay_would_follow(job):
     assert job.run("kept_gradients", ranks=2) == [[0.125, 0.125, 1.0, 1.0]] * 2
 
 
-def test_an_order_holds_only_in_the_quorum_that_committed_it():
+def test_a_launch_order_applies_only_in_the_quorum_that_committed_it():
     order = LaunchOrder()
     assert order.begin(5, 3) is None
     order.propose(5, [0.9, 0.1, 0.1])

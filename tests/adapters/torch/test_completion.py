@@ -1,4 +1,4 @@
-"""Whoever needs a result waits for it in torch, for a moment, and tells of the end."""
+"""``hurry`` briefly waits for an operation in the calling thread and reports its completion."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from procguard.adapters.torch.completion import Operation, hurry
 
 
 class Begun:
-    """An operation that ends while somebody waits for it, or goes on."""
+    """A fake operation that either completes during the wait or keeps running."""
 
     def __init__(self, *, ends: bool, problem: Exception | None = None) -> None:
         self.told: list[Exception | None] = []
@@ -26,20 +26,20 @@ class Begun:
         self._has_ended = self._ends
 
 
-def test_its_end_is_told_by_who_waits() -> None:
+def test_the_waiting_thread_reports_completion() -> None:
     begun = Begun(ends=True)
     hurry(begun.operation)
     assert begun.told == [None]
 
 
-def test_what_it_failed_with_is_told() -> None:
+def test_the_waiting_thread_reports_the_error() -> None:
     problem = RuntimeError("connection closed by peer")
     begun = Begun(ends=True, problem=problem)
     hurry(begun.operation)
     assert begun.told == [problem]
 
 
-def test_one_that_goes_on_is_left_to_the_watcher() -> None:
+def test_an_unfinished_operation_is_left_to_the_watcher() -> None:
     begun = Begun(ends=False)
     hurry(begun.operation)
     assert (begun.told, begun.waits) == ([], 1)

@@ -1,4 +1,4 @@
-"""``DistributedDataParallel`` as train loops use it: averages, memory, and what people do with gradients."""
+"""``DistributedDataParallel`` in training loops: averaging, bucket memory and gradient manipulation."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def images(rank: int) -> Any:
 
 
 def expected_gradients() -> list[Any]:
-    """Over both replicas' images at once, which is what their average has to be."""
+    """Return the gradients of both replicas' images as one batch, which the average must equal."""
     model = a_model()
     model(torch.cat([images(0), images(1)])).square().mean().backward()
     return [parameter.grad for parameter in model.parameters()]
@@ -80,7 +80,7 @@ def train(world: World, loop: Callable[[Any, Optimizer, Any], None], steps: int 
 
 
 def train_alone(loop: Callable[[Any, Any, Any], None], steps: int = 3) -> Any:
-    """What the two have to come to: one model that sees all images."""
+    """Train the reference: a single model that sees the images of both replicas."""
     model = a_model()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
     for _ in range(steps):
@@ -108,7 +108,7 @@ def clipping(model: Any, optimizer: Any, batch: Any) -> None:
 
 
 def in_two_passes(model: Any, optimizer: Any, batch: Any) -> None:
-    """Two losses, each with a backward of its own: averages of averages and of what comes on top."""
+    """Run two backward passes, so the second accumulates onto gradients that are already averaged."""
     optimizer.zero_grad()
     model(batch).square().mean().backward()
     model(2 * batch).square().mean().backward()
@@ -116,14 +116,16 @@ def in_two_passes(model: Any, optimizer: Any, batch: Any) -> None:
 
 
 @pytest.mark.parametrize("loop", [plainly, keeping_gradients, clipping, in_two_passes])
-def test_loops_as_people_write_them(world: World, loop: Callable[[Any, Any, Any], None]) -> None:
+def test_common_loops_match_single_process_training(
+    world: World, loop: Callable[[Any, Any, Any], None]
+) -> None:
     wanted = train_alone(loop)
     for model in train(world, loop):
         torch.testing.assert_close(model.state_dict(), wanted.state_dict())
 
 
-def test_a_batch_can_be_left_out(world: World) -> None:
-    """It counts as zeros, beside what its step has accumulated before."""
+def test_a_replica_can_skip_a_batch(world: World) -> None:
+    """The skipped batch contributes zeros to the gradients that the step has already accumulated."""
 
     def loop(model: Any, optimizer: Any, batch: Any) -> None:
         optimizer.zero_grad()
@@ -146,7 +148,7 @@ def test_a_batch_can_be_left_out(world: World) -> None:
     torch.testing.assert_close(one.state_dict(), alone.state_dict())
 
 
-def test_who_leaves_the_last_backward_out_is_told_and_holds_up_nobody(world: World) -> None:
+def test_skipping_the_synchronizing_backward_raises_and_does_not_block_peers(world: World) -> None:
     def step(rank: int, replica: Replica) -> Any:
         model = a_model()
         parallel, optimizer = DistributedDataParallel(replica, model), torch.optim.SGD(model.parameters())
@@ -165,11 +167,11 @@ def test_who_leaves_the_last_backward_out_is_told_and_holds_up_nobody(world: Wor
     assert "call reduce_gradients()" in error
 
 
-def test_batch_norms_statistics_are_averaged_so_that_all_evaluate_alike(world: World) -> None:
+def test_batch_norm_statistics_are_averaged_across_replicas(world: World) -> None:
     models = [torch.nn.Sequential(torch.nn.BatchNorm1d(4), torch.nn.BatchNorm1d(4)) for _ in world.replicas]
     parallels = [DistributedDataParallel(*both) for both in zip(world.replicas, models, strict=True)]
     for model in models:
-        model[1].eval()  # one that does not learn keeps what it has, to the last bit
+        model[1].eval()  # a layer in eval mode must keep its statistics bit for bit
         model[1].running_mean.fill_(0.1)
 
     def step(rank: int, replica: Replica) -> None:
@@ -181,7 +183,7 @@ def test_batch_norms_statistics_are_averaged_so_that_all_evaluate_alike(world: W
     world.gather()
     world.all_do(step)
     for model in models:
-        torch.testing.assert_close(model[0].running_mean, torch.full((4,), 0.15))  # of 0.1 * 1 and 0.1 * 2
+        torch.testing.assert_close(model[0].running_mean, torch.full((4,), 0.15))  # mean of 0.1 and 0.2
         assert torch.equal(model[1].running_mean, torch.full((4,), 0.1))
 
 
@@ -204,13 +206,13 @@ def test_two_wrapped_models_may_share_an_optimizer(world: World) -> None:
 
 @pytest.fixture
 def healing_first() -> Iterator[World]:
-    """Replicas that take over the others' state before a step."""
+    """Yield replicas that heal before the step (``use_async_quorum=False``)."""
     world = World([ProcessGroupGloo(LONG) for _ in range(2)], rules=RULES._replace(use_async_quorum=False))
     yield world
     world.close()
 
 
-def test_layers_may_be_unfrozen_and_who_heals_later_trains_them_too() -> None:
+def test_a_replica_that_heals_later_trains_unfrozen_layers() -> None:
     healing_first, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], transport, healing_first)) as world:
         models, step = training_the_last_layers(world)
@@ -228,8 +230,8 @@ def test_layers_may_be_unfrozen_and_who_heals_later_trains_them_too() -> None:
         assert torch.equal(one, other)
 
 
-def test_who_heals_while_it_trains_leaves_frozen_layers_as_they_are() -> None:
-    """It has a gradient for them by then, and weight decay would change them."""
+def test_asynchronous_healing_leaves_frozen_layers_unchanged() -> None:
+    """The healing replica already has gradients for these layers, so weight decay would change them."""
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], partial(HTTPTransport, LONG))) as world:
         models, step = training_the_last_layers(world, frozen=False)
         models[0][0].requires_grad_(False)
@@ -243,8 +245,8 @@ def test_who_heals_while_it_trains_leaves_frozen_layers_as_they_are() -> None:
         assert torch.equal(one, other)
 
 
-def test_who_heals_changes_layers_that_the_others_have_unfrozen_before_it() -> None:
-    """It goes by its own step, which is the first one, and has them frozen."""
+def test_a_healing_replica_updates_layers_that_peers_have_unfrozen() -> None:
+    """The healing replica is still at step 0, so it has these layers frozen."""
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], partial(HTTPTransport, LONG))) as world:
         models, step = training_the_last_layers(world, frozen=False)
         world.gather(0)
@@ -258,7 +260,7 @@ def test_who_heals_changes_layers_that_the_others_have_unfrozen_before_it() -> N
         assert torch.equal(one, other)
 
 
-def test_who_joins_after_layers_were_frozen_again_has_the_same_buckets() -> None:
+def test_a_replica_joining_after_layers_were_refrozen_has_the_same_buckets() -> None:
     healing_first, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], transport, healing_first)) as world:
         models, step = training_the_last_layers(world)
@@ -272,7 +274,7 @@ def test_who_joins_after_layers_were_frozen_again_has_the_same_buckets() -> None
         assert torch.equal(one, other)
 
 
-def test_who_resumes_in_the_step_that_the_others_are_in_trains_the_same_layers() -> None:
+def test_a_replica_resuming_at_the_peers_step_trains_the_same_layers() -> None:
     healing_first, transport = RULES._replace(use_async_quorum=False), partial(HTTPTransport, LONG)
     with closing(World([ProcessGroupGloo(LONG) for _ in range(2)], transport, healing_first)) as world:
         models, step = training_the_last_layers(world)
@@ -280,14 +282,14 @@ def test_who_resumes_in_the_step_that_the_others_are_in_trains_the_same_layers()
             model.requires_grad_(True)
         world.gather()
         assert world.all_do(step) == [True, True]
-        models[1][0].requires_grad_(False)  # as a callback does that begins anew
+        models[1][0].requires_grad_(False)  # as a restarted callback would
         resume(world.replicas[1], world.replicas[1].state_dict())
         world.gather()
         assert world.all_do(step) == [True, True]
     assert models[1][0].weight.requires_grad
 
 
-def test_who_cannot_heal_does_not_mix_its_layers_with_those_that_the_others_train(
+def test_a_replica_that_cannot_heal_does_not_reduce_mismatched_layers(
     healing_first: World,
 ) -> None:
     models, step = training_the_last_layers(healing_first)
@@ -301,7 +303,7 @@ def test_who_cannot_heal_does_not_mix_its_layers_with_those_that_the_others_trai
 def training_the_last_layers(
     world: World, *, frozen: bool = True
 ) -> tuple[list[Any], Callable[[int, Replica], bool]]:
-    """A model for each replica, whose first layer is frozen at first, and a step of it."""
+    """Return one model per replica and a step function. ``frozen`` freezes the first layer initially."""
     models = [a_model() for _ in world.replicas]
     wrapped = []
     for replica, model in zip(world.replicas, models, strict=True):
@@ -320,7 +322,7 @@ def training_the_last_layers(
 
 
 @pytest.mark.parametrize("unscales", [False, True])
-def test_amps_scaler_leaves_out_what_overflowed_and_no_step(healing_first: World, unscales: bool) -> None:
+def test_grad_scaler_skips_overflows_but_commits_the_step(healing_first: World, unscales: bool) -> None:
     scalers = [torch.amp.GradScaler("cpu", init_scale=4.0, growth_interval=2) for _ in range(3)]
     overflows = [False, True, False, False]
 
@@ -352,7 +354,7 @@ def test_amps_scaler_leaves_out_what_overflowed_and_no_step(healing_first: World
     assert {scaler.get_scale() for scaler in scalers} == {4.0}, "halved once, doubled once"
 
 
-def test_amps_scaler_wants_to_heal_first(world: World) -> None:
+def test_grad_scaler_requires_a_synchronous_quorum(world: World) -> None:
     scaler, weight = torch.amp.GradScaler("cpu"), torch.nn.Parameter(torch.ones(1))
     optimizer = Optimizer(world.replicas[0], torch.optim.SGD([weight]))
     scaler.scale(weight.sum()).backward()
@@ -362,7 +364,7 @@ def test_amps_scaler_wants_to_heal_first(world: World) -> None:
 
 @pytest.mark.parametrize("inside", [True, False])
 def test_compiled_modules(world: World, inside: bool) -> None:
-    """The question is what dynamo makes of the hooks, not what a compiler makes of the code."""
+    """The eager backend is enough, because this tests how Dynamo handles the hooks."""
     models = [a_model() for _ in world.replicas]
 
     def compiled(rank: int, replica: Replica) -> Any:
@@ -387,8 +389,8 @@ def test_compiled_modules(world: World, inside: bool) -> None:
             assert_gradients(model, expected_gradients())
 
 
-def test_a_replica_with_another_model_has_to_go_and_the_others_lose_a_step(world: World) -> None:
-    """Gloo would end the process that gets the larger gradient."""
+def test_a_replica_with_a_different_model_fails_and_peers_lose_one_step(world: World) -> None:
+    """Without the check, Gloo would abort the process that receives the larger gradient."""
     models = [torch.nn.Linear(4, 4 + rank) for rank in (0, 1)]
     parallels = [DistributedDataParallel(*both) for both in zip(world.replicas, models, strict=True)]
 
@@ -415,7 +417,7 @@ def test_a_replica_with_another_model_has_to_go_and_the_others_lose_a_step(world
 
 
 class Recorder:
-    """A Manager that only notes what it is asked to reduce, and when."""
+    """A fake Manager that records the buffers passed to ``allreduce``, in order."""
 
     use_async_quorum = True
 
@@ -465,7 +467,7 @@ def memory_of(parameter: Any) -> int:
     return int(parameter.grad.untyped_storage().data_ptr())
 
 
-def test_the_last_layers_bucket_goes_while_the_first_layers_gradients_are_still_to_come() -> None:
+def test_bucket_reduction_overlaps_the_backward_pass() -> None:
     manager, model, seen = Recorder(), a_model(), []
     parallel = DistributedDataParallel(manager, model, bucket_cap_mb=1e-5)
     model[0].weight.register_hook(lambda gradient: seen.append(len(manager.reduced)))
@@ -473,7 +475,7 @@ def test_the_last_layers_bucket_goes_while_the_first_layers_gradients_are_still_
     assert 0 < seen[0] < len(manager.reduced) == 6
 
 
-def test_gradients_are_what_is_reduced_and_stay_where_they_are() -> None:
+def test_gradients_are_views_of_a_reused_bucket() -> None:
     manager, model = Recorder(), a_model()
     parallel = DistributedDataParallel(manager, model)
     for _ in range(3):
@@ -482,24 +484,24 @@ def test_gradients_are_what_is_reduced_and_stay_where_they_are() -> None:
     assert {flat.data_ptr() for flat in manager.reduced} == {memory_of(p) for p in model.parameters()}
 
 
-def test_a_reduction_that_was_given_up_keeps_its_memory_and_the_gradients_move() -> None:
+def test_an_abandoned_reduction_keeps_its_buffer_and_gradients_get_a_new_one() -> None:
     manager, model = Recorder(), a_model()
     parallel = DistributedDataParallel(manager, model)
     parallel(images(0)).sum().backward()
     manager.lost[0]()
-    manager.reduced[0].fill_(float("nan"))  # what the backend still does
+    manager.reduced[0].fill_(float("nan"))  # simulates a late write by the backend
     assert all(parameter.grad.abs().sum() == 0 for parameter in model.parameters())
     parallel(images(0)).sum().backward()
-    manager.lost[0]()  # of the first one, told late: it has nothing to do with the present memory
+    manager.lost[0]()  # a late callback for the first reduction must not affect the new buffer
     assert all(memory_of(parameter) == manager.reduced[1].data_ptr() for parameter in model.parameters())
     assert model[2].bias.grad.tolist() == [2.0] * 4
 
 
-def test_a_parameter_that_was_not_reached_counts_as_zeros_and_in_its_turn() -> None:
+def test_an_unused_parameter_is_reduced_as_zeros_in_bucket_order() -> None:
     manager, model = Recorder(), torch.nn.ModuleList([torch.nn.Linear(2, 2, bias=False) for _ in range(3)])
     parallel = DistributedDataParallel(manager, model, bucket_cap_mb=1e-5)
     parallel.forward = lambda x: model[0](model[1](x))
-    for _ in range(2):  # the second time there is something left over in its bucket
+    for _ in range(2):  # in the second iteration, the bucket contains stale values
         model.zero_grad()
         manager.reduced.clear()
         parallel(torch.ones(1, 2)).sum().backward()
@@ -509,7 +511,7 @@ def test_a_parameter_that_was_not_reached_counts_as_zeros_and_in_its_turn() -> N
         manager.reduced[0].fill_(5.0)
 
 
-def test_layers_that_are_frozen_on_the_way_stay_as_they_are() -> None:
+def test_layers_frozen_during_training_stay_unchanged() -> None:
     model = a_model()
     parallel = DistributedDataParallel(Recorder(), model)
     adamw = torch.optim.AdamW(model.parameters(), weight_decay=0.5)
@@ -526,7 +528,7 @@ def test_layers_that_are_frozen_on_the_way_stay_as_they_are() -> None:
     assert stayed == [True, True, False, False, False, False]
 
 
-def test_what_fails_is_reported_and_not_raised_into_autograd() -> None:
+def test_quorum_errors_are_reported_instead_of_raised_in_backward() -> None:
     manager, model = Recorder(), a_model()
     parallel = DistributedDataParallel(manager, model)
     manager.refuses = QuorumTimeout("nobody came")
@@ -536,11 +538,11 @@ def test_what_fails_is_reported_and_not_raised_into_autograd() -> None:
     with pytest.raises(UsageError, match="needs a quorum"):
         parallel(images(0)).sum().backward()
     manager.refuses = None
-    parallel(images(0)).sum().backward()  # what was left of the pass that failed is forgotten
+    parallel(images(0)).sum().backward()  # the state of the failed pass is discarded
     assert len(manager.reduced) == 1
 
 
-def test_a_backward_that_failed_half_way_leaves_its_buckets_to_the_backend() -> None:
+def test_buckets_of_an_interrupted_backward_are_not_reused() -> None:
     manager, model = Recorder(), a_model()
     parallel = DistributedDataParallel(manager, model, bucket_cap_mb=1e-5)
 
@@ -579,7 +581,7 @@ def test_no_sync_accumulates() -> None:
         lambda model: [setattr(p, "grad", p.grad.clone()) for p in model.parameters()],
     ],
 )
-def test_gradients_that_were_moved_meanwhile(change: Callable[[Any], Any]) -> None:
+def test_reallocated_gradients_return_to_the_bucket(change: Callable[[Any], Any]) -> None:
     manager, model = Recorder(), a_model()
     parallel = DistributedDataParallel(manager, model)
     parallel(images(0)).sum().backward()
@@ -590,7 +592,7 @@ def test_gradients_that_were_moved_meanwhile(change: Callable[[Any], Any]) -> No
     assert model[2].bias.grad.tolist() == [2.0] * 4
 
 
-def test_gradients_that_the_train_loop_keeps_are_its_own() -> None:
+def test_gradients_that_the_loop_keeps_are_not_overwritten() -> None:
     manager, model = Recorder(), a_model()
     parallel = DistributedDataParallel(manager, model)
     parallel(images(0)).sum().backward()
@@ -605,7 +607,7 @@ def test_gradients_that_the_train_loop_keeps_are_its_own() -> None:
     assert manager.reduced[1].data_ptr() == manager.reduced[2].data_ptr(), "nobody holds that any more"
 
 
-def test_a_checkpoint_computes_again_within_the_backward_pass() -> None:
+def test_activation_checkpointing_gives_correct_gradients() -> None:
     manager, model = Recorder(), a_model()
     parallel = DistributedDataParallel(manager, model)
 
@@ -631,7 +633,7 @@ def test_each_dtype_has_buckets_of_its_own_and_strides_are_kept() -> None:
     assert convolution.weight.grad.stride() == convolution.weight.stride()
 
 
-def test_who_heals_during_a_step_cannot_know_what_was_unfrozen() -> None:
+def test_unfreezing_layers_requires_a_synchronous_quorum() -> None:
     model = a_model()
     model[0].requires_grad_(False)
     parallel = DistributedDataParallel(Recorder(), model)
@@ -651,7 +653,7 @@ def test_layers_that_are_frozen_in_one_wrapper_may_be_trained_in_another() -> No
         assert sum(len(bucket.parameters) for bucket in parallel._buckets) == parameters
 
 
-def test_frozen_layers_that_the_model_gives_up_are_freed() -> None:
+def test_frozen_layers_removed_from_the_model_are_freed() -> None:
     model = a_model()
     model[0].requires_grad_(False)
     parallel, given_up = DistributedDataParallel(Recorder(), model), weakref.ref(model[0].weight)
@@ -662,7 +664,7 @@ def test_frozen_layers_that_the_model_gives_up_are_freed() -> None:
     parallel(images(0)).sum().backward()
 
 
-def test_gradients_that_cannot_be_reduced() -> None:
+def test_unsupported_gradients_are_rejected() -> None:
     embedding = torch.nn.Embedding(4, 2, sparse=True)
     sparse = DistributedDataParallel(Recorder(), embedding)
     with pytest.raises(UsageError, match="sparse=False"):
@@ -701,22 +703,22 @@ def test_a_layer_shared_by_reentrant_segments_costs_one_step_and_blames_no_batch
     assert outcomes == [(False, ""), (True, "")]
 
 
-def test_it_goes_with_its_last_reference() -> None:
+def test_the_wrapper_is_freed_without_garbage_collection() -> None:
     model = a_model()
     parallel = DistributedDataParallel(Recorder(), model)
     parallel(images(0)).sum().backward()
     reference, alike = weakref.ref(parallel), parallel._manager.alike
-    gc.disable()  # the collector may come late, and counts objects, not gigabytes
+    gc.disable()  # the collector may run late, because it counts objects and not bytes
     try:
         del parallel
         assert reference() is None
         assert alike == [], "another model may be next"
     finally:
         gc.enable()
-    model(images(0)).sum().backward()  # its hooks do nothing any more
+    model(images(0)).sum().backward()  # the wrapper's hooks are now no-ops
 
 
-def test_what_cannot_be_wrapped() -> None:
+def test_invalid_modules_and_options_are_rejected() -> None:
     with pytest.raises(UsageError, match="ReLU has no parameter"):
         DistributedDataParallel(Recorder(), torch.nn.ReLU())
     with pytest.raises(UsageError, match="bucket_cap_mb is 0"):

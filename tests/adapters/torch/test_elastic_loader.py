@@ -1,4 +1,4 @@
-"""``ElasticLoader`` and ``ElasticSampler`` in a train loop: what it is given, and what it is told."""
+"""``ElasticLoader`` and ``ElasticSampler`` in a training loop: the batches and the usage errors."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from procguard.adapters.torch import (  # noqa: E402
 
 
 class Steps:
-    """A Manager whose quorum is what the test says."""
+    """A fake Manager whose quorum the test controls."""
 
     def __init__(self, rank: int | None = 0, participants: int = 1) -> None:
         self.rank, self.participants = rank, participants
@@ -94,7 +94,7 @@ def test_each_step_gets_its_own_batch_whatever_workers_have_read(workers: int) -
 
 
 class BadDisk:
-    """Numbers, one of which cannot be read the first time, by whatever process."""
+    """A dataset of integers in which the first read of one sample fails, in any process."""
 
     def __init__(self, told: Path) -> None:
         self.told = told
@@ -110,7 +110,7 @@ class BadDisk:
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_after_an_error_in_a_batch_its_step_gets_it_again(tmp_path: Path, workers: int) -> None:
+def test_a_batch_that_failed_to_load_is_retried(tmp_path: Path, workers: int) -> None:
     manager = Steps()
     loader = ElasticLoader(manager, DataLoader(BadDisk(tmp_path / "told"), 2, num_workers=workers))
     seen = []
@@ -124,7 +124,7 @@ def test_after_an_error_in_a_batch_its_step_gets_it_again(tmp_path: Path, worker
     assert seen == [[number, number + 1] for number in range(0, 16, 2)]
 
 
-def test_a_loop_over_epochs() -> None:
+def test_a_loop_over_epochs_sees_each_sample_once_per_epoch() -> None:
     manager = Steps()
     weight = torch.nn.Parameter(torch.zeros(1))
     optimizer = Optimizer(manager, torch.optim.SGD([weight], lr=1.0))
@@ -155,7 +155,7 @@ def test_a_loop_that_clears_gradients_at_its_end() -> None:
     assert manager.begun == 3
 
 
-def test_who_heals_meanwhile_has_any_batch_and_who_cannot_heal_voids_the_step() -> None:
+def test_a_healing_replica_gets_a_placeholder_and_a_failed_heal_discards_the_step() -> None:
     manager = Steps(rank=None, participants=2)
     loader = ElasticLoader(manager, numbers(10, 5))
     assert loader.take().tolist() == [0, 1, 2, 3, 4] and not manager.errors
@@ -165,7 +165,7 @@ def test_who_heals_meanwhile_has_any_batch_and_who_cannot_heal_voids_the_step() 
     assert "could not heal" in str(manager.errors[0])
 
 
-def test_a_loader_that_reads_ahead_by_itself_is_refused() -> None:
+def test_the_sampler_rejects_a_prefetching_data_loader() -> None:
     manager = Steps()
     sampler = ElasticSampler(manager, range(10), 2, shuffle=False)
     assert next(iter(DataLoader(range(10), batch_sampler=sampler))).tolist() == [0, 1]
@@ -218,13 +218,13 @@ class Endless(IterableDataset):  # type: ignore[misc]
         (lambda: numbers(0, 2), "dataset_size is 0"),
     ],
 )
-def test_what_cannot_be_shared_out_is_refused(loader: Callable[[], Any], said: str) -> None:
+def test_unsupported_loaders_are_rejected(loader: Callable[[], Any], said: str) -> None:
     with pytest.raises(UsageError, match=said):
         ElasticLoader(Steps(), loader())
 
 
 def test_two_real_replicas_share_an_epoch(world: World) -> None:
-    """Through a step that is voided in the middle."""
+    """The second step is discarded and retried."""
 
     def train(rank: int, replica: Replica) -> list[int]:
         model = torch.nn.Linear(1, 1)

@@ -106,7 +106,7 @@ def test_a_weighted_sampler_gives_all_replicas_one_order(generator):
 
 
 class Buckets:
-    """Batches of different sizes, rotated in each epoch."""
+    """A batch sampler with batches of different sizes, rotated in each epoch."""
 
     def __len__(self):
         return 3

@@ -1,4 +1,4 @@
-"""The torch process group as its callers see it: calls, aborts, its life and its end."""
+"""The public behavior of the torch process group: collectives, aborts, reconfiguration and shutdown."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_one_replica_needs_no_peer(ranks: Ranks) -> None:
         group.allreduce([mine]).wait()
 
 
-def test_allreduce_says_what_it_cannot_do(ranks: Ranks) -> None:
+def test_allreduce_rejects_invalid_arguments(ranks: Ranks) -> None:
     groups = ranks.connected(2)
     for buffers, op, words in [
         ([torch.ones(1)], "mean", "'mean'.*sum, avg, max, min"),
@@ -115,7 +115,7 @@ def test_allreduce_says_what_it_cannot_do(ranks: Ranks) -> None:
         (["a:99999"], "a:99999"),
     ],
 )
-def test_configure_says_which_handle_is_none(ranks: Ranks, handles: list[str], words: str) -> None:
+def test_configure_names_the_invalid_handle(ranks: Ranks, handles: list[str], words: str) -> None:
     (group,) = ranks.add(1)
     with pytest.raises(UsageError, match=words):
         group.configure(handles, 0, 1, LONG)
@@ -130,7 +130,7 @@ def test_abort_frees_a_blocked_wait_and_leaves_the_tensor(ranks: Ranks) -> None:
     groups[0].abort(3)
     assert all(isinstance(wait.exception(DEADLINE_S), CollectiveAborted) for wait in waiting)
     assert isinstance(groups[0].errored(), CollectiveAborted)
-    for _ in range(3):  # the peer's turn comes too late for an operation that was given up
+    for _ in range(3):  # the peer's contributions arrive after the operations were aborted
         groups[1].allreduce([torch.full((4,), 7.0)])
     assert mine.tolist() == [1] * 4
     ranks.configure(groups, 4)
@@ -150,7 +150,7 @@ def test_abort_frees_a_blocked_configure(ranks: Ranks) -> None:
     assert_works(ranks, [first, second])
 
 
-def test_configure_where_nobody_answers(ranks: Ranks) -> None:
+def test_configure_fails_if_a_peer_refuses_connections(ranks: Ranks) -> None:
     dead, alive = ranks.add(2)
     handles = [dead.handle(), alive.handle()]
     dead.shutdown()
@@ -158,7 +158,7 @@ def test_configure_where_nobody_answers(ranks: Ranks) -> None:
         alive.configure(handles, 1, 1, LONG)
 
 
-def test_a_collective_that_takes_too_long_ends_the_quorum(ranks: Ranks) -> None:
+def test_a_timeout_fails_all_collectives_of_the_quorum(ranks: Ranks) -> None:
     groups = ranks.connected(2)
     mine = torch.ones(2)
     works = [groups[0].allreduce([mine]) for _ in range(2)]
@@ -169,13 +169,13 @@ def test_a_collective_that_takes_too_long_ends_the_quorum(ranks: Ranks) -> None:
     assert mine.tolist() == [1, 1]
 
 
-def test_the_groups_own_timeout_needs_nobody_who_waits(ranks: Ranks) -> None:
+def test_a_collective_times_out_without_a_call_to_wait(ranks: Ranks) -> None:
     groups = ranks.connected(2, timeout=timedelta(seconds=0.2))
     future = groups[0].allreduce([torch.ones(2)]).get_future()
     assert isinstance(future.exception(DEADLINE_S), CollectiveTimeout)
 
 
-def test_a_peer_that_has_gone_is_an_error_at_once(ranks: Ranks) -> None:
+def test_a_collective_fails_immediately_if_the_peer_has_shut_down(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     second.shutdown()
     with pytest.raises(CollectiveError, match=r"allreduce of quorum 0\.1 failed"):
@@ -191,7 +191,7 @@ def test_a_future_cannot_be_cancelled_and_holds_the_callers_tensors(ranks: Ranks
     assert future.result(DEADLINE_S)[0] is mine
 
 
-def test_after_shutdown(ranks: Ranks) -> None:
+def test_shutdown_aborts_collectives_and_rejects_configure(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     work = first.allreduce([torch.ones(1)])
     first.shutdown()
@@ -202,10 +202,10 @@ def test_after_shutdown(ranks: Ranks) -> None:
         first.configure([first.handle(), second.handle()], 0, 2, LONG)
 
 
-def test_a_forked_child_cannot_use_it(ranks: Ranks) -> None:
+def test_a_forked_child_cannot_use_the_group(ranks: Ranks) -> None:
     (group,) = ranks.connected(1)
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of forking beside threads
+        warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads running
         pid = os.fork()
     if pid == 0:
         code = 1
@@ -221,7 +221,7 @@ def test_a_forked_child_cannot_use_it(ranks: Ranks) -> None:
     assert_works(ranks, [group])
 
 
-def test_the_host_that_is_advertised() -> None:
+def test_the_handle_contains_the_advertised_host() -> None:
     group = ProcessGroupGloo(host="::1")
     assert group.handle().startswith("[::1]:")
     group.advertise("some.host")
@@ -232,7 +232,7 @@ def test_the_host_that_is_advertised() -> None:
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="there is a CUDA device here")
-def test_nccl_says_what_it_needs() -> None:
+def test_nccl_without_cuda_suggests_gloo() -> None:
     with pytest.raises(UsageError, match="ProcessGroupGloo on CPUs"):
         ProcessGroupNCCL()
 
@@ -260,8 +260,8 @@ print(last)
 """
 
 
-def test_a_process_ends_well_with_an_operation_in_flight() -> None:
-    """In which torch's threads would take the interpreter down with them, or keep it for ten minutes."""
+def test_a_process_exits_cleanly_with_an_operation_in_flight() -> None:
+    """The threads of torch could otherwise crash the interpreter or delay its exit for ten minutes."""
     lasts = ["groups[0].abort(1)", "pass", "groups[1].shutdown()"]
     ended = subprocess.run(
         [sys.executable, "-c", LEAVES_IN_THE_MIDDLE, *lasts],

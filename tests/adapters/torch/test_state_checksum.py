@@ -1,4 +1,4 @@
-"""What a device sums is what the host would have made of the same memory. The device here is the host."""
+"""The device checksum equals the host checksum of the same memory. The CPU stands in for the device."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ torch = pytest.importorskip("torch", reason="PyTorch is not installed: pip insta
 from procguard.client.checkpoint.tensor_sums import device_sums  # noqa: E402
 
 
-def test_both_come_to_the_same() -> None:
+def test_device_and_host_checksums_are_equal() -> None:
     whole = torch.randn(70_001)
     tensors = [
         whole,

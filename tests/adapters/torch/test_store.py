@@ -1,4 +1,4 @@
-"""Where the ranks of a quorum meet, and how their stores get what each rank's torch sets."""
+"""Rendezvous of the ranks of a quorum, and synchronization of the keys that torch sets in their stores."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def ranks() -> Iterator[torch_ranks.Ranks]:
 
 
 class OldStore:
-    """As of a torch that cannot list a store's keys."""
+    """The store of an older torch version, which cannot list its keys."""
 
     def __init__(self) -> None:
         store = HashStore()
@@ -70,7 +70,7 @@ def test_a_rank_that_leaves_is_no_longer_waited_for(rings: ring_ranks.Ranks) -> 
     assert isinstance(sharing.exception(DEADLINE_S), CollectiveError)
 
 
-def test_a_quorum_that_is_over_does_not_speak_in_the_next(rings: ring_ranks.Ranks) -> None:
+def test_sync_for_an_old_quorum_does_not_disturb_the_current_one(rings: ring_ranks.Ranks) -> None:
     groups = rings.connected(2, quorum_id=2)
     place = Place(1, 0, tuple(group.handle() for group in groups))
     with pytest.raises(CollectiveAborted):
@@ -78,10 +78,10 @@ def test_a_quorum_that_is_over_does_not_speak_in_the_next(rings: ring_ranks.Rank
     assert_works(rings, groups)
 
 
-def test_many_quorums_without_a_lookup_of_names(
+def test_reconfiguring_needs_no_dns_lookups_and_leaks_no_sockets(
     ranks: torch_ranks.Ranks, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """torch's own store looks up the name of each address that it connects to or that connects to it."""
+    """``TCPStore`` is avoided because it does a reverse DNS lookup for every connection."""
     for module, name in [
         (torch.distributed, "TCPStore"),
         (socket, "getnameinfo"),
@@ -101,8 +101,8 @@ def test_many_quorums_without_a_lookup_of_names(
     until(lambda: len(ring_ranks.sockets()) <= count)
 
 
-def test_who_never_comes_is_named_by_all(ranks: torch_ranks.Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch_group, "ABORT_GRACE_S", DEADLINE_S)  # on a busy machine one starts much later
+def test_all_ranks_name_the_missing_rank(ranks: torch_ranks.Ranks, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(torch_group, "ABORT_GRACE_S", DEADLINE_S)  # a rank may start late under load
     monkeypatch.setattr(torch_store, "ANSWER_TIMEOUT_S", 2.0)
     groups = ranks.add(5)
     handles = [group.handle() for group in groups]
@@ -116,7 +116,7 @@ def test_who_never_comes_is_named_by_all(ranks: torch_ranks.Ranks, monkeypatch: 
         assert str(error).endswith(f"waiting for replica rank 3 ({handles[3]})")
 
 
-def test_strangers_on_the_port_harm_nobody(ranks: torch_ranks.Ranks) -> None:
+def test_unknown_clients_on_the_port_are_harmless(ranks: torch_ranks.Ranks) -> None:
     groups = ranks.add(2)
     strangers = [
         ring_ranks.call_port(group.handle(), text)

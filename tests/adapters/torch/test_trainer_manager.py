@@ -1,4 +1,4 @@
-"""Who writes a checkpoint that several replicas could write, as each of them sees it."""
+"""Checkpoint writer election as each replica sees it, and random state during evaluation."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ MINUTE = timedelta(seconds=60)
 
 
 class Member:
-    """Replica c, after a step with a and b."""
+    """A fake Manager for replica c, after a step with replicas a and b."""
 
     def __init__(self) -> None:
         self.present = [participant(name) for name in "abc"]
@@ -53,7 +53,7 @@ class Member:
 
 
 class Time:
-    """Passes while somebody sleeps; then notices arrive."""
+    """A fake ``time`` module. Each sleep advances the clock and delivers one failure notification."""
 
     def __init__(self, member: Member, *notices: Notice) -> None:
         self.now = 0.0
@@ -89,7 +89,7 @@ def seed(number: int) -> None:
     torch.manual_seed(number)
 
 
-def test_all_draw_alike_and_train_on_as_if_nothing_had_been() -> None:
+def test_evaluation_uses_a_common_seed_and_restores_the_random_state() -> None:
     manager, found = Pauses(), []
     for replica in (1, 2):
         seed(replica)
@@ -105,7 +105,7 @@ def test_all_draw_alike_and_train_on_as_if_nothing_had_been() -> None:
         assert ours != theirs
 
 
-def test_the_first_that_has_not_died_writes() -> None:
+def test_the_first_surviving_replica_is_the_writer() -> None:
     member = Member()
     succession = Succession(member)  # type: ignore[arg-type]
     member.heard.append(notice("a", cause=KILLED))
@@ -115,15 +115,15 @@ def test_the_first_that_has_not_died_writes() -> None:
 
 
 @pytest.mark.parametrize("is_written", [True, False])
-def test_who_has_left_in_good_order_may_not_have_written(is_written: bool) -> None:
-    """The disk was full, or it was told to stop while another one wrote."""
+def test_a_writer_that_left_gracefully_may_not_have_written(is_written: bool) -> None:
+    """Its disk may have been full, or it was asked to stop while another replica was writing."""
     member = Member()
     succession = Succession(member, lambda: is_written)  # type: ignore[arg-type]
     member.heard += [notice("a", cause=KILLED), notice("b", cause=LEFT)]
     assert succession.is_ours() is not is_written
 
 
-def test_what_is_saved_after_the_training_is_left_to_who_finished_it_first() -> None:
+def test_saving_after_training_is_left_to_the_first_replica_that_finished() -> None:
     member = Member()
     succession = Succession(member)  # type: ignore[arg-type]
     member.heard += [notice("a", cause=KILLED), notice("b", cause=LEFT)]
@@ -132,7 +132,7 @@ def test_what_is_saved_after_the_training_is_left_to_who_finished_it_first() -> 
     assert succession.is_first_alive(), "b left without"
 
 
-def test_who_came_back_does_not_write_what_its_former_life_had_begun() -> None:
+def test_a_restarted_replica_is_not_the_writer_of_earlier_checkpoints() -> None:
     member = Member()
     succession = Succession(member)  # type: ignore[arg-type]
     member.heard += [notice("a", cause=KILLED), notice("b", cause=KILLED)]
@@ -142,7 +142,7 @@ def test_who_came_back_does_not_write_what_its_former_life_had_begun() -> None:
 
 
 @pytest.mark.parametrize("hears", [True, False])
-def test_who_is_missing_in_a_quorum_may_be_writing_unless_deaths_are_not_told(hears: bool) -> None:
+def test_a_writer_missing_from_the_quorum_is_replaced_only_without_notifications(hears: bool) -> None:
     member = Member()
     succession = Succession(member)  # type: ignore[arg-type]
     member.hears = hears
@@ -170,10 +170,10 @@ def test_the_last_checkpoint_is_waited_for(
 
 
 @pytest.mark.parametrize(("why", "waits_s"), [("written", 0), ("deaf", 0), ("stops", 5)])
-def test_nobody_waits_for_a_checkpoint_in_vain(
+def test_the_wait_for_the_writer_ends_early_when_it_cannot_help(
     why: str, waits_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Who is to stop waits for a moment: the others may stop, too."""
+    """A stopping replica still waits briefly, because its peers may be stopping too."""
     member = Member()
     member.stops, member.hears = why == "stops", why != "deaf"
     monkeypatch.setattr(trainer_manager, "time", time := Time(member))

@@ -1,4 +1,4 @@
-"""torchrun's flags, as the backend reads them."""
+"""Parsing of torchrun's rendezvous flags."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from procguard.adapters.torchelastic.parameters import read
 from procguard.errors import UsageError
 
 
-def test_torchs_own_keys_are_understood() -> None:
+def test_torchs_standard_keys_are_accepted() -> None:
     conf = {"join_timeout": "20", "last_call_timeout": "1.5", "node_rank": "3", "is_host": "1"}
     found = read("host:29510", 1, 4, conf, {})
     assert found.limits == (1, 4, 1.5, None)
     assert (found.node_rank, found.join_timeout_s, found.connect_timeout_s) == (3, 20.0, 60.0)
 
 
-def test_the_lighthouse_may_come_from_its_variable() -> None:
+def test_the_lighthouse_address_falls_back_to_the_environment() -> None:
     assert read("", 1, 1, {}, {"PROCGUARD_LIGHTHOUSE": "host"})[:2] == ("host", "PROCGUARD_LIGHTHOUSE")
     assert read("here", 1, 1, {}, {"PROCGUARD_LIGHTHOUSE": "host"})[:2] == ("here", "--rdzv-endpoint")
 
@@ -29,12 +29,12 @@ def test_the_lighthouse_may_come_from_its_variable() -> None:
         ({"node_rank": "-1"}, "node_rank '-1'"),
     ],
 )
-def test_what_cannot_work_is_named(conf: dict[str, str], said: str) -> None:
+def test_an_invalid_option_is_named(conf: dict[str, str], said: str) -> None:
     with pytest.raises(UsageError) as raised:
         read("host", 1, 1, conf, {})
     assert said in str(raised.value)
 
 
-def test_without_an_address_the_remedy_is_named() -> None:
+def test_a_missing_address_is_rejected_with_a_hint() -> None:
     with pytest.raises(UsageError, match="--rdzv-endpoint HOST:29510"):
         read(" ", 1, 1, {}, {})

@@ -1,4 +1,4 @@
-"""Who is told of a signal: this process's own thread, and never a parent's."""
+"""Stop signals reach this process's callback, and a forked child does not inherit the wakeup descriptor."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from procguard.adapters.torchelastic.stop_signals import on_stop_signal
 PATIENCE_S = 60
 
 
-def test_a_signal_is_told_and_one_to_a_forked_worker_is_not() -> None:
+def test_a_signal_runs_the_callback_and_a_fork_resets_the_wakeup_fd() -> None:
     told = threading.Event()
     on_stop_signal(told.set)
     pid = os.fork()
@@ -19,6 +19,6 @@ def test_a_signal_is_told_and_one_to_a_forked_worker_is_not() -> None:
         os._exit(0 if signal.set_wakeup_fd(-1) == -1 else 1)
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     ours = signal.set_wakeup_fd(-1)
-    os.write(ours, bytes([signal.SIGTERM]))  # as Python does when one comes
+    os.write(ours, bytes([signal.SIGTERM]))  # as Python does when a signal arrives
     assert told.wait(PATIENCE_S)
     assert code == 0, "the child has our descriptor"

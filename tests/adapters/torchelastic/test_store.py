@@ -1,4 +1,4 @@
-"""The store that torch's agent gets: its own functions work on it, also when a node dies meanwhile."""
+"""The store passed to torch's elastic agent works with torch's helpers, even if a node fails."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from procguard.wire.rendezvous_messages import StoreOperation
 
 
 class FakeRendezvous:
-    """One node alone, with a store in its memory."""
+    """A single-node rendezvous with an in-memory store."""
 
     def __init__(self) -> None:
         self.values: dict[str, bytes] = {}
@@ -68,23 +68,23 @@ def store(rendezvous: Any) -> RoundStore:
     return RoundStore(rendezvous, world_size=3)
 
 
-def test_torchs_functions_work_on_it(store: RoundStore) -> None:
+def test_torchs_synchronize_works_with_the_store(store: RoundStore) -> None:
     assert torch_store.synchronize(store, b"mine", 0, 1, "key/") == [b"mine"]
     assert store.timeout == timedelta(seconds=300)
 
 
-def test_a_key_without_a_value_is_torchs_own_error(store: RoundStore) -> None:
+def test_a_missing_key_raises_dist_store_error(store: RoundStore) -> None:
     with pytest.raises(DistStoreError, match="no value within 1 s"):
         store.wait(["x"], timedelta(seconds=1))
 
 
-def test_the_exit_barrier_is_the_lighthouses(store: RoundStore, rendezvous: FakeRendezvous) -> None:
+def test_the_exit_barrier_waits_on_the_lighthouse(store: RoundStore, rendezvous: FakeRendezvous) -> None:
     with pytest.raises(SystemExit, match="node-b"):
         torch_store.barrier(store, world_size=3, key_prefix=EXIT_BARRIER, barrier_timeout=7)
     assert (rendezvous.finishes, rendezvous.waited_s) == ([True], [float("inf")])
 
 
-def test_when_a_node_dies_while_ranks_are_given_the_agent_goes_on(
+def test_the_agent_continues_if_a_node_fails_during_rank_assignment(
     store: RoundStore, rendezvous: FakeRendezvous
 ) -> None:
     role = {"role": "trainer", "rank": 1, "local_world_size": 4}

@@ -22,7 +22,7 @@ from tests.adapters.torchelastic.meeting import MEET
 from tests.lighthouse.running import REPOSITORY, Lighthouse, Running
 
 WORKER_S = 120.0
-"""torch takes its time to start: on a crowded machine, half a minute."""
+"""Starting torch can take half a minute on a loaded machine."""
 ENTRY_POINT = "[torchrun.handlers]\nprocguard = procguard.adapters.torchelastic:entry\n"
 SCRIPT = """
 import os, sys
@@ -54,7 +54,7 @@ def address() -> Iterator[str]:
 
 @pytest.fixture(scope="module")
 def environ(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """With the entry point of this very checkout, whatever is installed."""
+    """Return an environment that uses this checkout's entry point, regardless of what is installed."""
     folder = tmp_path_factory.mktemp("entry")
     about = folder / "procguard_under_test-1.dist-info"
     about.mkdir()
@@ -72,7 +72,7 @@ class Agent(Running):
     def __init__(self, address: str, environ: dict[str, str], run: str, nodes: str, *script: str) -> None:
         folder = Path(environ["PYTHONPATH"].rpartition(os.pathsep)[2])
         flags = [f"--rdzv-endpoint={address}", f"--rdzv-id={run}", f"--nnodes={nodes}", "--max-restarts=1"]
-        flags.append("--rdzv-conf=last_call_timeout=600")  # both come, however crowded the machine is
+        flags.append("--rdzv-conf=last_call_timeout=600")  # waits for both nodes, even under load
         super().__init__(
             "torch.distributed.run",
             "--rdzv-backend=procguard",
@@ -83,7 +83,7 @@ class Agent(Running):
         )
 
     def worker_of(self, size: int) -> str:
-        """Wait for a worker in a world of that size. Returns its group rank."""
+        """Wait for a worker with this world size, and return its group rank."""
         while (line := self.output.get(timeout=WORKER_S)) is not None:
             if line.startswith(f"up {size} "):
                 _, _, _, world_size, self.group_rank, self.restarts, *_ = line.split()
@@ -92,7 +92,7 @@ class Agent(Running):
         raise AssertionError(self.rest_of_errors())
 
     def kill_all(self) -> None:
-        """SIGKILL for the agent and its workers, as when a machine is lost."""
+        """Send SIGKILL to the agent and its workers, to simulate the loss of a machine."""
         try:
             children = psutil.Process(self._process.pid).children()
         except psutil.NoSuchProcess:
@@ -125,7 +125,7 @@ def test_a_node_dies_and_another_takes_its_place(address: str, environ: dict[str
         assert other.restarts == "0"
 
 
-def test_a_failure_counts_alike_on_all_nodes(address: str, environ: dict[str, str]) -> None:
+def test_a_failure_increments_the_restart_count_on_all_nodes(address: str, environ: dict[str, str]) -> None:
     nodes = [Agent(address, environ, "failure", "2", "train.py") for _ in range(2)]
     with nodes[0], nodes[1]:
         for restarts in ("0", "1"):
@@ -174,7 +174,7 @@ def test_the_failure_that_ends_a_run_names_its_node() -> None:
 
 
 def test_importing_torch_does_not_load_the_backend(environ: dict[str, str]) -> None:
-    """torch calls ``entry`` on every import, and would take an error for a missing backend."""
+    """torch calls ``entry`` on every import, and would treat an error as a missing backend."""
     program = """if True:
         import sys
         from torch.distributed.elastic.rendezvous import rendezvous_handler_registry as registry

@@ -1,4 +1,4 @@
-"""A torchft process group that is freed; its backend does what the test says and nothing by itself."""
+"""Aborting a torchft process group, with a fake backend whose operations the test completes."""
 
 from __future__ import annotations
 
@@ -49,11 +49,11 @@ class Inner:
 
 
 class Backend:
-    """Stands where torch's own process group would."""
+    """A stand-in for torch's process group."""
 
 
 class Group:
-    """Has the shape of torchft's ProcessGroupGloo."""
+    """A fake with the interface of torchft's ProcessGroupGloo."""
 
     def __init__(self) -> None:
         self._pg: Any = None
@@ -120,7 +120,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
         yield pool
 
 
-def test_a_collective_that_completes(group: Group, aborting: AbortableGroup) -> None:
+def test_a_completed_collective_updates_the_callers_tensors(group: Group, aborting: AbortableGroup) -> None:
     gradient = torch.ones(3)
     work: Any = group.allreduce([gradient], None)
     assert not work.is_completed()
@@ -131,7 +131,7 @@ def test_a_collective_that_completes(group: Group, aborting: AbortableGroup) -> 
     assert work.result()[0] is gradient
 
 
-def test_what_it_works_on_is_its_own_until_it_completes(group: Group, aborting: AbortableGroup) -> None:
+def test_a_collective_works_on_a_copy_until_it_completes(group: Group, aborting: AbortableGroup) -> None:
     gradient = torch.ones(3)
     group.allreduce([gradient], None)
     group.inner[0].tensors[0].fill_(7.0)
@@ -146,13 +146,13 @@ def test_outputs_in_lists_of_lists(group: Group, aborting: AbortableGroup) -> No
     assert [tensor.tolist() for tensor in gathered[0]] == [[3, 3], [3, 3]]
 
 
-def test_one_without_tensors(group: Group, aborting: AbortableGroup) -> None:
+def test_a_collective_without_tensors_completes(group: Group, aborting: AbortableGroup) -> None:
     work: Any = group.barrier()
     group.inner[0].complete(0.0)
     assert work.wait()
 
 
-def test_its_own_error_is_whoever_waits_told(group: Group, aborting: AbortableGroup) -> None:
+def test_wait_raises_the_backends_error(group: Group, aborting: AbortableGroup) -> None:
     gradient = torch.ones(3)
     work: Any = group.allreduce([gradient], None)
     group.inner[0].fail(RuntimeError("connection reset by peer"))
@@ -161,13 +161,13 @@ def test_its_own_error_is_whoever_waits_told(group: Group, aborting: AbortableGr
     assert gradient.tolist() == [1, 1, 1]
 
 
-def test_a_wait_ends_in_time(group: Group, aborting: AbortableGroup) -> None:
+def test_wait_times_out(group: Group, aborting: AbortableGroup) -> None:
     work: Any = group.allreduce([torch.ones(3)], None)
     with pytest.raises(TimeoutError, match=r"did not complete within 0:00:00\.010000"):
         work.wait(timedelta(milliseconds=10))
 
 
-def test_a_break_frees_who_waits_and_keeps_the_gradient(
+def test_abort_unblocks_wait_and_leaves_the_gradient_unchanged(
     group: Group, aborting: AbortableGroup, pool: ThreadPoolExecutor
 ) -> None:
     gradient = torch.ones(3)
@@ -180,12 +180,12 @@ def test_a_break_frees_who_waits_and_keeps_the_gradient(
     with pytest.raises(RuntimeError, match=r"a member of quorum 0\.1 has failed"):
         chained.wait()
     assert group.aborts == 1
-    group.inner[0].complete(9.0)  # the peer has come to life again, a step later
+    group.inner[0].complete(9.0)  # the peer resumes after the abort
     assert gradient.tolist() == [1, 1, 1]
     assert isinstance(work.exception(), QuorumBroken)
 
 
-def test_the_backend_is_kept_until_what_was_abandoned_has_ended(
+def test_the_backend_is_kept_until_abandoned_collectives_finish(
     group: Group, aborting: AbortableGroup
 ) -> None:
     gone = threading.Event()
@@ -197,7 +197,7 @@ def test_the_backend_is_kept_until_what_was_abandoned_has_ended(
     assert gone.wait(PATIENCE_S)
 
 
-def test_nothing_begins_in_a_broken_quorum(group: Group, aborting: AbortableGroup) -> None:
+def test_an_aborted_quorum_rejects_new_collectives(group: Group, aborting: AbortableGroup) -> None:
     aborting.abort(1)
     with pytest.raises(QuorumBroken):
         group.allreduce([torch.ones(3)], None)
@@ -207,7 +207,7 @@ def test_nothing_begins_in_a_broken_quorum(group: Group, aborting: AbortableGrou
     assert work.wait()
 
 
-def test_a_break_touches_no_other_quorum(group: Group, aborting: AbortableGroup) -> None:
+def test_abort_does_not_affect_other_quorums(group: Group, aborting: AbortableGroup) -> None:
     group.reconfigure(opts(2))
     work: Any = group.allreduce([torch.ones(3)], None)
     aborting.abort(1)
@@ -216,15 +216,13 @@ def test_a_break_touches_no_other_quorum(group: Group, aborting: AbortableGroup)
     assert work.wait()
 
 
-def test_a_quorum_that_is_broken_before_it_is_configured_is_not(
-    group: Group, aborting: AbortableGroup
-) -> None:
+def test_an_aborted_quorum_cannot_be_configured(group: Group, aborting: AbortableGroup) -> None:
     aborting.abort(2)
     with pytest.raises(QuorumBroken, match=r"quorum 0\.2"):
         group.reconfigure(opts(2))
 
 
-def test_connecting_is_freed_and_what_comes_of_it_later_is_dropped(
+def test_abort_unblocks_connecting_and_discards_the_late_backend(
     group: Group, aborting: AbortableGroup, pool: ThreadPoolExecutor
 ) -> None:
     group.connects.clear()
@@ -238,7 +236,7 @@ def test_connecting_is_freed_and_what_comes_of_it_later_is_dropped(
     assert group._pg is None
 
 
-def test_a_store_that_does_not_answer_is_waited_for_no_longer_than_the_quorum(
+def test_abort_unblocks_connecting_to_an_unresponsive_store(
     group: Group, aborting: AbortableGroup, pool: ThreadPoolExecutor
 ) -> None:
     asked, answer = threading.Event(), threading.Event()
@@ -256,7 +254,7 @@ def test_a_store_that_does_not_answer_is_waited_for_no_longer_than_the_quorum(
     answer.set()
 
 
-def test_what_goes_wrong_in_connecting_is_raised_as_it_is(group: Group, aborting: AbortableGroup) -> None:
+def test_connection_errors_propagate_unchanged(group: Group, aborting: AbortableGroup) -> None:
     def connect(address: str) -> str:
         raise ConnectionRefusedError(address)
 
@@ -265,7 +263,7 @@ def test_what_goes_wrong_in_connecting_is_raised_as_it_is(group: Group, aborting
     assert create_store_client(lambda address: address, "elsewhere") == "elsewhere"
 
 
-def test_a_group_in_wrappers(group: Group) -> None:
+def test_abort_reaches_the_group_inside_a_wrapper(group: Group) -> None:
     outer: Any = Group()
     outer._pg = group
     outer.reconfigure = group.reconfigure
@@ -279,10 +277,12 @@ def test_a_group_in_wrappers(group: Group) -> None:
     assert (group.aborts, outer.aborts, outer._pg) == (1, 0, group)
 
 
-def test_one_that_cannot_even_begin_holds_nothing_up(group: Group, aborting: AbortableGroup) -> None:
+def test_a_collective_that_fails_to_start_does_not_retain_the_backend(
+    group: Group, aborting: AbortableGroup
+) -> None:
     gone = threading.Event()
     weakref.finalize(group._pg, gone.set)
-    group._pg = None  # say, torchft has aborted it itself
+    group._pg = None  # as if torchft had aborted the group itself
     with pytest.raises(AssertionError):
         group.allreduce([torch.ones(3)], None)
     aborting.abort(1)
@@ -290,7 +290,7 @@ def test_one_that_cannot_even_begin_holds_nothing_up(group: Group, aborting: Abo
 
 
 class Communicator:
-    """Of ProcessGroupTorchComms: once finalized it cannot be configured again."""
+    """A fake ProcessGroupTorchComms communicator. The real one cannot be reconfigured once finalized."""
 
     aborts = 0
 
@@ -298,7 +298,7 @@ class Communicator:
         self.aborts += 1
 
 
-def test_a_communicator_is_aborted_and_not_the_group_that_would_end_it() -> None:
+def test_abort_targets_the_communicator_instead_of_its_group() -> None:
     group: Any = Group()
     group._comm = Communicator()
     outer: Any = Group()
@@ -312,13 +312,13 @@ def test_a_communicator_is_aborted_and_not_the_group_that_would_end_it() -> None
     assert isinstance(outer.errored(), QuorumBroken), "what it left in a gradient does not count"
     outer.reconfigure(opts(2))
     assert outer.errored() is None
-    group._comm = object()  # an older one, without ``abort``
+    group._comm = object()  # an older communicator without ``abort``
     aborting.abort(2)
     assert (group.aborts, outer.aborts) == (0, 0)
 
 
 class Worker:
-    """The process in which a ProcessGroupBaby works."""
+    """A fake subprocess of a ProcessGroupBaby."""
 
     is_killed = False
 
@@ -326,8 +326,8 @@ class Worker:
         self.is_killed = True
 
 
-def test_a_group_in_a_process_of_its_own_is_freed_by_the_end_of_that(pool: ThreadPoolExecutor) -> None:
-    """Also while we hold the other end of its pipe, as when it starts, or a forked child does."""
+def test_abort_kills_the_subprocess_of_a_baby_group_and_unblocks_waiters(pool: ThreadPoolExecutor) -> None:
+    """This must work while the pipe's other end is still open, as during startup or in a forked child."""
     group: Any = Group()
     (ours, theirs), (future_end, _) = Pipe(), Pipe()
     group._p, group._pipe, group._future_pipe = Worker(), None, None
@@ -350,8 +350,8 @@ def test_a_group_in_a_process_of_its_own_is_freed_by_the_end_of_that(pool: Threa
     assert not theirs.closed
 
 
-def test_one_that_was_made_while_its_quorum_broke_is_aborted(pool: ThreadPoolExecutor) -> None:
-    """As with NCCL, which had no group to abort when the notice came."""
+def test_a_backend_created_during_an_abort_is_aborted(pool: ThreadPoolExecutor) -> None:
+    """With NCCL, there may be no group to abort yet when the failure notification arrives."""
     group: Any = Group()
     aborting = AbortableGroup(group, int)
     group.connects.clear()
@@ -365,7 +365,7 @@ def test_one_that_was_made_while_its_quorum_broke_is_aborted(pool: ThreadPoolExe
 
 
 class Native:
-    """As PyTorch's own: nothing can be set on it."""
+    """A group that, like PyTorch's native groups, does not allow setting attributes."""
 
     __slots__ = ()
     aborts: ClassVar[list[str]] = []

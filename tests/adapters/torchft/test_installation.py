@@ -1,6 +1,6 @@
-"""Putting ProcGuard's classes in the place of torchft's: what is replaced, told and refused.
+"""Replacing torchft's classes with ProcGuard's: the replaced names, the environment and the errors.
 
-On modules of torchft's shape; ``tests/test_torchft.py`` runs the real one.
+These tests use fake torchft modules. ``tests/test_torchft.py`` runs the real package.
 """
 
 from __future__ import annotations
@@ -23,23 +23,23 @@ needs_torch = pytest.mark.skipif(find_spec("torch") is None, reason="torch is no
 
 
 class ManagerClient:
-    """torchft's, before."""
+    """A stand-in for torchft's original class."""
 
 
 class ManagerServer:
-    """torchft's, before."""
+    """A stand-in for torchft's original class."""
 
 
 class LighthouseServer:
-    """torchft's, before."""
+    """A stand-in for torchft's original class."""
 
 
 class Gloo:
-    """Its process group."""
+    """A stand-in for torchft's process group."""
 
 
 class Manager:
-    """Its Manager."""
+    """A stand-in for torchft's Manager."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
@@ -53,7 +53,7 @@ class Manager:
 
 @pytest.fixture
 def theirs(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
-    """torchft, as its modules are seen by whoever imports it."""
+    """Put fake torchft modules in ``sys.modules`` and return them by name."""
     contents: dict[str, dict[str, Any]] = {
         "torchft": {},
         "torchft._torchft": {
@@ -94,7 +94,7 @@ def test_classes_are_replaced_wherever_torchft_has_them(theirs: dict[str, Any]) 
 
 
 @needs_torch
-def test_a_manager_takes_its_seat_and_leaves_it(
+def test_a_manager_attaches_to_its_client_and_detaches_on_shutdown(
     theirs: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     installation.install()
@@ -112,7 +112,7 @@ def test_a_manager_takes_its_seat_and_leaves_it(
     assert manager.is_shut and calls[-1] == "left"
 
 
-def test_torchft_hears_of_our_variables_unless_it_has_its_own() -> None:
+def test_procguard_variables_are_defaults_for_torchft_variables() -> None:
     environ = {
         "PROCGUARD_LIGHTHOUSE": "host:1",
         "PROCGUARD_TIMEOUT_SEC": "1.5",
@@ -134,13 +134,13 @@ def test_torchft_hears_of_our_variables_unless_it_has_its_own() -> None:
         installation._set_variables({"PROCGUARD_TIMEOUT_SEC": "soon"})
 
 
-def test_without_torchft_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_install_without_torchft_suggests_installing_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "torchft._torchft", None)
     with pytest.raises(UsageError, match=r"torchft cannot be imported .*; pip install torchft-nightly"):
         installation.install()
 
 
-def test_another_torchft_is_named(theirs: dict[str, Any]) -> None:
+def test_an_incompatible_torchft_is_rejected_with_the_missing_name(theirs: dict[str, Any]) -> None:
     del theirs["torchft.process_group"].create_store_client
     with pytest.raises(UsageError, match=r"torchft\.process_group\.create_store_client"):
         installation.install()
@@ -160,7 +160,7 @@ def test_the_command_runs_the_script_as_python_would(
     assert "The Zen of Python" in capsys.readouterr().out
 
 
-def test_the_command_says_what_is_wrong(
+def test_the_command_reports_usage_errors(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit, match=r"usage: torchrun .* -m procguard"):
@@ -174,7 +174,7 @@ def test_the_command_says_what_is_wrong(
     assert "usage:" in capsys.readouterr().out
 
 
-def test_every_public_class_says_what_its_arguments_are() -> None:
+def test_every_public_class_documents_its_arguments() -> None:
     for name in set(ours.__all__) - {"install"}:
         assert "Args:" in str(getattr(ours, name).__doc__), name
     with pytest.raises(AttributeError, match="has no attribute 'Lighthouse'"):

@@ -17,9 +17,9 @@ from procguard.adapters.torchft import LighthouseClient, LighthouseServer, Quoru
 from procguard.adapters.torchft import lighthouse_server as server_room
 
 SHORT = timedelta(milliseconds=50)
-"""For what is to time out."""
+"""The timeout for calls that are expected to time out."""
 LONG = timedelta(seconds=60)
-"""For what is to happen."""
+"""The timeout for calls that are expected to succeed."""
 
 
 @pytest.fixture
@@ -44,7 +44,7 @@ def names(quorum: Quorum) -> list[str]:
     return [member.replica_id for member in quorum.participants]
 
 
-def test_a_quorum_tells_the_others_all_that_its_member_gave(client: LighthouseClient) -> None:
+def test_a_quorum_contains_all_fields_that_a_member_sent(client: LighthouseClient) -> None:
     before = time.time()
     quorum = client.quorum(
         "a",
@@ -64,13 +64,13 @@ def test_a_quorum_tells_the_others_all_that_its_member_gave(client: LighthouseCl
     assert before - 1 <= quorum.created.seconds + quorum.created.nanos / 1e9 <= time.time() + 1
 
 
-def test_what_is_not_given_is_empty(client: LighthouseClient) -> None:
+def test_omitted_member_fields_are_empty(client: LighthouseClient) -> None:
     assert client.quorum(replica_id="a", timeout=LONG).participants == [
         QuorumMember("a", "", "", 0, 0, False, None)
     ]
 
 
-def test_keys_that_are_no_text_become_it(client: LighthouseClient) -> None:
+def test_non_string_data_keys_become_strings(client: LighthouseClient) -> None:
     assert client.quorum("a", LONG, data={1: 2}).participants[0].data == {"1": 2}
 
 
@@ -79,18 +79,18 @@ def test_the_id_of_a_quorum_stays_until_its_members_change(
 ) -> None:
     first = client.quorum("a", LONG)
     assert client.quorum("a", LONG).quorum_id == first.quorum_id
-    client.heartbeat("b")  # from now on it is waited for, as long as it lives
+    client.heartbeat("b")  # quorums now wait for b as long as it is alive
     both = answered(lambda: client.quorum("a", LONG), pool.submit(client.quorum, "b", LONG))
     assert both.quorum_id > first.quorum_id
     assert names(both) == ["a", "b"]
 
 
-def test_too_few_replicas_is_a_timeout_that_says_so(pool: ThreadPoolExecutor) -> None:
+def test_too_few_replicas_times_out_with_the_reason(pool: ThreadPoolExecutor) -> None:
     server = LighthouseServer("127.0.0.1:0", 2, join_timeout_ms=50)
     try:
         client = LighthouseClient(server.address(), LONG)
         with pytest.raises(TimeoutError, match="too few replicas are ready, 1 of 2"):
-            client.quorum("a", timedelta(seconds=1))  # it says twice a second what it waits for
+            client.quorum("a", timedelta(seconds=1))  # the reason is reported twice per second
         other = pool.submit(client.quorum, "b", LONG)
         both = client.quorum("a", LONG)
         assert names(both) == ["a", "b"]
@@ -99,7 +99,7 @@ def test_too_few_replicas_is_a_timeout_that_says_so(pool: ThreadPoolExecutor) ->
         server.shutdown()
 
 
-def test_a_heartbeat_is_not_held_up_by_a_quorum_of_the_same_name(pool: ThreadPoolExecutor) -> None:
+def test_a_pending_quorum_call_does_not_block_a_heartbeat(pool: ThreadPoolExecutor) -> None:
     server = LighthouseServer("127.0.0.1:0", 2)
     try:
         client = LighthouseClient(server.address(), LONG)
@@ -107,13 +107,13 @@ def test_a_heartbeat_is_not_held_up_by_a_quorum_of_the_same_name(pool: ThreadPoo
         while not client._member("a")._lock.locked():
             assert not waiting.done()
         client.heartbeat("a", timeout=SHORT)
-        client.quorum("b", LONG)  # for which the first one waits
+        client.quorum("b", LONG)  # the pending call is waiting for this replica
         assert names(waiting.result(60)) == ["a", "b"]
     finally:
         server.shutdown()
 
 
-def test_shrink_only_keeps_a_newcomer_out(client: LighthouseClient, pool: ThreadPoolExecutor) -> None:
+def test_shrink_only_excludes_a_joining_replica(client: LighthouseClient, pool: ThreadPoolExecutor) -> None:
     client.quorum("a", LONG)
     newcomer = pool.submit(client.quorum, "b", LONG)
     assert names(client.quorum("a", LONG, shrink_only=True)) == ["a"]
@@ -121,25 +121,25 @@ def test_shrink_only_keeps_a_newcomer_out(client: LighthouseClient, pool: Thread
 
 
 def answered(again: Callable[[], Quorum], waiting: Future[Quorum]) -> Quorum:
-    """Ask again and again until the other is answered too, which it is with us."""
+    """Call ``again`` until a quorum also answers the ``waiting`` request, and return that quorum."""
     while not waiting.done():
         again()
     return waiting.result()
 
 
-def test_who_beats_lives_and_who_does_not_is_no_member_any_more() -> None:
+def test_a_silent_member_is_evicted_and_a_heartbeat_readmits_it() -> None:
     server = LighthouseServer("127.0.0.1:0", 1, join_timeout_ms=60_000, heartbeat_timeout_ms=200)
     try:
         client = LighthouseClient(server.address(), LONG)
         client.heartbeat("silent", timeout=LONG)
-        assert names(client.quorum("a", LONG)) == ["a"]  # it has waited for the other's end, not for a minute
-        client.heartbeat("silent")  # and so it lives again
+        assert names(client.quorum("a", LONG)) == ["a"]  # returns after the heartbeat timeout
+        client.heartbeat("silent")  # the member rejoins
         assert "silent" in names(client.quorum("silent", LONG))
     finally:
         server.shutdown()
 
 
-def test_one_name_is_one_member_whoever_speaks_for_it(lighthouse: LighthouseServer) -> None:
+def test_clients_with_the_same_replica_id_are_one_member(lighthouse: LighthouseServer) -> None:
     one, other = (LighthouseClient(lighthouse.address(), LONG) for _ in range(2))
     one.heartbeat("a")
     first = other.quorum("a", LONG)
@@ -147,14 +147,14 @@ def test_one_name_is_one_member_whoever_speaks_for_it(lighthouse: LighthouseServ
     assert names(other.quorum("a", LONG)) == ["a"]
 
 
-def test_nobody_at_that_address() -> None:
+def test_an_unreachable_or_invalid_address_is_rejected() -> None:
     with pytest.raises(RuntimeError, match=r"no lighthouse answered at 127.+ within 0\.05 s: .* port 1 "):
         LighthouseClient("http://127.0.0.1:1", connect_timeout=SHORT)
     with pytest.raises(RuntimeError, match="'garbage::' is not an address"):
         LighthouseClient("garbage::", connect_timeout=SHORT)
 
 
-def test_a_lighthouse_that_has_gone_is_a_timeout(
+def test_calls_time_out_after_the_lighthouse_shuts_down(
     lighthouse: LighthouseServer, client: LighthouseClient
 ) -> None:
     client.heartbeat("a")
@@ -177,18 +177,18 @@ def test_a_lighthouse_that_has_gone_is_a_timeout(
         ({"replica_id": ""}, "is not a valid name"),
     ],
 )
-def test_arguments_that_cannot_be_sent(client: LighthouseClient, wrong: dict[str, Any], said: str) -> None:
+def test_invalid_arguments_are_rejected(client: LighthouseClient, wrong: dict[str, Any], said: str) -> None:
     arguments: dict[str, Any] = {"replica_id": "a", "timeout": LONG, **wrong}
     with pytest.raises(RuntimeError, match=said):
         client.quorum(**arguments)
 
 
-def test_a_time_is_a_timedelta(client: LighthouseClient) -> None:
+def test_a_timeout_must_be_a_timedelta(client: LighthouseClient) -> None:
     with pytest.raises(TypeError, match="timeout is 5"):
         client.quorum("a", 5)  # type: ignore[arg-type]
 
 
-def test_the_callers_word_on_where_to_listen_is_obeyed_with_one_warning(
+def test_binding_to_all_interfaces_works_and_warns_once(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     server = LighthouseServer("[::]:0", 1)
@@ -199,14 +199,14 @@ def test_the_callers_word_on_where_to_listen_is_obeyed_with_one_warning(
     server.shutdown()
 
 
-def test_within_this_machine_there_is_nothing_to_warn_of(
+def test_binding_to_loopback_does_not_warn(
     lighthouse: LighthouseServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     assert not [r for r in caplog.records if r.name == server_room.__name__]
     assert lighthouse.address().startswith("http://127.0.0.1:")
 
 
-def test_a_server_that_cannot_be(lighthouse: LighthouseServer) -> None:
+def test_invalid_server_arguments_are_rejected(lighthouse: LighthouseServer) -> None:
     with pytest.raises(RuntimeError, match="bind is 'nonsense'"):
         LighthouseServer("nonsense", 1)
     with pytest.raises(RuntimeError, match="in use"):
@@ -217,7 +217,7 @@ def test_a_server_that_cannot_be(lighthouse: LighthouseServer) -> None:
             LighthouseServer(**arguments)
 
 
-def test_a_server_that_nobody_holds_any_more_ends() -> None:
+def test_an_unreferenced_server_shuts_down() -> None:
     def threads() -> int:
         return len([t for t in threading.enumerate() if t.name == "procguard-lighthouse"])
 

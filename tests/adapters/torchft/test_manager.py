@@ -1,6 +1,6 @@
 """torchft's ``ManagerServer`` and ``ManagerClient`` as its Manager uses them, against a real lighthouse.
 
-Without listener processes, but where one matters: ``tests/test_torchft.py`` has them all.
+Listener processes run only in tests that need them. ``tests/test_torchft.py`` runs with all of them.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from tests.keys import Keys
 from tests.lighthouse.running import Lighthouse
 
 SHORT = timedelta(milliseconds=50)
-"""For what is to time out."""
+"""The timeout for calls that are expected to time out."""
 LONG = timedelta(seconds=60)
-"""For what is to happen."""
+"""The timeout for calls that are expected to succeed."""
 
 
 class Ended:
-    """Stands where a process group would, and notes what a failure ends."""
+    """A fake process group that records the aborted quorums."""
 
     def __init__(self) -> None:
         self.quorums: list[int] = []
@@ -47,7 +47,7 @@ class Ended:
 
 
 class Groups:
-    """Replica groups of one job, whose ranks ask and vote at the same time, each in a thread."""
+    """The replica groups of one job. Their ranks request quorums and vote concurrently, in threads."""
 
     def __init__(self, lighthouse: LighthouseServer) -> None:
         self.lighthouse = lighthouse
@@ -93,7 +93,7 @@ class Groups:
         return self._pool.submit(self.clients[name, rank].should_commit, rank, step, commits, timeout=timeout)
 
     def together(self, **steps: int) -> dict[str, QuorumResult]:
-        """All of these ask until all of them are in one quorum."""
+        """Request quorums for the named replicas at the given steps, until one quorum contains them all."""
         for _ in range(1_000):
             asked = {name: self.ask(name, step=step) for name, step in steps.items()}
             results = {name: each.result(60) for name, each in asked.items()}
@@ -111,7 +111,7 @@ class Groups:
 
 @pytest.fixture
 def lighthouse(monkeypatch: pytest.MonkeyPatch) -> Iterator[LighthouseServer]:
-    """Reuses quorums, like ``procguard-lighthouse``."""
+    """Yield a lighthouse that reuses quorums, like ``procguard-lighthouse``."""
     monkeypatch.setattr("procguard.adapters.torchft.lighthouse_server.STANDING_LEASE_S", 45.0)
     server = LighthouseServer("127.0.0.1:0", 1, join_timeout_ms=60_000)
     yield server
@@ -130,7 +130,7 @@ def results(*futures: Future[Any]) -> list[Any]:
     return [future.result(60) for future in futures]
 
 
-def test_a_group_alone(groups: Groups) -> None:
+def test_a_single_group_forms_a_quorum_and_votes(groups: Groups) -> None:
     groups.start("a")
     result = groups.ask("a", step=7).result(60)
     assert (result.replica_rank, result.replica_world_size) == (0, 1)
@@ -144,7 +144,7 @@ def test_a_group_alone(groups: Groups) -> None:
     assert groups.vote("a", 0, 8, False).result(60) is False
 
 
-def test_who_is_behind_heals_from_who_is_not(groups: Groups) -> None:
+def test_a_lagging_replica_heals_from_an_up_to_date_one(groups: Groups) -> None:
     for name in ("a", "b"):
         groups.start(name)
     both = groups.together(a=0, b=10)
@@ -158,7 +158,7 @@ def test_who_is_behind_heals_from_who_is_not(groups: Groups) -> None:
     assert source._checkpoint_metadata(0, timeout=LONG) == "metadata-b-0"
 
 
-def test_in_the_first_step_all_take_over_one_state(groups: Groups) -> None:
+def test_in_the_first_step_all_replicas_load_the_same_state(groups: Groups) -> None:
     for name in ("a", "b"):
         groups.start(name)
     both = groups.together(a=0, b=0)
@@ -175,7 +175,7 @@ def test_a_new_id_is_given_when_a_step_has_failed(groups: Groups) -> None:
     assert failed.commit_failures == 2
 
 
-def test_ranks_ask_as_one_and_each_hears_its_own_part(groups: Groups) -> None:
+def test_ranks_share_a_quorum_and_each_gets_its_own_handles(groups: Groups) -> None:
     groups.start("a", ranks=2)
     first, second = results(groups.ask("a", 0, step=3), groups.ask("a", 1, step=3))
     assert (first.quorum_id, first.max_step) == (second.quorum_id, second.max_step)
@@ -188,14 +188,14 @@ def test_ranks_ask_as_one_and_each_hears_its_own_part(groups: Groups) -> None:
 
 
 @pytest.mark.parametrize("votes", [(True, True), (True, False), (False, True), (False, False)])
-def test_a_step_counts_if_it_does_for_every_rank(groups: Groups, votes: tuple[bool, bool]) -> None:
+def test_a_step_commits_only_if_all_ranks_vote_for_it(groups: Groups, votes: tuple[bool, bool]) -> None:
     groups.start("a", ranks=2)
     for step in range(2):  # also without a quorum before it
         verdicts = results(*[groups.vote("a", rank, step, commits) for rank, commits in enumerate(votes)])
         assert verdicts == [all(votes)] * 2
 
 
-def test_a_rank_that_waits_in_vain_may_ask_and_vote_again(groups: Groups) -> None:
+def test_a_rank_can_retry_a_quorum_or_vote_after_a_timeout(groups: Groups) -> None:
     groups.start("a", ranks=2)
     groups.clients["a", 1].take_seat(1)
     with pytest.raises(TimeoutError, match="no quorum within"):
@@ -208,7 +208,7 @@ def test_a_rank_that_waits_in_vain_may_ask_and_vote_again(groups: Groups) -> Non
     assert first.quorum_id == second.quorum_id
 
 
-def test_who_leaves_is_no_member_of_the_next_quorum(groups: Groups) -> None:
+def test_a_replica_that_left_is_not_in_the_next_quorum(groups: Groups) -> None:
     for name in ("a", "b"):
         groups.start(name)
     both = groups.together(a=4, b=4)
@@ -231,7 +231,7 @@ def test_a_manager_that_was_shut_down_never_joins_again(groups: Groups) -> None:
         ManagerClient(groups.servers["a"].address(), connect_timeout=SHORT)
 
 
-def test_a_notice_frees_those_in_a_quorum_with_who_has_gone(
+def test_a_notification_aborts_the_quorum_of_the_exited_peer(
     groups: Groups, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PROCGUARD_PROACTIVE_RECOVERY", "1")
@@ -246,14 +246,14 @@ def test_a_notice_frees_those_in_a_quorum_with_who_has_gone(
 
 
 def test_of_two_groups_at_one_step_the_later_commit_is_followed(groups: Groups) -> None:
-    """One had been left out while the other repeated the step with a third: their weights differ."""
+    """One group was excluded while the other repeated the step with a third, so their weights differ."""
     for name in ("a", "b"):
         groups.start(name)
     groups.together(a=0, b=0)
     assert results(groups.vote("a", 0, 0, True), groups.vote("b", 0, 0, False)) == [True, False]
     waits_for_a = groups.ask("b", step=0, commit_failures=1, timeout=SHORT)
     assert isinstance(waits_for_a.exception(60), TimeoutError)
-    both = groups.together(a=1, b=1)  # b says that it is at step 1 too, by a checkpoint of its own
+    both = groups.together(a=1, b=1)  # b also claims step 1, from its own checkpoint
     assert (both["a"].heal, both["b"].heal) == (False, True)
 
 
@@ -266,7 +266,7 @@ def test_of_two_groups_at_one_step_the_later_commit_is_followed(groups: Groups) 
         ({"lighthouse_addr": "http://127.0.0.1:1", "connect_timeout": SHORT}, "no lighthouse answered"),
     ],
 )
-def test_a_manager_that_cannot_be(groups: Groups, wrong: dict[str, Any], said: str) -> None:
+def test_invalid_manager_arguments_are_rejected(groups: Groups, wrong: dict[str, Any], said: str) -> None:
     with pytest.raises(RuntimeError, match=said):
         groups.start("a", **wrong)
 
@@ -281,7 +281,9 @@ def test_a_manager_that_cannot_be(groups: Groups, wrong: dict[str, Any], said: s
         (lambda client: client._checkpoint_metadata(0, LONG), "not joined a quorum"),
     ],
 )
-def test_calls_that_cannot_be(groups: Groups, call: Callable[[ManagerClient], object], said: str) -> None:
+def test_invalid_client_calls_are_rejected(
+    groups: Groups, call: Callable[[ManagerClient], object], said: str
+) -> None:
     groups.start("a")
     with pytest.raises(RuntimeError, match=said):
         call(groups.clients["a", 0])
@@ -290,7 +292,7 @@ def test_calls_that_cannot_be(groups: Groups, call: Callable[[ManagerClient], ob
 def test_every_rank_finds_the_key_of_its_group_in_a_directory(
     groups: Groups, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """torchft tells only rank 0 what the group is called."""
+    """torchft passes the replica ID only to rank 0."""
     keys = Keys(tmp_path / "keys")
     monkeypatch.setenv("PROCGUARD_KEYS", str(keys.directory))
     flags = "--port=0", f"--state-dir={tmp_path}", f"--keys={keys.directory}"
@@ -298,10 +300,10 @@ def test_every_rank_finds_the_key_of_its_group_in_a_directory(
         groups.start("b", ranks=2, lighthouse_addr=lighthouse.address)
         both = results(groups.ask("b", 0), groups.ask("b", 1))
         assert [result.reconfigure_handles for result in both] == [["handle-b-0"], ["handle-b-1"]]
-        groups.close()  # while there is somebody to tell
+        groups.close()  # while the lighthouse is still running
 
 
-def test_a_manager_listens_on_the_port_that_it_is_told(groups: Groups) -> None:
+def test_a_manager_listens_on_the_requested_port(groups: Groups) -> None:
     groups.start("a")
     port = groups.servers["a"].address().rpartition(":")[2]
     with pytest.raises(RuntimeError, match=f"port {port} on 127.0.0.1 is in use"):
@@ -311,7 +313,7 @@ def test_a_manager_listens_on_the_port_that_it_is_told(groups: Groups) -> None:
     assert groups.servers["b"].address() == f"http://localhost:{port}"
 
 
-def test_what_was_heard_of_a_manager_is_forgotten_with_the_seat(groups: Groups) -> None:
+def test_shutdown_clears_the_last_known_member(groups: Groups) -> None:
     groups.start("a")
     address = groups.servers["a"].address()
     groups.ask("a").result(60)
@@ -325,15 +327,15 @@ def test_what_was_heard_of_a_manager_is_forgotten_with_the_seat(groups: Groups) 
 
 @pytest.fixture
 def standing(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> Groups:
-    """Who hears notices may go on in its last quorum."""
+    """Enable failure notifications, which allow a replica to reuse its last quorum."""
     monkeypatch.setenv("PROCGUARD_PROACTIVE_RECOVERY", "1")
     return groups
 
 
-def test_a_quorum_that_stands_needs_no_lighthouse(standing: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_standing_quorum_needs_no_lighthouse(standing: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
     first = stands(standing)
     standing.lighthouse.shutdown()
-    monkeypatch.setattr(membership, "LEAVE_TIMEOUT_S", 0.1)  # nobody hears them leave
+    monkeypatch.setattr(membership, "LEAVE_TIMEOUT_S", 0.1)  # the lighthouse is no longer running
     for step in range(5, 8):
         result = standing.ask("a", step=step).result(60)
         assert (result.quorum_id, result.max_step, result.heal) == (first.quorum_id, step, False)
@@ -341,7 +343,7 @@ def test_a_quorum_that_stands_needs_no_lighthouse(standing: Groups, monkeypatch:
 
 
 def stands(groups: Groups) -> QuorumResult:
-    """The quorum of one replica that has begun, and gone on in time: step 4 is committed in it."""
+    """Start one replica, commit steps 3 and 4, and return its standing quorum."""
     groups.start("a")
     for step in (3, 4):
         result = groups.ask("a", step=step).result(60)
@@ -350,20 +352,20 @@ def stands(groups: Groups) -> QuorumResult:
 
 
 def formation(groups: Groups, rank: int = 0) -> int:
-    """Of the last quorum that a rank was in. It grows when the lighthouse is asked."""
+    """Return the formation number of a rank's last quorum, which grows with each lighthouse request."""
     quorum = groups.clients["a", rank]._member(rank).last_quorum
     assert quorum is not None
     return quorum.formation
 
 
 @pytest.mark.parametrize("wish", [{"shrink_only": True}, {"commit_failures": 1}, {"step": 9}])
-def test_who_wants_something_else_asks_it(standing: Groups, wish: dict[str, Any]) -> None:
+def test_a_changed_request_bypasses_the_standing_quorum(standing: Groups, wish: dict[str, Any]) -> None:
     stands(standing)
     standing.ask("a", **{"step": 5, **wish}).result(60)
     assert formation(standing) == 2
 
 
-def test_with_others_a_step_must_have_had_a_collective(standing: Groups) -> None:
+def test_a_quorum_with_peers_is_reused_only_after_a_collective(standing: Groups) -> None:
     group = Ended()
     for name in "ab":
         standing.start(name)
@@ -378,8 +380,8 @@ def test_with_others_a_step_must_have_had_a_collective(standing: Groups) -> None
         assert (formation(standing) == before) is bool(collectives)
 
 
-def test_who_is_slow_is_waited_for_in_a_quorum(standing: Groups) -> None:
-    """As with LocalSGD. In a collective the others would wait for it no longer than for a dead peer."""
+def test_a_quorum_with_a_slow_replica_is_not_reused(standing: Groups) -> None:
+    """This happens with LocalSGD. In a collective, peers would time out as if the replica had failed."""
     for name in "ab":
         standing.start(name)
     later_s = 0.0
@@ -393,7 +395,7 @@ def test_who_is_slow_is_waited_for_in_a_quorum(standing: Groups) -> None:
         assert formation(standing) == 0, "none stands"
 
 
-def test_ranks_go_on_together(standing: Groups) -> None:
+def test_all_ranks_reuse_the_standing_quorum(standing: Groups) -> None:
     standing.start("a", ranks=2)
     for step in (4, 5, 6):
         both = results(standing.ask("a", 0, step=step), standing.ask("a", 1, step=step))

@@ -1,4 +1,4 @@
-"""torchft's rules for one rank's part in a quorum, and what is derived from its callers' calls."""
+"""torchft's rules for a rank's role in a quorum, and the state that is inferred from its calls."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_all_are_up_to_date() -> None:
     )
 
 
-def test_those_behind_heal_and_are_spread_over_the_sources() -> None:
+def test_lagging_replicas_heal_and_are_spread_over_the_sources() -> None:
     both = quorum(member("a", 5), member("b", 1), member("c", 5), member("d", 0))
     b, d, a, c = (part(both, name) for name in "bdac")
     assert (b.heal, b.recover_src_replica_rank, b.recover_src_manager_address) == (True, 0, "http://a:1")
@@ -64,45 +64,45 @@ def test_those_behind_heal_and_are_spread_over_the_sources() -> None:
     assert part(both, "b", rank=1).recover_src_replica_rank == 2  # another rank, another source
 
 
-def test_before_the_first_commit_all_follow_one_and_count_all_the_same() -> None:
+def test_before_the_first_commit_all_sync_to_one_replica_and_participate() -> None:
     both = quorum(member("a", 0), member("b", 0))
     a, b = part(both, "a"), part(both, "b")
     assert (a.heal, b.heal) == (False, True)
     assert a.recover_dst_replica_ranks == [1]
     assert (a.max_replica_rank, b.max_replica_rank, a.max_world_size) == (0, 1, 2)
-    assert part(both, "a", rank=1).recover_src_replica_rank == 1  # rank 1 follows another one
+    assert part(both, "a", rank=1).recover_src_replica_rank == 1  # rank 1 heals from a different replica
 
 
-def test_without_init_sync_nobody_heals_before_the_first_commit() -> None:
+def test_without_init_sync_no_replica_heals_before_the_first_commit() -> None:
     assert not part(quorum(member("a", 0), member("b", 0)), "b", init_sync=False).heal
     assert part(quorum(member("a", 1), member("b", 0)), "b", init_sync=False).heal
 
 
-def test_of_two_at_one_step_the_one_that_committed_it_last_is_followed() -> None:
+def test_at_equal_steps_the_later_commit_is_the_heal_source() -> None:
     both = quorum(member("a", 5, committed_in=8), member("b", 5, committed_in=9))
     assert part(both, "a").recover_src_replica_rank == 1
     assert part(both, "b").recover_dst_replica_ranks == [0]
 
 
-def test_groups_of_different_sizes_are_told_so() -> None:
+def test_groups_of_different_sizes_are_rejected() -> None:
     with pytest.raises(ProtocolError, match=r"replica b has 1 ranks.*rank 1"):
         part(quorum(member("a", 1), member("b", 1, ranks=1)), "a", rank=1)
 
 
-def test_what_another_kind_of_member_put_into_its_data_is_left_alone() -> None:
+def test_member_data_in_another_format_is_ignored() -> None:
     for data in (b"", b"\xff", b"[1]", b'{"store_address": 3, "data": []}', b"[" * 5000):
         (shown,) = quorum_of(quorum(member("a", 1)._replace(data=data))).participants
         assert (shown.store_address, shown.data) == ("", None)
 
 
-def test_data_that_cannot_be_sent() -> None:
+def test_unserializable_or_oversized_data_is_rejected() -> None:
     with pytest.raises(UsageError, match="data cannot be sent"):
         packed("", {"key": object()})
     with pytest.raises(UsageError, match=f"limit is {DATA_BYTES_MAX}"):
         packed("", {"key": "x" * DATA_BYTES_MAX})
 
 
-def test_where_to_listen() -> None:
+def test_parse_bind_accepts_only_an_ip_address_and_a_port() -> None:
     assert parse_bind("[::]:0") == ("::", 0)
     assert parse_bind("0.0.0.0:29510") == ("0.0.0.0", 29510)
     for wrong in ("[::]", "29510", "localhost:1", "[::1:1", "1.2.3.4:70000", "1.2.3.4:-1", ""):
@@ -110,7 +110,7 @@ def test_where_to_listen() -> None:
             parse_bind(wrong)
 
 
-def test_a_round_holds_one_quorum_and_one_verdict() -> None:
+def test_a_round_has_one_quorum_and_one_commit_decision() -> None:
     rounds = Rounds()
     assert rounds.for_quorum() == 1
     assert rounds.for_quorum() == 1  # the first call failed
@@ -134,7 +134,7 @@ def test_a_rank_may_vote_before_it_was_ever_in_a_quorum() -> None:
 
 
 class Life:
-    """One rank's calls, in torchft's order."""
+    """Simulates the calls of one rank, in torchft's order."""
 
     def __init__(self) -> None:
         self.progress = StateOrigin()
@@ -148,7 +148,7 @@ class Life:
         return claimed
 
 
-def test_a_step_is_of_the_quorum_in_which_it_was_committed() -> None:
+def test_committed_in_is_the_quorum_that_committed_the_step() -> None:
     life = Life()
     assert life.step(1, 0) == 0
     assert life.step(2, 1, ok=False) == QuorumId(1, 1).packed
@@ -156,23 +156,23 @@ def test_a_step_is_of_the_quorum_in_which_it_was_committed() -> None:
     assert life.step(3, 2) == QuorumId(1, 3).packed
 
 
-def test_a_fetched_state_is_of_its_sources_quorum() -> None:
+def test_healed_state_inherits_committed_in_from_its_source() -> None:
     life = Life()
     life.step(1, 0)
     life.step(5, 1, source=member("other", 8, committed_in=77), ok=False)
-    assert life.progress.committed_in(8) == 77  # fetched, though the step did not count
+    assert life.progress.committed_in(8) == 77  # healed, although the step did not commit
     life.step(6, 8, source=member("other", 9, committed_in=88))
     assert life.progress.committed_in(10) == QuorumId(1, 6).packed
 
 
-def test_a_state_that_was_not_fetched_after_all_is_the_old_one() -> None:
+def test_an_incomplete_heal_keeps_the_previous_committed_in() -> None:
     life = Life()
     life.step(1, 0)
     life.step(5, 1, source=member("other", 8, committed_in=77), ok=False)
     assert life.progress.committed_in(1) == QuorumId(1, 1).packed
 
 
-def test_a_checkpoint_from_disk_is_of_no_quorum() -> None:
+def test_a_checkpoint_from_disk_resets_committed_in() -> None:
     life = Life()
     life.step(1, 0)
     assert life.progress.committed_in(40) == 0

@@ -1,4 +1,4 @@
-"""``ProcGuardTrainer`` with a tiny model, of one replica whose steps are voided now and then."""
+"""``ProcGuardTrainer`` with a tiny model and one replica that occasionally discards a step."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from procguard.adapters.transformers.epochs import Epochs
 from procguard.adapters.transformers.internals import progress_of, take_over
 from procguard.adapters.transformers.totals import JobTotals
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # Transformers has some to give, of its own and of torch's
+pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Transformers and torch
 
 SAMPLES = 30
 KEEPS_BEST = {
@@ -58,7 +58,7 @@ class Line(torch.nn.Module):  # type: ignore[misc]
 
 
 class Told(TrainerCallback):  # type: ignore[misc]
-    """Keeps the steps at which epochs began and ended."""
+    """A callback that records the steps at which epochs began and ended."""
 
     def __init__(self) -> None:
         self.epochs: list[tuple[str, int]] = []
@@ -71,7 +71,7 @@ class Told(TrainerCallback):  # type: ignore[misc]
 
 
 class Trainer(ProcGuardTrainer):  # type: ignore[misc]
-    """Voids each third try at a step before its backward pass."""
+    """A trainer that reports an error in every third ``compute_loss``, which discards the step."""
 
     def __init__(self, folder: Path, parts: int = 1, callbacks: Any = (), **arguments: Any) -> None:
         self.tries = 0
@@ -94,7 +94,7 @@ class Trainer(ProcGuardTrainer):  # type: ignore[misc]
         return super().compute_loss(model, inputs, *args, **kwargs)
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        """After each step."""
+        """Count the samples of the committed step. By default, this runs after each step."""
         for batch in self.recent[-self.args.gradient_accumulation_steps :]:
             self.learned.update(batch)
         super()._save_checkpoint(model, trial)
@@ -118,7 +118,7 @@ def first(monkeypatch: pytest.MonkeyPatch) -> FirstReplica:
 
 
 @pytest.mark.parametrize("parts", [1, 2])
-def test_only_steps_that_count_are_counted_and_a_checkpoint_goes_on(tmp_path: Path, parts: int) -> None:
+def test_only_committed_steps_count_and_a_checkpoint_resumes(tmp_path: Path, parts: int) -> None:
     steps = SAMPLES // 3 // parts
     first = Trainer(tmp_path, parts, num_train_epochs=2)
     first.train()
@@ -133,8 +133,8 @@ def test_only_steps_that_count_are_counted_and_a_checkpoint_goes_on(tmp_path: Pa
 
 
 @pytest.mark.parametrize("last", [5, 4])
-def test_a_stop_that_was_asked_for_ends_the_training_with_a_checkpoint(tmp_path: Path, last: int) -> None:
-    """Also if no further step counts."""
+def test_a_requested_stop_ends_training_with_a_checkpoint(tmp_path: Path, last: int) -> None:
+    """The stop takes effect even if no further step commits."""
 
     class Preempted(TrainerCallback):  # type: ignore[misc]
         def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -152,8 +152,8 @@ def test_a_stop_that_was_asked_for_ends_the_training_with_a_checkpoint(tmp_path:
 
 
 @pytest.mark.parametrize("best", [1, 5])
-def test_who_was_stopped_can_go_on_from_its_last_step(tmp_path: Path, best: int) -> None:
-    """Not only from the best one, which alone is kept when a training ends."""
+def test_a_stop_keeps_the_last_checkpoint(tmp_path: Path, best: int) -> None:
+    """A finished run keeps only the best checkpoint, but a stopped run must resume from the last."""
 
     class Preempted(TrainerCallback):  # type: ignore[misc]
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -168,10 +168,10 @@ def test_who_was_stopped_can_go_on_from_its_last_step(tmp_path: Path, best: int)
     assert state["best_model_checkpoint"] == str(tmp_path / f"checkpoint-{best}")
 
 
-def test_who_gives_up_waiting_for_a_quorum_leaves_a_checkpoint_to_its_writer(
+def test_a_stopping_replica_leaves_the_checkpoint_to_an_absent_writer(
     tmp_path: Path, first: FirstReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Which was not in that quorum, for it writes."""
+    """The writer is missing from the quorum because it is busy writing."""
 
     class Preempted(TrainerCallback):  # type: ignore[misc]
         def on_step_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
@@ -189,7 +189,7 @@ def test_who_gives_up_waiting_for_a_quorum_leaves_a_checkpoint_to_its_writer(
     assert [*tmp_path.iterdir()] == []
 
 
-def test_a_trainer_whose_checkpoints_another_one_writes_can_train_again(
+def test_a_trainer_that_is_not_the_writer_can_train_again(
     tmp_path: Path, first: FirstReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trainer_manager, "time", HASTE)
@@ -200,14 +200,14 @@ def test_a_trainer_whose_checkpoints_another_one_writes_can_train_again(
 
 
 @pytest.mark.parametrize("best", [1, 2])
-def test_who_does_not_write_leaves_alone_what_others_write(
+def test_a_non_writer_does_not_touch_the_writers_files(
     tmp_path: Path,
     best: int,
     first: FirstReplica,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """At the end of a training of two steps."""
+    """This covers the cleanup at the end of a two-step run."""
     monkeypatch.setattr(trainer_manager, "time", HASTE)
     for step in (1, 2):
         (tmp_path / f"checkpoint-{step}").mkdir()
@@ -222,7 +222,7 @@ def test_who_does_not_write_leaves_alone_what_others_write(
     assert f"does not write {tmp_path / 'final'}" in caplog.text
 
 
-def test_tokens_count_alike_whichever_replica_has_them(tmp_path: Path) -> None:
+def test_token_counts_are_averaged_across_replicas(tmp_path: Path) -> None:
     trainers = [Trainer(tmp_path) for _ in range(2)]
 
     def count(rank: int, replica: Replica) -> float:
@@ -241,7 +241,7 @@ def test_tokens_count_alike_whichever_replica_has_them(tmp_path: Path) -> None:
 
 
 class Tokens:
-    """Gives batches with so many that are learned."""
+    """A fake loader whose batch has ``learned`` tokens that count in the loss."""
 
     def __init__(self, learned: int) -> None:
         self._labels = torch.tensor([[1] * learned + [-100] * (10 - learned)])
@@ -255,10 +255,10 @@ class Tokens:
     ("when", "cause"),
     [("on_evaluate", KILLED), ("on_step_begin", KILLED), ("at the end", KILLED), ("at the end", LEFT)],
 )
-def test_a_checkpoint_whose_writer_ended_is_written_by_another(
+def test_a_peer_writes_the_checkpoint_if_the_writer_exits(
     tmp_path: Path, when: str, cause: Cause, first: FirstReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The writer of the first step's ends before it is due here, in the next step, or after the last one."""
+    """The writer exits before the checkpoint is due, during the next step, or after the last step."""
     complete = tmp_path / "checkpoint-1" / "procguard_state.json"
 
     def die(args: Any = None, state: Any = None, control: Any = None, **kwargs: Any) -> None:
@@ -277,8 +277,8 @@ def test_a_checkpoint_whose_writer_ended_is_written_by_another(
     assert (tmp_path / "final").exists(), "nobody else would write it"
 
 
-def test_a_checkpoint_is_there_when_it_is_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Until then the last one is kept. What an earlier life had begun does not get into it."""
+def test_a_checkpoint_appears_only_when_complete(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The previous checkpoint is kept until then, and partial files of an earlier attempt are excluded."""
     monkeypatch.setenv("REPLICA_GROUP_ID", "0")
     begun = tmp_path / ".procguard-0" / "checkpoint-1" / ".tmpNfIdUX"
     begun.parent.mkdir(parents=True)
@@ -291,9 +291,7 @@ def test_a_checkpoint_is_there_when_it_is_whole(tmp_path: Path, monkeypatch: pyt
     assert not (tmp_path / "checkpoint-1" / begun.name).exists()
 
 
-def test_of_two_that_write_the_same_the_first_to_finish_does(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_the_first_of_two_concurrent_writers_wins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trainer, theirs = Trainer(tmp_path, max_steps=1), tmp_path / "checkpoint-1" / "procguard_state.json"
 
     def overtaken(folder: str) -> None:
@@ -305,7 +303,7 @@ def test_of_two_that_write_the_same_the_first_to_finish_does(
     assert [path for path in tmp_path.rglob("*") if path.is_file()] == [theirs]
 
 
-def test_who_heals_has_the_others_counters_and_those_of_their_callbacks(tmp_path: Path) -> None:
+def test_healing_loads_trainer_and_callback_counters(tmp_path: Path) -> None:
     stopping = [EarlyStoppingCallback(3) for _ in range(2)]
     ahead, behind = (Trainer(tmp_path, callbacks=[each]) for each in stopping)
     ahead.state.global_step, ahead.state.best_metric = 7, 0.5
@@ -318,8 +316,8 @@ def test_who_heals_has_the_others_counters_and_those_of_their_callbacks(tmp_path
     assert averaged_over == (4, 1), "the steps whose losses it has added up, as before"
 
 
-def test_what_a_replica_has_logged_is_no_divergence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each logs the losses of its own batches."""
+def test_a_different_log_history_is_not_a_divergence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each replica logs the losses of its own batches."""
     given: dict[str, Any] = {}
 
     class Manager:
@@ -361,7 +359,7 @@ def test_a_callback_whose_state_would_not_heal_is_named_once(tmp_path, caplog):
     assert "Told" in warning and "epochs" in warning
 
 
-def test_who_heals_takes_over_what_was_logged_as_a_tensor(tmp_path: Path) -> None:
+def test_healing_transfers_values_logged_as_tensors(tmp_path: Path) -> None:
     ahead, behind = Trainer(tmp_path), Trainer(tmp_path)
     margins = torch.ones(2, requires_grad=True)
     ahead.log({"margin": margins.mean(), "share": np.float32(0.5)})
@@ -374,8 +372,8 @@ EVALUATES = {"eval_strategy": "steps", "eval_steps": 1, "label_names": ["number"
 
 
 @pytest.mark.parametrize("workers", [0, 1])
-def test_evaluations_draw_alike(tmp_path: Path, workers: int) -> None:
-    """As those of replicas have to that have trained and evaluated more or less often."""
+def test_evaluations_draw_the_same_random_numbers(tmp_path: Path, workers: int) -> None:
+    """Replicas must evaluate identically, however often each has trained and evaluated."""
     loads = {"dataloader_num_workers": workers, "dataloader_persistent_workers": workers > 0}
     trainer = Trainer(tmp_path, max_steps=3, learning_rate=0.0, **EVALUATES, **loads)
     trainer.data_collator = lambda rows: {"number": torch.rand(len(rows))}
@@ -385,8 +383,8 @@ def test_evaluations_draw_alike(tmp_path: Path, workers: int) -> None:
     assert len({*found}) == 1
 
 
-def test_who_takes_over_from_a_dead_writer_logs_at_once(tmp_path: Path, first: FirstReplica) -> None:
-    """That one dies in the second evaluation."""
+def test_the_successor_of_a_failed_writer_logs_immediately(tmp_path: Path, first: FirstReplica) -> None:
+    """The writer fails during the second evaluation."""
     logs: list[bool] = []
 
     class Logger(TrainerCallback):  # type: ignore[misc]
@@ -401,7 +399,7 @@ def test_who_takes_over_from_a_dead_writer_logs_at_once(tmp_path: Path, first: F
     assert logs == [False, True, True]
 
 
-def test_a_training_that_ends_early_with_an_epoch_evaluates_it_once(tmp_path: Path) -> None:
+def test_an_early_stop_at_the_end_of_an_epoch_evaluates_once(tmp_path: Path) -> None:
     evaluated: list[int] = []
 
     class Satisfied(TrainerCallback):  # type: ignore[misc]
@@ -418,7 +416,7 @@ def test_a_training_that_ends_early_with_an_epoch_evaluates_it_once(tmp_path: Pa
 
 
 class TwoPasses(transformers.Trainer):  # type: ignore[misc]
-    """Takes each batch twice, as adversarial training does."""
+    """A trainer that runs each batch twice, as adversarial training does."""
 
     def training_step(self, *args: Any) -> Any:
         super().training_step(*args)
@@ -426,7 +424,7 @@ class TwoPasses(transformers.Trainer):  # type: ignore[misc]
 
 
 class OfTwoPasses(Trainer, TwoPasses):
-    """The right way round."""
+    """The supported base class order, with ``ProcGuardTrainer`` first."""
 
 
 def test_a_step_may_have_several_passes(tmp_path: Path) -> None:
@@ -459,7 +457,7 @@ def test_a_step_that_would_end_with_local_gradients_is_refused(
         Wrong(tmp_path, parts, max_steps=2, save_strategy="no").train()
 
 
-def test_a_data_loader_of_ones_own(tmp_path: Path) -> None:
+def test_a_custom_data_loader_is_used(tmp_path: Path) -> None:
     class Own(Trainer):
         def get_train_dataloader(self) -> Any:
             return DataLoader([{"number": 7}] * 6, 2)
@@ -469,7 +467,7 @@ def test_a_data_loader_of_ones_own(tmp_path: Path) -> None:
     assert trainer.recent[-1] == [7, 7]
 
 
-def test_a_batch_can_be_looked_at_before_the_training(tmp_path: Path) -> None:
+def test_a_batch_can_be_inspected_before_training(tmp_path: Path) -> None:
     assert len(next(iter(Trainer(tmp_path).get_train_dataloader()))["number"]) == 3
 
 
@@ -482,12 +480,12 @@ def test_a_batch_can_be_looked_at_before_the_training(tmp_path: Path) -> None:
         ("train_sampling_strategy", "batch_rebalance", "'random' or 'group_by_length'"),
     ],
 )
-def test_arguments_that_cannot_work_are_refused(tmp_path: Path, name: str, value: Any, remedy: str) -> None:
+def test_unsupported_arguments_are_rejected(tmp_path: Path, name: str, value: Any, remedy: str) -> None:
     with pytest.raises(UsageError, match=f"{name}='?{value}.*{remedy}"):
         Trainer(tmp_path, **{name: value}).train()
 
 
-def test_what_else_cannot_work_is_refused(tmp_path: Path) -> None:
+def test_hyperparameter_search_and_deepspeed_are_rejected(tmp_path: Path) -> None:
     trainer = Trainer(tmp_path)
     with pytest.raises(UsageError, match="hyperparameter_search"):
         trainer.hyperparameter_search()

@@ -1,4 +1,4 @@
-"""What a replica with quantized weights takes over from another."""
+"""Healing a model that has quantized weights."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from procguard.adapters.transformers.weights import Weights
 
 
 class Quantized(torch.nn.Linear):  # type: ignore[misc]
-    """Saves what bitsandbytes' layers of 4 and of 8 bits save beside the weights, and cannot load it."""
+    """A layer that, like the 4-bit and 8-bit layers of bitsandbytes, saves extra keys it cannot load."""
 
     def __init__(self, bits: int) -> None:
         super().__init__(1, 1)
@@ -39,7 +39,7 @@ def model(bits: int) -> Any:
 
 
 @pytest.mark.parametrize("bits", [4, 8])
-def test_all_but_quantized_weights_are_taken_over(bits: int) -> None:
+def test_healing_loads_all_but_the_quantized_weights(bits: int) -> None:
     ahead, behind = model(bits), model(bits)
     ahead["norm"].running_mean += 1
     before = behind["base"].weight.clone()

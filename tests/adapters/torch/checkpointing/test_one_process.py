@@ -495,7 +495,7 @@ def test_snapshots_survive_the_deletion_of_temporary_files(tmp_path, node, monke
     assert train(tmp_path, 8)[1] == 4
 
 
-def test_the_keeper_writes_the_newest_snapshot_when_the_launcher_gives_up(tmp_path, node):
+def test_the_keeper_writes_the_newest_snapshot_when_it_closes(tmp_path, node):
     with pytest.raises(Crash):
         train(tmp_path, 12, snapshot_every=1, after_step=crash_at(7))
     assert CheckpointDirectory(tmp_path).steps() == []
@@ -504,7 +504,7 @@ def test_the_keeper_writes_the_newest_snapshot_when_the_launcher_gives_up(tmp_pa
 
 
 @pytest.mark.parametrize("fitting", [0, 1])
-def test_buffers_that_do_not_fit_are_given_up(tmp_path, node, monkeypatch, caplog, fitting):
+def test_buffers_that_do_not_fit_in_memory_are_dropped(tmp_path, node, monkeypatch, caplog, fitting):
     spare = iter([1 << 30] * fitting)
     monkeypatch.setattr(snapshotter, "spare_bytes", lambda processes: next(spare, 0))
     statuses = []

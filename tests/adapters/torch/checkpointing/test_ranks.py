@@ -45,7 +45,7 @@ def runs(nursery, tmp_path):
 
 @pytest.fixture
 def node(monkeypatch):
-    """Creates the keeper of a node."""
+    """Yield a function that creates the snapshot keeper of one node."""
     monkeypatch.setattr(keeper, "GRACE_S", 0.1)
     with ExitStack() as stack:
         yield lambda: stack.enter_context(closing(SnapshotKeeper()))

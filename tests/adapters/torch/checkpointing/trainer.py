@@ -120,7 +120,7 @@ def with_checkpointer(options, model, data, arguments):
 
 
 def with_layout(options):
-    """Train on the same batch on all ranks, and note the losses."""
+    """Train on the same batch on all ranks, and record the losses."""
     from torch.distributed.fsdp import fully_shard
     from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
