@@ -1,4 +1,4 @@
-"""``procguard-run`` as a user starts it, and nothing of it left afterwards."""
+"""Fixtures that start ``procguard-run`` as a subprocess and check that it leaves nothing behind."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ REPOSITORY = Path(__file__).parents[2]
 
 
 def master_port() -> int:
-    """A port such that jobs on it and on the next one find all of their ports unused."""
+    """Return a port such that jobs on it and on the next port both find their lighthouse ports free."""
     for _ in range(100):
         port = free_ports()
         with suppress(OSError):
@@ -36,7 +36,7 @@ def master_port() -> int:
 
 @pytest.fixture
 def run(tmp_path: Path, nothing_left: None) -> Iterator[Run]:
-    """``run(program, *options, arguments=(...), **variables)``: the program is a script's text."""
+    """Yield ``run(program, *options, arguments=(...), **variables)``. ``program`` is a script's source."""
     started = []
 
     def start(

@@ -1,4 +1,4 @@
-"""What an agent decides: who starts when, which failures count, and how a run ends."""
+"""The agent's state machine: when workers start, which failures count, and how a run ends."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def round_of(number: int = 0, workers: int = 2) -> Round:
 
 
 def said(core: AgentCore, *events: Event) -> list[Effect]:
-    """What all these together have done, but for lines of the log."""
+    """Apply the events and return their effects, except for log lines."""
     return [effect for event in events for effect in core.step(event) if not isinstance(effect, Say)]
 
 
@@ -65,7 +65,7 @@ def ended(effects: list[Effect]) -> Outcome:
     return effect.outcome
 
 
-def test_a_run_succeeds_when_all_workers_have_here_and_elsewhere() -> None:
+def test_a_run_succeeds_when_the_workers_of_all_nodes_have_succeeded() -> None:
     core = running()
     assert said(core, WorkerExited(1, WELL)) == []
     assert said(core, WorkerExited(0, WELL)) == [AwaitOthers()]
@@ -73,7 +73,7 @@ def test_a_run_succeeds_when_all_workers_have_here_and_elsewhere() -> None:
     assert core.state is WorkerState.SUCCEEDED
 
 
-def test_a_failure_is_told_before_the_others_are_stopped_and_all_start_again() -> None:
+def test_a_failure_is_reported_before_all_workers_are_stopped_and_restarted() -> None:
     core = running()
     count, stop = said(core, WorkerExited(1, BADLY))
     assert isinstance(count, CountFailure)
@@ -95,14 +95,14 @@ def test_without_a_restart_left_the_run_has_failed() -> None:
 
 
 @pytest.mark.parametrize("code", [USAGE, DO_NOT_RETRY])
-def test_a_worker_can_say_that_a_restart_is_in_vain(code: int) -> None:
+def test_a_non_retryable_exit_code_fails_the_run_without_a_restart(code: int) -> None:
     core = running()
     (stop,) = said(core, WorkerExited(0, Exit(ExitKind.ERROR, code)))
     assert isinstance(stop, StopWorkers)
     assert ended(said(core, WorkersStopped())).ending is Ending.FAILED
 
 
-def test_a_worker_can_say_that_its_node_is_the_cause() -> None:
+def test_the_unfit_node_exit_code_makes_the_node_leave() -> None:
     core = running()
     leave, stop = said(core, WorkerExited(0, Exit(ExitKind.ERROR, UNFIT_NODE)))
     assert leave == Leave()
@@ -111,7 +111,7 @@ def test_a_worker_can_say_that_its_node_is_the_cause() -> None:
     assert ended(said(core, WorkersStopped())).ending is Ending.UNFIT
 
 
-def test_a_call_off_starts_all_again_and_counts_nothing() -> None:
+def test_a_canceled_round_restarts_all_workers_without_counting_a_failure() -> None:
     core = running()
     (stop,) = said(core, CalledOff("node b is gone"))
     assert isinstance(stop, StopWorkers)
@@ -120,13 +120,13 @@ def test_a_call_off_starts_all_again_and_counts_nothing() -> None:
     assert said(core, WorkersStopped()) == [Join()]
 
 
-def test_a_call_off_promises_no_restart_for_perhaps_none_is_left() -> None:
+def test_the_log_line_for_a_canceled_round_does_not_announce_a_restart() -> None:
     assert running().step(CalledOff("workers failed on b"))[0] == Say(
         "Stopping all workers: workers failed on b"
     )
 
 
-def test_who_has_finished_starts_again_with_the_others() -> None:
+def test_finished_workers_restart_if_the_round_is_canceled() -> None:
     core = running()
     said(core, WorkerExited(0, WELL), WorkerExited(1, WELL))
     assert said(core, CalledOff("workers failed on b")) == [Join()]
@@ -134,7 +134,7 @@ def test_who_has_finished_starts_again_with_the_others() -> None:
     assert said(core, Joined(round_of(1))) == [StartWorkers(round_of(1))]
 
 
-def test_a_hang_is_a_failure_unless_it_holds_what_a_new_worker_needs() -> None:
+def test_a_hang_counts_as_a_failure_and_an_unkillable_worker_ends_the_run() -> None:
     core = running()
     count, _ = said(core, WorkerHangs(0, "no progress"))
     assert isinstance(count, CountFailure)
@@ -144,13 +144,13 @@ def test_a_hang_is_a_failure_unless_it_holds_what_a_new_worker_needs() -> None:
     assert ended(said(core, WorkersStopped((0,)))) == Outcome(Ending.FAILED, "state D")
 
 
-def test_what_cannot_be_killed_ends_the_run() -> None:
+def test_a_worker_that_survives_sigkill_ends_the_run() -> None:
     core = running()
     said(core, WorkerExited(0, BADLY), FailureCounted(True))
     assert "SIGKILL" in ended(said(core, WorkersStopped((1,)))).text
 
 
-def test_a_signal_ends_the_workers_and_a_second_one_at_once() -> None:
+def test_a_signal_stops_the_workers_and_a_second_signal_kills_them() -> None:
     core = running()
     leave, stop = said(core, Signalled(signal.SIGINT))
     assert leave == Leave(), "the others need not find out by themselves"
@@ -160,14 +160,14 @@ def test_a_signal_ends_the_workers_and_a_second_one_at_once() -> None:
     assert ended(said(core, WorkersStopped())) == Outcome(Ending.SIGNALLED, signal=signal.SIGINT)
 
 
-def test_a_signal_during_a_restart_ends_the_run_before_it() -> None:
+def test_a_signal_during_a_restart_ends_the_run_without_restarting() -> None:
     core = running()
     said(core, WorkerExited(0, BADLY), Signalled(signal.SIGTERM))
     assert ended(said(core, WorkersStopped())).ending is Ending.SIGNALLED
 
 
 @pytest.mark.parametrize("late", [Joined(round_of()), NotJoined("closed")])
-def test_a_signal_while_the_nodes_meet_ends_at_once(late: Event) -> None:
+def test_a_signal_during_rendezvous_ends_the_run_immediately(late: Event) -> None:
     core = AgentCore()
     said(core, Begun())
     assert ended(said(core, Signalled(signal.SIGTERM))).signal == signal.SIGTERM
@@ -181,13 +181,13 @@ def test_a_worker_that_cannot_be_started_ends_the_run_without_a_restart() -> Non
     assert ended(said(core, WorkersStopped())) == Outcome(Ending.NOT_STARTED, "no such program")
 
 
-def test_nodes_that_do_not_come_together_end_it() -> None:
+def test_a_failed_rendezvous_ends_the_run() -> None:
     core = AgentCore()
     said(core, Begun())
     assert ended(said(core, NotJoined("1 of 2 nodes"))) == Outcome(Ending.NO_ROUND, "1 of 2 nodes")
 
 
-def test_adopted_workers_go_on() -> None:
+def test_adopted_workers_keep_running() -> None:
     core = AgentCore()
     assert said(core, Adopted(round_of(3, workers=3), frozenset({0, 2}))) == []
     assert said(core, WorkerExited(2, WELL), WorkerExited(0, WELL)) == [AwaitOthers()]

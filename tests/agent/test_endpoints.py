@@ -23,7 +23,7 @@ JOB = Nodes("job", (2, 2), 1, 0)
         ({"endpoint": "a:7", "node_rank": 1, "backend": "procguard"}, Plan(Mode.EXTERNAL)),
     ],
 )
-def test_resolve(options, plan):
+def test_rendezvous_options_resolve_to_the_expected_plan(options, plan):
     assert resolve(JOB._replace(**options)) == plan
 
 

@@ -1,4 +1,4 @@
-"""Each worker is told its place among those of all nodes."""
+"""The environment variables that give each worker its rank among the workers of all nodes."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_ranks_count_over_nodes_of_any_size() -> None:
     assert found["TORCHELASTIC_MAX_RESTARTS"] == "4"
 
 
-def test_threads_are_limited_only_where_nobody_has_said_how_many() -> None:
+def test_omp_num_threads_defaults_to_1_only_if_unset() -> None:
     assert environment()["OMP_NUM_THREADS"] == "1"
     assert "OMP_NUM_THREADS" not in environment(OMP_NUM_THREADS="8")
 

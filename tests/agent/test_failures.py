@@ -1,4 +1,4 @@
-"""Who failed first is the cause, whoever ended first."""
+"""The failure report names the earliest failure as the root cause, regardless of exit order."""
 
 from __future__ import annotations
 
@@ -34,26 +34,26 @@ def test_the_report_names_the_file_that_holds_the_traceback() -> None:
     assert "see the output above" in report("train.py", [failure(0, 1.0)], [], restarts=0)
 
 
-def test_after_sigkill_the_report_names_the_usual_cause_and_misses_no_traceback() -> None:
+def test_a_sigkill_report_suggests_dmesg_and_does_not_refer_to_a_traceback() -> None:
     text = report("train.py", [failure(0, 1.0, -9)], [], restarts=0)
     assert "`dmesg`" in text
     assert "see the output above" not in text
     assert "`dmesg`" not in report("train.py", [failure(0, 1.0, -9, ended_by_agent=True)], [], restarts=0)
 
 
-def test_a_thousand_echoes_do_not_bury_the_cause() -> None:
+def test_the_report_truncates_a_long_list_of_secondary_failures() -> None:
     text = report("train.py", [failure(rank, float(rank)) for rank in range(1000)], [], restarts=0)
     assert len(text.splitlines()) < 30
     assert "and 991 more" in text
 
 
-def test_the_agent_exits_as_the_first_to_fail_did() -> None:
+def test_the_agent_exit_code_follows_the_first_failure() -> None:
     assert status_of(root_cause([failure(0, 2.0, 5), failure(1, 1.0, 7)])) == 7
     assert status_of(failure(0, 1.0, -9)) == 137
     assert status_of(failure(0, 1.0, -15, ended_by_agent=True)) == 1
 
 
-def test_an_exit_code_is_as_subprocess_tells_it() -> None:
+def test_exit_codes_follow_the_subprocess_convention() -> None:
     assert exit_code_of(Exit(ExitKind.ERROR, 3)) == 3
     assert exit_code_of(Exit(ExitKind.SIGNAL, signal="SIGSEGV")) == -11
     assert exit_code_of(Exit(ExitKind.SIGNAL, signal="signal 40")) == -40

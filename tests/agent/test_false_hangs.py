@@ -1,4 +1,4 @@
-"""procguard-run never takes a healthy job for a hung one, and still finds the hang afterward."""
+"""``procguard-run`` does not mistake a healthy job for a hung one, and still detects a later hang."""
 
 from __future__ import annotations
 

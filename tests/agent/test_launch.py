@@ -1,4 +1,4 @@
-"""A function as the workers of a job: what it gets, what it returns, and how its failure is told."""
+"""``elastic_launch`` with a function as the worker: arguments, return values and failures."""
 
 from __future__ import annotations
 
@@ -45,23 +45,23 @@ def test_a_functions_values_come_back_by_rank(tmp_path: Path) -> None:
     assert values == {0: (10, "w0"), 1: (11, "w1")}
 
 
-def test_a_command_has_no_values(tmp_path: Path) -> None:
+def test_a_command_returns_none_for_each_rank(tmp_path: Path) -> None:
     assert elastic_launch(config(tmp_path), sys.executable)("-c", "pass") == {0: None, 1: None}
 
 
-def test_a_failure_is_raised_with_all_that_is_known_of_it(tmp_path: Path) -> None:
+def test_a_worker_failure_raises_child_failed_error_with_its_rank_and_exit_code(tmp_path: Path) -> None:
     with pytest.raises(ChildFailedError, match=r"fail FAILED\. First observed failure on rank 1") as raised:
         elastic_launch(config(tmp_path), fail)("1")
     rank, failure = raised.value.get_first_failure()
     assert (rank, failure.exitcode) == (1, 1)
 
 
-def test_what_cannot_be_sent_is_a_clear_error(tmp_path: Path) -> None:
+def test_an_unpicklable_function_is_a_usage_error(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="cannot be sent to a worker"):
         elastic_launch(config(tmp_path), lambda: 1)()
 
 
-def test_the_agent_by_itself_tells_the_groups_state(tmp_path: Path) -> None:
+def test_the_local_agent_reports_the_worker_group_state(tmp_path: Path) -> None:
     spec = WorkerSpec("trainer", 2, fn=fail, args=("0",), max_restarts=0)
     agent = LocalElasticAgent(spec, DefaultLogsSpecs(str(tmp_path)))
     result = agent.run()
@@ -84,7 +84,7 @@ def test_the_agent_by_itself_tells_the_groups_state(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_a_node_without_room_is_nobodys_mistake(
+def test_running_out_of_memory_at_launch_marks_the_node_as_unfit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, where: str, full: object
 ) -> None:
     monkeypatch.setattr(where, full)
@@ -92,7 +92,7 @@ def test_a_node_without_room_is_nobodys_mistake(
         elastic_launch(config(tmp_path), sys.executable)("-c", "pass")
 
 
-def test_a_log_folder_that_cannot_be_is_a_mistake(tmp_path: Path) -> None:
+def test_an_unusable_log_directory_is_a_usage_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(UsageError, match="--log-dir"):
         elastic_launch(config(tmp_path / "file"), sys.executable)("-c", "pass")

@@ -31,7 +31,7 @@ def run(launcher: str, folder: Path, *words: str, **variables: str) -> subproces
 
 
 @pytest.mark.parametrize("launchers", [LAUNCHERS[1:], pytest.param(LAUNCHERS, marks=pytest.mark.chaos)])
-def test_a_tutorials_script_trains_and_hands_its_error_up_the_same(
+def test_a_ddp_script_gives_the_same_output_and_error_as_under_torchrun(
     launchers: tuple[str, ...], tmp_path: Path
 ) -> None:
     found = []
@@ -49,7 +49,7 @@ def test_a_tutorials_script_trains_and_hands_its_error_up_the_same(
     assert found[0] == found[-1]
 
 
-def test_torchs_own_timer_client_is_heard(tmp_path: Path) -> None:
+def test_the_torch_file_timer_client_can_report_a_hang(tmp_path: Path) -> None:
     variables = {"TORCHELASTIC_ENABLE_FILE_TIMER": "1"}
     finished = run("procguard.agent", tmp_path, "hang.py", **variables)
     assert finished.returncode == 137

@@ -1,4 +1,4 @@
-"""Several nodes, with real agents and a lighthouse: who goes on when one fails, dies, leaves or comes."""
+"""Multi-node jobs with real agents and a lighthouse, in which nodes fail, leave and join."""
 
 from __future__ import annotations
 
@@ -37,7 +37,10 @@ def address() -> Iterator[str]:
 
 
 class Job:
-    """Agents of one job, each of which writes into a file of its name what its workers are told."""
+    """The agents of one job. Each worker appends its rank, world size and restart count to a file.
+
+    The file is named after the worker's agent.
+    """
 
     def __init__(self, run: Run, folder: Path, *options: str) -> None:
         self._run, self._folder, self._options = run, folder, options
@@ -48,7 +51,7 @@ class Job:
         return self._agents[-1]
 
     def told(self, name: str, *lines: str) -> None:
-        """Wait until the workers of this agent have been told this, one start after another."""
+        """Wait until the agent's file contains exactly ``lines``, one per worker start."""
         path = self._folder / name
 
         def look() -> bool:
@@ -65,7 +68,7 @@ class Job:
 
 
 def waiting(agent: subprocess.Popen[str]) -> subprocess.Popen[str]:
-    """The same agent, a spare, once it says that it waits."""
+    """Wait until the agent logs that it is a spare, and return it."""
     assert agent.stderr is not None
     line = agent.stderr.readline()
     assert "Still waiting for a round" in line
@@ -79,7 +82,7 @@ def job(run: Run, tmp_path: Path, address: str) -> Job:
     return Job(run, tmp_path, *options)
 
 
-def test_a_failure_on_one_node_starts_the_workers_of_all_again(job: Job) -> None:
+def test_a_failure_on_one_node_restarts_the_workers_of_all_nodes(job: Job) -> None:
     agents = [job.agent(name, "--nnodes=2", "--max-restarts=1", f"--node-rank={name}") for name in "01"]
     for name in "01":
         job.told(name, f"{name} 2 0")
@@ -95,7 +98,7 @@ def test_a_failure_on_one_node_starts_the_workers_of_all_again(job: Job) -> None
     assert "reached: workers failed on" in errors[1]
 
 
-def test_the_others_go_on_when_a_node_is_killed_and_when_one_comes(job: Job) -> None:
+def test_the_job_continues_when_a_node_joins_and_when_it_is_killed(job: Job) -> None:
     first = job.agent("a", "--nnodes=1:2")
     job.told("a", "0 1 0")
     second = job.agent("b", "--nnodes=1:2")
@@ -109,7 +112,7 @@ def test_the_others_go_on_when_a_node_is_killed_and_when_one_comes(job: Job) -> 
     assert errors.count("Restarting all workers (not counted toward --max-restarts)") == 2
 
 
-def test_a_node_that_is_told_to_end_leaves_and_the_job_goes_on(job: Job) -> None:
+def test_a_node_leaves_on_sigterm_and_the_job_continues(job: Job) -> None:
     first, second = (job.agent(name, "--nnodes=1:2") for name in "ab")
     until(lambda: job._folder.joinpath("b").exists() and job._folder.joinpath("a").exists(), "both")
     second.send_signal(signal.SIGTERM)
@@ -148,7 +151,7 @@ def test_spares_take_the_places_of_nodes_that_are_killed_or_unfit(job: Job) -> N
         assert (spare.returncode, errors) == (0, ""), "also the one that was never needed"
 
 
-def test_the_usual_line_needs_no_lighthouse(run: Run, tmp_path: Path) -> None:
+def test_a_static_torchrun_command_line_needs_no_external_lighthouse(run: Run, tmp_path: Path) -> None:
     port = master_port()
     job = Job(run, tmp_path, "--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
     agents = [job.agent(str(rank), f"--node-rank={rank}") for rank in (1, 0)]
@@ -159,7 +162,7 @@ def test_the_usual_line_needs_no_lighthouse(run: Run, tmp_path: Path) -> None:
     assert [agent.returncode for agent in agents] == [0, 0]
 
 
-def test_who_loses_node_0_and_its_lighthouse_is_told_to_start_it_again(run: Run, tmp_path: Path) -> None:
+def test_losing_node_0_and_its_lighthouse_exits_with_the_retry_code(run: Run, tmp_path: Path) -> None:
     port = master_port()
     options = ("--nnodes=2", "--master-addr=127.0.0.1", f"--master-port={port}")
     job = Job(run, tmp_path, *options, "--rdzv-conf=connect_timeout=5")
@@ -192,14 +195,14 @@ def test_jobs_on_adjacent_ports_do_not_collide(run: Run, tmp_path: Path) -> None
     assert [agent.wait(60) for agent in agents] == [0] * 4
 
 
-def test_a_shared_lighthouse_wants_a_name_for_the_job(run: Run, address: str) -> None:
+def test_a_shared_lighthouse_requires_a_rendezvous_id(run: Run, address: str) -> None:
     agent = run(PROGRAM, f"--rdzv-endpoint={address}", "--nnodes=2")
     _, errors = agent.communicate()
     assert agent.returncode == 2
     assert "--rdzv-id" in errors
 
 
-def test_without_lighthouse_or_peers_the_status_says_start_again(run: Run, address: str) -> None:
+def test_a_missing_lighthouse_or_peer_exits_with_the_retry_code(run: Run, address: str) -> None:
     alone = run(
         PROGRAM, f"--rdzv-endpoint={address}", "--rdzv-id=alone", "--nnodes=2", "--rdzv-conf=join_timeout=1"
     )

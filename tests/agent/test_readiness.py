@@ -1,4 +1,4 @@
-"""What is looked at before workers start: a check of the user's own, and the GPUs' memory."""
+"""Checks that run before workers start: the user's node check and free GPU memory."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def check(program: str, timeout_s: float = 30.0) -> str:
     return Readiness([sys.executable, "-c", program], timeout_s, {}).await_ready()
 
 
-def test_a_check_that_fails_says_why_with_the_end_of_its_output() -> None:
+def test_a_failed_check_reports_the_end_of_its_output() -> None:
     assert check("pass") == ""
     why = check("import sys; print('x' * 100_000 + 'GPU 3 fell off the bus'); sys.exit(3)")
     assert "(exit code 3): xxx" in why
@@ -26,7 +26,7 @@ def test_a_check_that_fails_says_why_with_the_end_of_its_output() -> None:
     assert len(why) < 3_000
 
 
-def test_a_check_that_cannot_be_made_is_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_check_that_cannot_start_or_times_out_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     assert Readiness(["/no/such/check"], 30.0, {}).await_ready() == ""
     assert check("import time; time.sleep(1000)", timeout_s=0.1) == ""
     assert [record.levelno for record in caplog.records] == [logging.WARNING] * 2
@@ -35,7 +35,7 @@ def test_a_check_that_cannot_be_made_is_a_warning(caplog: pytest.LogCaptureFixtu
 
 
 class FakeGpus(Commands):
-    """``nvidia-smi`` tells these numbers, one after another; its time is virtual."""
+    """A fake ``nvidia-smi`` that returns the given outputs in order and sleeps in virtual time."""
 
     def __init__(self, *used: str) -> None:
         super().__init__()
@@ -51,7 +51,7 @@ class FakeGpus(Commands):
 
 @pytest.fixture
 def environment(tmp_path: Path) -> dict[str, str]:
-    """With an ``nvidia-smi``."""
+    """Return an environment with a stub ``nvidia-smi`` on its ``PATH``."""
     program = tmp_path / "nvidia-smi"
     program.write_text("#!/bin/sh\necho 0, 10\necho 1, [N/A]\n")
     program.chmod(0o755)
@@ -79,7 +79,7 @@ def test_memory_that_stays_in_use_is_waited_for_once(
     assert "GPU 0 70000 MiB" in caplog.text
 
 
-def test_it_asks_the_real_program_and_nobody_where_there_is_none(environment: dict[str, str]) -> None:
+def test_nvidia_smi_is_run_only_if_it_is_on_the_path(environment: dict[str, str]) -> None:
     memory = GpuMemory(environment, Commands())
     memory.await_free()
     assert memory._before == {"0": 10}

@@ -1,4 +1,4 @@
-"""What an agent is told of its rounds, in which order."""
+"""The order in which an agent receives rendezvous events."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class CalledOffAtOnce(StandaloneRendezvous):
         self._call = callback
 
 
-def test_a_round_that_is_over_before_anybody_knows_of_it_is_called_off_after_that() -> None:
+def test_a_round_canceled_during_join_is_reported_as_joined_and_then_canceled() -> None:
     told: list[core.Event] = []
     readiness, events = Readiness([], 1.0, {"PATH": ""}), EventLines(None, "null", {})
     rendezvous = CalledOffAtOnce()

@@ -1,4 +1,4 @@
-"""A real ``procguard-lighthouse``, started and stopped as a user does it."""
+"""Helpers that start and stop a real ``procguard-lighthouse`` process."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ from procguard.wire.protocol import Message
 
 REPOSITORY = Path(__file__).parent.parent.parent
 DEADLINE_S = 60.0
-"""For what takes a fraction of a second on an idle machine."""
+"""A generous timeout for operations that take a fraction of a second on an idle machine."""
 
 
 class Running:
-    """A command whose stderr is read line by line as it comes, for as long as it runs.
+    """A Python module in a subprocess whose output is read line by line in the background.
 
-    Use as a context manager: at the end it is killed if it still runs.
+    Use it as a context manager, which kills the process on exit.
     """
 
     def __init__(self, *command: str, environ: Mapping[str, str] | None = None) -> None:
@@ -43,7 +43,7 @@ class Running:
             text=True,
         )
         self.errors: Queue[str | None] = Queue()
-        """Lines as they come; None at the end."""
+        """The lines of stderr, followed by None at end of file."""
         self.output: Queue[str | None] = Queue()
         self.seen: list[str] = []
         streams = [(self._process.stderr, self.errors), (self._process.stdout, self.output)]
@@ -58,7 +58,7 @@ class Running:
         lines.put(None)
 
     def error_line(self, part: str) -> str:
-        """The next line on stderr that holds ``part``."""
+        """Wait for the next stderr line that contains ``part`` and return it."""
         while True:
             line = self.errors.get(timeout=DEADLINE_S)
             assert line is not None, f"it ended without saying {part!r}, but: {self.seen}"
@@ -74,7 +74,7 @@ class Running:
         self._process.send_signal(number)
 
     def kill(self, number: signal.Signals) -> int:
-        """Send a signal; the exit code that follows."""
+        """Send a signal, wait for the process to exit, and return its exit code."""
         self.send(number)
         return self.exit_code()
 
@@ -82,7 +82,7 @@ class Running:
         return self._process.wait(DEADLINE_S)
 
     def rest_of_errors(self) -> str:
-        """All that it still says on stderr until it ends."""
+        """Wait for the process to exit and return the unread part of stderr."""
         self.exit_code()
         return "\n".join(iter(self.errors.get, None))
 
@@ -100,7 +100,7 @@ class Running:
 
 
 class Lighthouse(Running):
-    """``procguard-lighthouse``, logging JSON, on a port of the kernel's choice if none is given."""
+    """``procguard-lighthouse`` with JSON logs. ``flags`` must include ``--port`` (0 picks a free one)."""
 
     def __init__(self, *flags: str, environ: Mapping[str, str] | None = None) -> None:
         assert "--port" in "".join(flags), "say --port=0 or another: the default one may be in use here"
@@ -110,7 +110,7 @@ class Lighthouse(Running):
         return self
 
     def listening(self) -> Lighthouse:
-        """Wait until it says where it listens."""
+        """Wait until the lighthouse logs its address, and record the address, ports and epoch."""
         line = json.loads(self.error_line("Lighthouse listening on"))
         self.address: str = line["address"]
         self.port: int = line["port"]
@@ -119,10 +119,10 @@ class Lighthouse(Running):
         return self
 
     keys: MemberKeys | None = None
-    """To ask with, where it asks for keys."""
+    """The keys that ``answer`` uses if the lighthouse requires authentication."""
 
     def answer(self, message: Message) -> Message:
-        """What it answers to one message on a connection of its own."""
+        """Send one message on a new connection and return the response."""
         with closing(ZmqMemberTransport("127.0.0.1", self.port, self.keys)) as transport:
             transport.send(encode(message))
             transport.wait(DEADLINE_S)
@@ -132,15 +132,17 @@ class Lighthouse(Running):
 
 @contextmanager
 def closed_port() -> Iterator[int]:
-    """A port that refuses every connection: it is held here, so nobody else comes to listen on it."""
+    """Yield a port that refuses connections. It stays bound, so no other process can listen on it."""
     with socket.socket() as held:
         held.bind(("127.0.0.1", 0))
         yield held.getsockname()[1]
 
 
 def free_ports() -> int:
-    """A port that is free, and so is the next one; below those that the kernel hands out itself, and none
-    that another worker of this run may take."""
+    """Return the first of two consecutive free ports.
+
+    The ports are below the kernel's ephemeral range and in a range reserved for this pytest-xdist worker.
+    """
     worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 12
     first = 20_000 + 1000 * worker
     for port in random.sample(range(first, first + 1000, 2), 100):

@@ -1,7 +1,7 @@
-"""Drives the lighthouse's core through a scenario in virtual time, and checks what it sends.
+"""Drive the lighthouse core through a scenario in virtual time and check the messages that it sends.
 
-A ``Scenario`` simulates the trainers with their listeners, the transport and the clock. A test says what
-happens, and what it expects::
+A ``Scenario`` simulates the trainers with their listeners, the transport and the clock. A test lists the
+events and the expected results::
 
     scenario = Scenario()
     scenario.join("a", "b")
@@ -10,10 +10,10 @@ happens, and what it expects::
     scenario.kill("b")
     scenario.expect_notice("b", CauseKind.PROCESS_EXIT)
 
-While time advances, every trainer sends heartbeats unless it was silenced, and says Hello again when a
-restarted lighthouse asks for it. ``"a"`` is a replica id, ``"other:a"`` one of another job, ``"a/1"`` a
-further rank of a group; of several processes under one name, it means the last that has joined. Each call is
-one batch of messages, unless it is made within ``with scenario.one_batch():``.
+While time advances, every trainer sends heartbeats unless it was silenced, and resends Hello when a
+restarted lighthouse requests it. ``"a"`` is a replica ID, ``"other:a"`` is a replica of another job, and
+``"a/1"`` is rank 1 of a replica group. If several processes share a name, it refers to the last one to join.
+Each call is one batch of messages, unless it is made inside ``with scenario.one_batch():``.
 """
 
 from __future__ import annotations
@@ -73,11 +73,11 @@ M = TypeVar("M")
 
 
 class Scenario:
-    """One lighthouse, its members and their clock.
+    """A lighthouse core with simulated members and a virtual clock.
 
     Attributes:
-        effects: everything that the core has returned, oldest first.
-        notices: published and not yet expected by the test.
+        effects: All effects that the core has returned, oldest first.
+        notices: Published failure notifications that ``expect_notice`` has not consumed yet.
     """
 
     def __init__(

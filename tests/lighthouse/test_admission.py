@@ -1,4 +1,4 @@
-"""What a Hello leads to: the table, row by row, and the rejections."""
+"""The admission decision for a Hello: every row of the decision table, and the rejections."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def hello(claim: Incarnation | None = None, **traits: object) -> Hello:
 
 
 def group(state: MemberState, tokens: Sequence[bytes], incarnation: Incarnation) -> Member:
-    """A group of as many ranks as ``tokens``; an empty token: that one is not there."""
+    """Return a group with one rank per token. An empty token stands for an absent rank."""
     member = Member("train", "a", incarnation, state, now=0.0)
     member.group_world_size = len(tokens)
     for rank, token in enumerate(tokens):
@@ -84,24 +84,24 @@ NEWCOMERS = [
 
 
 @pytest.mark.parametrize(("known", "verdict"), NEWCOMERS)
-def test_without_a_claim(known: Member | None, verdict: Admission) -> None:
+def test_admission_of_a_hello_without_a_claim(known: Member | None, verdict: Admission) -> None:
     assert admit(hello(), known, None, EPOCH) is verdict
     assert admit(hello(), known, last_notice(OLD), EPOCH) is verdict
 
 
 CLAIMANTS = [
-    # The same process: it resumes, unless it claims another incarnation than it has.
+    # The same process resumes, unless it claims an incarnation other than its current one.
     (OURS, holder(ALIVE, MINE, OURS), None, Admission.RESUME),
     (OURS, holder(SUSPECT, MINE, OURS), None, Admission.RESUME),
     (OLD, holder(ALIVE, MINE, OLD), last_notice(OLDER), Admission.RESUME),
     (OLD, holder(ALIVE, MINE, OURS), None, Admission.REJOIN),
     (FUTURE, holder(ALIVE, MINE, OURS), None, Admission.REJOIN),
-    # An earlier incarnation of it was adopted from a delayed Hello: the later one counts.
+    # An earlier incarnation was adopted from a delayed Hello. The later incarnation wins.
     (YOUNGER, holder(ALIVE, MINE, OLD), None, Admission.SUPERSEDE_AND_ADOPT),
     (YOUNGER, holder(SUSPECT, MINE, OLD), last_notice(OLDER), Admission.SUPERSEDE_AND_ADOPT),
     (YOUNGER, holder(ALIVE, MINE, OLD), last_notice(YOUNGER), Admission.REJOIN),
     (OURS, holder(ALIVE, MINE, OLD), None, Admission.REJOIN),
-    # No live member has that name: an incarnation from before the restart that has not ended is adopted.
+    # No live member has this ID. An incarnation from before the restart is adopted unless it has ended.
     (OLD, None, None, Admission.ADOPT),
     (OLD, None, last_notice(OLDER), Admission.ADOPT),
     (OLD, None, last_notice(OLD), Admission.REJOIN),
@@ -112,12 +112,12 @@ CLAIMANTS = [
     (OURS, None, None, Admission.REJOIN),
     (OURS, holder(FAILED, MINE, OURS), last_notice(OURS), Admission.REJOIN),
     (FUTURE, None, None, Admission.REJOIN),
-    # Another member's claim named this replica: it is awaited.
+    # The lighthouse awaits this replica because another member's claim named it.
     (OLD, holder(SUSPECT, NOBODY, OLD), None, Admission.ADOPT),
     (OLD, holder(SUSPECT, NOBODY, OLDER), None, Admission.SUPERSEDE_AND_ADOPT),
     (OLD, holder(SUSPECT, NOBODY, YOUNGER), None, Admission.REJOIN),
     (OURS, holder(SUSPECT, NOBODY, OLD), None, Admission.REJOIN),
-    # Two processes claim one name: the later incarnation counts, whoever came first.
+    # Two processes claim the same ID. The later incarnation wins, regardless of arrival order.
     (YOUNGER, holder(ALIVE, OTHER, OLD), None, Admission.SUPERSEDE_AND_ADOPT),
     (YOUNGER, holder(SUSPECT, OTHER, OLD), None, Admission.SUPERSEDE_AND_ADOPT),
     (OLD, holder(ALIVE, OTHER, YOUNGER), None, Admission.REJOIN),
@@ -130,7 +130,7 @@ CLAIMANTS = [
 
 
 @pytest.mark.parametrize(("claimed", "known", "over", "verdict"), CLAIMANTS)
-def test_with_a_claim(
+def test_admission_of_a_hello_with_a_claim(
     claimed: Incarnation, known: Member | None, over: Notice | None, verdict: Admission
 ) -> None:
     assert admit(hello(claimed), known, over, EPOCH) is verdict
@@ -147,15 +147,16 @@ def test_a_claim_never_gets_a_new_incarnation(
 
 
 FURTHER_RANKS = [
-    # Nobody trains yet: the ranks of one run gather in one incarnation.
+    # Before the group trains, the ranks of one run join the same incarnation.
     (None, group(ALIVE, [OTHER, NOBODY], OURS), False, Admission.JOIN_GROUP),
     (None, group(SUSPECT, [OTHER, NOBODY], OURS), False, Admission.JOIN_GROUP),
     (None, group(ALIVE, [OTHER, MINE], OURS), False, Admission.RESUME),
     (None, group(ALIVE, [OTHER, OTHER], OURS), False, Admission.ID_IN_USE),
     (None, group(SUSPECT, [OTHER, OTHER], OURS), False, Admission.SUPERSEDE_AND_JOIN),
-    # A group that has trained was complete: who is missing there is awaited, and no stranger takes its place.
+    # A group that has trained was complete, so a missing rank is awaited and a new process cannot fill its
+    # slot.
     (None, group(SUSPECT, [OTHER, NOBODY], OLD), True, Admission.SUPERSEDE_AND_JOIN),
-    # After a restart of the lighthouse each rank comes back to the place that it claims.
+    # After a lighthouse restart, each rank returns to the slot that it claims.
     (OLD, group(SUSPECT, [OTHER, NOBODY], OLD), True, Admission.JOIN_GROUP),
     (OLD, group(SUSPECT, [OTHER, OTHER], OLD), True, Admission.REJOIN),
     (OLD, group(SUSPECT, [NOBODY, NOBODY], OLD), True, Admission.ADOPT),
@@ -164,7 +165,7 @@ FURTHER_RANKS = [
 
 
 @pytest.mark.parametrize(("claimed", "known", "has_asked", "verdict"), FURTHER_RANKS)
-def test_a_further_rank(
+def test_admission_of_an_additional_rank_of_a_group(
     claimed: Incarnation | None, known: Member | None, has_asked: bool, verdict: Admission
 ) -> None:
     if known is not None:
@@ -182,7 +183,7 @@ def test_a_rank_of_another_run_does_not_join_a_live_group() -> None:
     assert "rank 0 of replica_id 'a'" in rejected.text
 
 
-def test_ranks_must_agree_on_their_number() -> None:
+def test_ranks_must_agree_on_the_group_size() -> None:
     known = group(ALIVE, [OTHER, NOBODY], OURS)
     rejected = admission.rejection(Admission.JOIN_GROUP, hello(group_rank=1, group_world_size=4), known)
     assert rejected is not None

@@ -1,4 +1,4 @@
-"""``procguard-lighthouse`` as a process: how it starts, what it survives, how it ends."""
+"""``procguard-lighthouse`` as a process: startup, invalid input and shutdown."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ CLI = "procguard.lighthouse.cli"
 
 @pytest.fixture(autouse=True)
 def own_state_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Default state directories are made here."""
+    """Redirect the default state directory into ``tmp_path``."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "home"))
     return tmp_path / "home"
 
@@ -32,11 +32,11 @@ def answers(lighthouse: Lighthouse) -> Snapshot:
     return snapshot
 
 
-# --- start and end
+# --- startup and shutdown
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_it_says_where_it_listens_and_ends_cleanly(number: signal.Signals) -> None:
+def test_the_lighthouse_logs_its_address_and_exits_cleanly_on_a_signal(number: signal.Signals) -> None:
     with Running(CLI, "--port=0") as lighthouse:
         line = lighthouse.error_line("Lighthouse listening on 127.0.0.1:")
         port = line.partition("127.0.0.1:")[2].partition(",")[0]
@@ -59,14 +59,14 @@ def test_the_snapshot_shows_the_settings_in_use(tmp_path: Path) -> None:
         assert settings == (0.05, 0.4, 5.0, 0.3, 7.0, 45.0, 5.0)
 
 
-def test_every_key_is_a_flag_that_says_its_default() -> None:
+def test_every_config_key_has_a_flag_whose_help_shows_the_default() -> None:
     said = " ".join(CliRunner().invoke(main, ["--help"]).output.split())
     for key, field in LighthouseConfig.model_fields.items():
         assert f"--{key.replace('_', '-')} " in said
         assert not field.default or f"[default: {field.default}]" in said
 
 
-def test_the_log_is_one_json_object_a_line() -> None:
+def test_the_log_has_one_json_object_per_line() -> None:
     with Lighthouse("--port=0").listening() as lighthouse:
         assert lighthouse.kill(signal.SIGTERM) == 0
         lines = [json.loads(line) for line in lighthouse.rest_of_errors().splitlines()]
@@ -85,7 +85,7 @@ def test_a_bind_beyond_this_machine_needs_insecure() -> None:
 # --- command lines written for torchft's lighthouse
 
 
-def test_the_flags_of_torchft_in_its_own_spelling() -> None:
+def test_torchft_flag_spellings_are_accepted() -> None:
     flags = [
         "--min_replicas=2",
         "--join_timeout_ms",
@@ -100,7 +100,7 @@ def test_the_flags_of_torchft_in_its_own_spelling() -> None:
         assert lighthouse.kill(signal.SIGTERM) == 0
 
 
-def test_without_tick_flags_nothing_is_logged_of_them() -> None:
+def test_no_tick_warning_is_logged_without_tick_flags() -> None:
     with Lighthouse("--port=0").listening() as lighthouse:
         assert not [line for line in lighthouse.seen if "tick" in line]
 
@@ -130,7 +130,7 @@ def test_torchft_s_default_bind_needs_insecure_too() -> None:
         lighthouse.error_line(f"Lighthouse listening on [::]:{port}")
 
 
-# --- what it survives
+# --- invalid input
 
 
 def test_invalid_frames_and_http_clients_do_not_stop_it() -> None:
@@ -143,7 +143,7 @@ def test_invalid_frames_and_http_clients_do_not_stop_it() -> None:
         assert lighthouse.kill(signal.SIGTERM) == 0
 
 
-# --- what it refuses
+# --- startup errors
 
 
 def refusal(*flags: str) -> str:
@@ -161,7 +161,7 @@ def test_a_port_in_use_is_named() -> None:
     assert "--port" in said
 
 
-def test_a_bad_configuration_is_one_message() -> None:
+def test_an_invalid_configuration_gives_a_one_line_error() -> None:
     said = refusal("--port=0", "--heartbeat-interval-ms=500")
     assert said.count("\n") == 0
     assert "heartbeat_interval_ms = 500 (--heartbeat-interval-ms)" in said
@@ -186,10 +186,10 @@ def test_a_second_lighthouse_on_one_state_dir_is_refused(tmp_path: Path) -> None
     assert f"{tmp_path}: in use by another lighthouse (pid " in said
 
 
-# --- its memory
+# --- persistent state
 
 
-def test_killed_and_started_again_it_has_a_greater_epoch(tmp_path: Path) -> None:
+def test_a_restart_after_sigkill_increases_the_epoch(tmp_path: Path) -> None:
     flags = ("--port=0", f"--state-dir={tmp_path}")
     with Lighthouse(*flags).listening() as first:
         assert first.kill(signal.SIGKILL) == -signal.SIGKILL

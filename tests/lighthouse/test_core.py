@@ -323,7 +323,7 @@ class TestLease:
         assert scenario.member("a").ranks[0].beat_age_s == 0.0
         assert a.incarnation == scenario.member("a").incarnation
 
-    def test_a_stall_of_the_loop_fails_nobody(self) -> None:
+    def test_an_event_loop_stall_fails_no_member(self) -> None:
         scenario = Scenario()
         scenario.join("a", "b", "c")
         scenario.cut("b")

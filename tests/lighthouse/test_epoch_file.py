@@ -1,6 +1,7 @@
-"""The state directory: a greater epoch at every start, and what happens when it cannot be used.
+"""The state directory: the epoch increases at every start, and an unusable directory is handled.
 
-The tests may run as root, whom no permission stops: what is read-only or full here is so for everybody.
+The tests may run as root, which ignores permissions, so they use paths that are read-only or full for every
+user.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ Start = Callable[..., EpochFile]
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Start a lighthouse's memory, as after the end of the one before."""
+    """Return a function that simulates a restart by closing the previous epoch file and reopening it."""
     running: list[EpochFile] = []
 
     def start(clock_ms: int = CLOCK_MS) -> EpochFile:
@@ -70,7 +71,7 @@ def test_an_absurd_clock_is_ignored(clock_ms: int) -> None:
     assert first_epoch(clock_ms, stored=41) == 42
 
 
-# --- files that cannot be understood
+# --- unreadable files
 
 BROKEN = {
     "empty": b"",
@@ -119,7 +120,7 @@ def test_a_file_of_a_newer_version_is_left_alone(start: Start) -> None:
     assert "--state-dir" in str(caught.value)
     assert path.read_text(encoding="utf-8") == content
     path.unlink()
-    assert start().epoch == CLOCK_MS  # the refusal left no lock behind
+    assert start().epoch == CLOCK_MS  # The failed start did not leave a lock behind.
 
 
 def test_a_fifo_does_not_block_the_start(start: Start) -> None:
@@ -158,7 +159,7 @@ def test_a_full_disk_is_named(start: Start) -> None:
     assert stored(memory) == {"version": 1, "epoch": CLOCK_MS}
 
 
-def test_a_restart_on_a_full_disk_is_one(start: Start) -> None:
+def test_a_restart_on_a_full_disk_succeeds_and_reports_the_unsaved_epoch(start: Start) -> None:
     path = start().path
     Path(f"{path}.tmp").symlink_to("/dev/full")
     memory = start()
@@ -177,7 +178,7 @@ def test_two_lighthouses_do_not_share_a_directory(start: Start) -> None:
     assert stored(memory) == {"version": 1, "epoch": CLOCK_MS}
 
 
-def test_the_lock_goes_with_its_process(tmp_path: Path) -> None:
+def test_the_lock_is_released_when_its_process_is_killed(tmp_path: Path) -> None:
     program = (
         "import os, sys; from pathlib import Path; from procguard.lighthouse.epoch_file import EpochFile;"
         f"EpochFile(Path(sys.argv[1]), {CLOCK_MS}); os.kill(os.getpid(), 9)"
@@ -202,7 +203,7 @@ def test_the_lock_goes_with_its_process(tmp_path: Path) -> None:
         ({}, "no-home", None),
     ],
 )
-def test_the_default_directory_is_the_users(
+def test_the_default_directory_follows_xdg_state_home_and_home(
     environ: dict[str, str], home: str, directory: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("HOME", home)

@@ -1,4 +1,4 @@
-"""The table of transitions: each row of the design, and nothing beside them."""
+"""The member state machine allows exactly the transitions in its table."""
 
 from __future__ import annotations
 
@@ -98,7 +98,7 @@ def test_alive_and_suspect_members_live(state: MemberState, live: bool) -> None:
     assert member(state).live is live
 
 
-def test_only_a_hello_of_the_listener_changes_where_it_is_reached() -> None:
+def test_only_a_hello_from_the_listener_updates_the_listener_address() -> None:
     one = Slot(member(), HELLO, now=10.0)
     one.update(HELLO._replace(topic=b"\0nonce"), b"listener")
     assert (one.listener_peer, one.topic) == (b"listener", b"\0nonce")
@@ -125,7 +125,7 @@ def test_overdue_after_the_join_timeout_or_ten_of_its_own_steps() -> None:
     assert one.overdue(now=80.1, join_timeout_s=60.0)
 
 
-def test_a_member_that_asks_is_never_overdue() -> None:
+def test_a_member_with_a_pending_request_is_never_overdue() -> None:
     one = member()
     one.request = REQUEST
     assert not one.overdue(now=1e6, join_timeout_s=60.0)

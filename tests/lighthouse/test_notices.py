@@ -1,4 +1,4 @@
-"""The log of notices: numbered batches, given again on demand, bounded."""
+"""The bounded log of failure notifications, which numbers batches and replays them on request."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_notices_since_the_last_flush_are_one_numbered_batch() -> None:
     assert log.seq == 2
 
 
-def test_missed_notices_are_given_again_in_order() -> None:
+def test_missed_notices_are_replayed_in_order() -> None:
     log = log_of((notice("a"), notice("b")), (notice("c"),), (notice("a", 2),))
     assert log.since(1, EPOCH, same_epoch=True)[:3] == (EPOCH, 3, (notice("c"), notice("a", 2)))
     assert log.since(0, EPOCH, same_epoch=True).notices == (
@@ -79,7 +79,7 @@ def test_a_reader_behind_the_log_gets_the_last_notice_of_each_replica() -> None:
     assert min(n.incarnation.number for n in beyond.notices) == BATCHES_MAX
 
 
-def test_the_last_notice_of_each_replica() -> None:
+def test_last_of_returns_the_latest_notice_of_a_replica() -> None:
     log = log_of((notice("a"),), (notice("a", 5),))
     assert log.last_of("a") == notice("a", 5)
     assert log.last_of("b") is None
@@ -93,7 +93,7 @@ def test_the_last_notices_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [name for name in "abcd" if log.last_of(name)] == ["a", "c", "d"], "the oldest notice goes first"
 
 
-def test_the_newest_come_first_and_no_more_than_asked() -> None:
+def test_newest_returns_a_limited_number_of_notices_in_reverse_order() -> None:
     log = log_of((notice("a"), notice("b")), (notice("c"), notice("d")), (notice("e"),))
     assert [n.replica_id for _, n in log.newest(4)] == ["e", "d", "c", "b"]
     assert [when for when, _ in log.newest(3)] == [3.0, 2.0, 2.0]

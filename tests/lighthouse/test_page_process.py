@@ -1,4 +1,4 @@
-"""The page of a real lighthouse."""
+"""The dashboard process of a real lighthouse."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ PATIENT = ("--port=0", "--heartbeat-timeout-ms=60000", "--thread-heartbeat-timeo
 
 @contextmanager
 def page(port: int) -> Iterator[httpx.Client]:
-    """The page, once it is there."""
+    """Wait until the dashboard responds and yield an HTTP client for it."""
     until = time.monotonic() + DEADLINE_S
     with httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=DEADLINE_S) as client:
         while True:
@@ -41,7 +41,7 @@ def page(port: int) -> Iterator[httpx.Client]:
 
 
 def is_gone(client: httpx.Client) -> bool:
-    """Wait until it has ended."""
+    """Return whether the dashboard stops responding before the deadline."""
     until = time.monotonic() + DEADLINE_S
     while time.monotonic() < until:
         try:
@@ -52,7 +52,7 @@ def is_gone(client: httpx.Client) -> bool:
     return False
 
 
-def test_it_shows_what_the_lighthouse_knows_and_ends_with_it() -> None:
+def test_the_dashboard_shows_the_lighthouse_state_and_exits_with_the_lighthouse() -> None:
     port = free_ports()
     with Lighthouse(*PATIENT, f"--http-port={port}") as lighthouse:
         lighthouse.listening()
@@ -73,7 +73,7 @@ def test_it_shows_what_the_lighthouse_knows_and_ends_with_it() -> None:
             assert is_gone(client)
 
 
-def test_one_that_is_killed_is_started_again() -> None:
+def test_a_killed_dashboard_is_restarted() -> None:
     port = free_ports()
     with Lighthouse(*PATIENT, f"--http-port={port}") as lighthouse:
         lighthouse.listening()
@@ -87,7 +87,7 @@ def test_one_that_is_killed_is_started_again() -> None:
         assert lighthouse.kill(signal.SIGTERM) == 0
 
 
-def test_it_comes_back_though_there_was_no_memory_for_it_at_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_dashboard_restart_is_retried_after_enomem(monkeypatch: pytest.MonkeyPatch) -> None:
     real, tries = subprocess.Popen, 0
 
     def starved(*arguments: Any, **options: Any) -> subprocess.Popen[bytes]:
@@ -106,7 +106,7 @@ def test_it_comes_back_though_there_was_no_memory_for_it_at_first(monkeypatch: p
             time.sleep(0.01)
 
 
-def test_the_next_lighthouse_gets_the_port_of_one_that_was_killed() -> None:
+def test_a_new_lighthouse_can_reuse_the_dashboard_port_of_a_killed_one() -> None:
     port = free_ports()
     for _ in range(2):
         with Lighthouse(*PATIENT, f"--http-port={port}") as lighthouse:
@@ -115,7 +115,7 @@ def test_the_next_lighthouse_gets_the_port_of_one_that_was_killed() -> None:
                 lighthouse.kill(signal.SIGKILL)
 
 
-def test_an_operators_key_ends_a_replica(tmp_path: Path) -> None:
+def test_the_dashboard_can_evict_a_replica_with_an_operator_key(tmp_path: Path) -> None:
     keys, port = Keys(tmp_path / "keys"), free_ports()
     flags = (*PATIENT, f"--keys={keys.directory}", f"--http-port={port}")
     with Lighthouse(*flags, environ={"PROCGUARD_KEYS": str(keys.directory)}) as lighthouse:
@@ -131,14 +131,14 @@ def test_an_operators_key_ends_a_replica(tmp_path: Path) -> None:
             assert job["members"][0]["state"] == "failed"
 
 
-def test_with_keys_the_page_needs_one_too(tmp_path: Path) -> None:
+def test_the_dashboard_requires_a_key_if_the_lighthouse_does(tmp_path: Path) -> None:
     keys = Keys(tmp_path / "keys")
     with Lighthouse("--port=0", f"--keys={keys.directory}", "--http-port=1") as lighthouse:
         assert "set PROCGUARD_KEYS" in lighthouse.rest_of_errors()
         assert lighthouse.exit_code() == 2
 
 
-def test_a_port_in_use_is_told() -> None:
+def test_a_dashboard_port_in_use_is_reported() -> None:
     port = free_ports()
     with Lighthouse("--port=0", f"--http-port={port}") as first:
         first.listening()

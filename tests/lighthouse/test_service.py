@@ -1,6 +1,6 @@
-"""The loop: what it concludes from time, in which order it acts, and that no peer can stop it.
+"""The lighthouse event loop: timeouts, the order of its actions, and robustness against bad peers.
 
-Virtual time: the wire's ``wait`` moves the clock, and nothing here sleeps.
+Time is virtual: ``Wire.wait`` advances the clock, and no test sleeps.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Clock:
 
 
 class Wire:
-    """A transport whose inbox the test fills; waiting on an empty inbox is how time goes by."""
+    """A fake transport whose inbox the test fills. Waiting on an empty inbox advances the clock."""
 
     port, notice_port = 29510, 29511
 
@@ -88,7 +88,7 @@ class Wire:
         self.gone: set[bytes] = set()
         self.flood: Frame | None = None
         self.dropped = 0
-        """So many frames were no messages, and stood before all others."""
+        """The number of frames at the head of the inbox that the transport drops as non-messages."""
 
     def wait(self, timeout_s: float) -> None:
         self.waits.append(timeout_s)
@@ -138,11 +138,11 @@ class Lighthouse:
         self.clock.sleep(seconds)
 
     def hears(self, *messages: Message) -> None:
-        """Each from the connection of its own name, in one batch."""
+        """Queue the messages in one batch from a single peer."""
         self.wire.inbox.extend(Frame(b"peer", encode(message)) for message in messages)
 
     def hears_aside(self, *messages: Message) -> None:
-        """On the connection of notices."""
+        """Queue the messages on the notification connection."""
         self.wire.inbox.extend(OneWayFrame(encode(message)) for message in messages)
 
     def turn(self) -> None:
@@ -228,10 +228,13 @@ def test_a_wait_ends_at_the_next_deadline_and_within_half_an_interval(lighthouse
     lighthouse.until(lambda: lighthouse.clock() > 53.0, within_s=4.0)
     assert max(lighthouse.wire.waits) == INTERVAL_S / 2
     assert min(lighthouse.wire.waits) >= 0.0
-    assert lighthouse.core.next_deadline() - lighthouse.clock() <= 0.5  # the beacon's, kept up with
+    # The next beacon is due within its interval.
+    assert lighthouse.core.next_deadline() - lighthouse.clock() <= 0.5
 
 
-def test_a_stall_of_the_loop_fails_nobody(lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_event_loop_stall_fails_no_member(
+    lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
+) -> None:
     a = lighthouse.join("a")
     lighthouse.beats("a", a)
     lighthouse.turn()
@@ -245,7 +248,7 @@ def test_a_stall_of_the_loop_fails_nobody(lighthouse: Lighthouse, caplog: pytest
     assert "lighthouse stalled" in caplog.text
 
 
-def test_a_stall_within_a_turn_fails_nobody_whose_heartbeat_is_in_the_inbox(
+def test_a_stall_within_a_turn_does_not_fail_a_member_with_a_queued_heartbeat(
     lighthouse: Lighthouse, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = lighthouse.join("a")
@@ -269,7 +272,7 @@ def test_a_stall_within_a_turn_fails_nobody_whose_heartbeat_is_in_the_inbox(
     assert lighthouse.counter("stalls of the lighthouse's own loop") == 1
 
 
-def test_a_gap_shorter_than_an_interval_is_no_stall(lighthouse: Lighthouse) -> None:
+def test_a_gap_shorter_than_an_interval_is_not_a_stall(lighthouse: Lighthouse) -> None:
     for _ in range(20):
         lighthouse.clock.sleep(INTERVAL_S * 0.9)
         lighthouse.turn()
@@ -337,14 +340,14 @@ def test_a_full_inbox_is_read_to_its_end_before_deadlines_are_checked(lighthouse
     assert [notice.step for batch in lighthouse.notices() for notice in batch.notices] == [5]
 
 
-def test_what_follows_from_the_first_frame_is_told_before_the_next_is_read(lighthouse: Lighthouse) -> None:
+def test_the_effects_of_the_first_frame_are_sent_before_the_next_is_read(lighthouse: Lighthouse) -> None:
     a, b = lighthouse.join("a"), lighthouse.join("b")
     lighthouse.hears(Leave(token("a"), a, 5), Leave(token("b"), b, 5))
     lighthouse.turn()
     assert [len(batch.notices) for batch in lighthouse.notices()] == [1, 1]
 
 
-def test_a_first_frame_that_the_transport_drops_hides_no_other(lighthouse: Lighthouse) -> None:
+def test_a_dropped_first_frame_does_not_delay_the_next_frame(lighthouse: Lighthouse) -> None:
     a = lighthouse.join("a")
     lighthouse.wire.dropped = 1
     lighthouse.hears(Leave(token("a"), a, 5))
@@ -352,7 +355,7 @@ def test_a_first_frame_that_the_transport_drops_hides_no_other(lighthouse: Light
     assert len(lighthouse.notices()) == 1
 
 
-def test_heartbeats_collect_only_while_they_come_fast(lighthouse: Lighthouse) -> None:
+def test_heartbeats_are_batched_only_while_they_arrive_quickly(lighthouse: Lighthouse) -> None:
     a = lighthouse.join("a")
 
     def pauses(*frames: Message) -> list[float]:
@@ -361,7 +364,7 @@ def test_heartbeats_collect_only_while_they_come_fast(lighthouse: Lighthouse) ->
         lighthouse.hears(*frames)
         while lighthouse.wire.inbox:
             lighthouse.turn()
-        lighthouse.turn()  # nothing comes any more
+        lighthouse.turn()  # The inbox is empty.
         return lighthouse.pauses
 
     assert pauses(beat("a", a)) == []
@@ -370,7 +373,7 @@ def test_heartbeats_collect_only_while_they_come_fast(lighthouse: Lighthouse) ->
     assert pauses(*[SnapshotRequest("default")] * 50) == [], "who asks is answered at once"
 
 
-# --- what arrives
+# --- incoming messages
 
 
 def test_a_heartbeat_on_the_notice_connection_renews_the_lease_and_is_not_answered(
@@ -380,7 +383,7 @@ def test_a_heartbeat_on_the_notice_connection_renews_the_lease_and_is_not_answer
     for _ in range(40):
         lighthouse.hears_aside(beat("a", incarnation))
         lighthouse.turn()
-        lighthouse.turn()  # with nothing in the inbox: half an interval goes by
+        lighthouse.turn()  # The inbox is empty, so half an interval passes.
     assert lighthouse.state("a") is MemberState.ALIVE
     answers = len(lighthouse.wire.sent)
     lighthouse.hears_aside(beat("a", incarnation._replace(number=incarnation.number + 7)), hello("b"))
@@ -437,7 +440,7 @@ def test_failed_handshakes_are_logged_once_a_second(
     assert lighthouse.counter("failed handshakes") == 50
 
 
-def test_files_that_run_out_are_an_error_with_the_remedy(
+def test_running_out_of_file_descriptors_logs_an_error_with_a_hint(
     lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
 ) -> None:
     lighthouse.wire.inbox.append(FilesRunOut(1000, 1024))
@@ -482,7 +485,7 @@ def test_a_changed_list_of_keys_is_logged_and_refused_keys_are_logged_again(
     assert caplog.text.count("Refused: key 0123") == 2
 
 
-def test_the_core_is_told_which_operator_sent_a_message(lighthouse: Lighthouse) -> None:
+def test_the_core_receives_the_name_of_the_operator_that_sent_a_message(lighthouse: Lighthouse) -> None:
     incarnation = lighthouse.join("a")
     kill = encode(Kill("train", "a", incarnation))
     lighthouse.wire.inbox.extend([Frame(b"peer", kill), OperatorFrame(b"op", kill, "ann")])
@@ -502,7 +505,7 @@ def test_an_answer_that_cannot_be_delivered_is_counted(lighthouse: Lighthouse) -
     assert lighthouse.state("a") is MemberState.ALIVE
 
 
-# --- what it does
+# --- effects
 
 
 def test_an_epoch_is_on_disk_before_it_is_sent() -> None:
@@ -544,7 +547,7 @@ def test_log_lines_of_the_core_have_job_and_replica(
     assert record.fields == {"job_id": "train", "replica_id": "a"}
 
 
-def test_who_was_told_something_has_the_cpu_for_a_moment(
+def test_the_loop_yields_the_cpu_after_sending_and_before_logging(
     lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -565,7 +568,7 @@ def test_who_was_told_something_has_the_cpu_for_a_moment(
     assert len(rests) == 1, "nobody was told anything"
 
 
-def test_what_was_put_off_is_logged_at_the_end(
+def test_deferred_log_lines_are_written_at_shutdown(
     lighthouse: Lighthouse, caplog: pytest.LogCaptureFixture
 ) -> None:
     lighthouse.join("a")
@@ -576,7 +579,7 @@ def test_what_was_put_off_is_logged_at_the_end(
     assert "timed out" in caplog.text
 
 
-def test_a_failing_step_costs_one_event_and_is_logged_with_its_traceback(
+def test_an_exception_in_the_core_drops_one_event_and_is_logged_with_its_traceback(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     class Faulty(Core):
@@ -596,7 +599,7 @@ def test_a_failing_step_costs_one_event_and_is_logged_with_its_traceback(
     assert "Traceback" in caplog.text
 
 
-def test_it_runs_until_stop_says_so(lighthouse: Lighthouse) -> None:
+def test_the_service_runs_until_stop_returns_true(lighthouse: Lighthouse) -> None:
     lighthouse.service.run(stop=lambda: len(lighthouse.wire.waits) == 3)
     assert len(lighthouse.wire.waits) == 3
 

@@ -50,7 +50,7 @@ class Trainer:
         self.claimed: QuorumClaim | None = None
         self.beating = False
         self.over = False
-        """Has been told that its incarnation is over."""
+        """Whether a Rejoin has ended the current incarnation."""
         self.threaded = False
         self.stopped = False
         self.phase = Phase.STARTING
@@ -87,7 +87,7 @@ class Trainer:
         )
 
     def receive(self, message: Message) -> None:
-        """Take note of an answer, as a client does."""
+        """Record a message and update the trainer's state as a real client would."""
         self.inbox.append(message)
         if isinstance(message, Welcome):
             self.incarnation = message.incarnation

@@ -1,4 +1,4 @@
-"""The command line is torchrun's, and a mistake in it is one clear line."""
+"""``procguard-run`` accepts torchrun's command line and reports usage errors in one line."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def options(*words: str, **variables: str) -> dict[str, Any]:
     return dict(parse([*words, "train.py"], variables).options)
 
 
-def test_what_follows_the_script_is_the_scripts() -> None:
+def test_arguments_after_the_script_are_passed_to_the_script() -> None:
     arguments = ("--nproc-per-node", "7", "-m", "--help", "--master", "--", "--a_b=c")
     line = parse(["--nproc_per_node", "2", "--tee=3", "train.py", *arguments], {})
     assert (line.script, line.arguments) == ("train.py", arguments)
@@ -38,7 +38,7 @@ def test_short_options_and_a_double_dash_before_the_script() -> None:
     assert line.options["module"] is True
 
 
-def test_a_variable_stands_in_for_an_option_that_is_not_given() -> None:
+def test_an_environment_variable_supplies_a_missing_option() -> None:
     found = options("--max-restarts", "1", PET_MAX_RESTARTS="5", PET_NNODES="1:4", PET_STANDALONE="1")
     assert (found["max_restarts"], found["nnodes"], found["standalone"]) == (1, (1, 4), True)
 
@@ -60,18 +60,18 @@ def test_a_variable_stands_in_for_an_option_that_is_not_given() -> None:
         (["--bogus"], "--bogus"),
     ],
 )
-def test_a_mistake_names_the_option_the_value_and_the_remedy(words: list[str], said: str) -> None:
+def test_a_usage_error_names_the_option_and_the_value(words: list[str], said: str) -> None:
     with pytest.raises(UsageError) as raised:
         options(*words)
     assert said in str(raised.value)
 
 
-def test_a_mistake_in_a_variable_names_the_variable() -> None:
+def test_an_invalid_environment_variable_is_named_in_the_error() -> None:
     with pytest.raises(UsageError, match="PET_NPROC_PER_NODE: 'many'"):
         options(PET_NPROC_PER_NODE="many")
 
 
-def test_no_script_is_a_mistake() -> None:
+def test_a_missing_script_is_a_usage_error() -> None:
     with pytest.raises(UsageError, match="SCRIPT"):
         parse(["--standalone"], {})
 

@@ -1,4 +1,4 @@
-"""``--from-slurm``: what Slurm says stands in for what nobody has said."""
+"""``--from-slurm``: Slurm's environment supplies the options that the user has not set."""
 
 from __future__ import annotations
 
@@ -45,22 +45,22 @@ def test_jobs_that_share_a_machine_have_ports_of_their_own(monkeypatch: pytest.M
     assert len({port // 20 for port in ports}) == 700
 
 
-def test_what_is_said_holds(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_explicit_options_override_slurm_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
     found = options(monkeypatch, "--nnodes=2:4", "--master-addr=a", PET_RDZV_ID="mine")
     assert (found["nnodes"], found["master_addr"], found["rdzv_id"]) == ((2, 4), "a", "mine")
     assert (found["node_rank"], found["master_port"]) == (0, None)
 
 
-def test_a_job_that_was_queued_again_is_another_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_requeued_job_gets_a_new_rendezvous_id(monkeypatch: pytest.MonkeyPatch) -> None:
     assert options(monkeypatch, SLURM_RESTART_COUNT="2")["rdzv_id"] == "slurm-1234.0-2"
 
 
-def test_a_node_by_itself_needs_no_first_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_single_node_needs_no_master_address(monkeypatch: pytest.MonkeyPatch) -> None:
     found = options(monkeypatch, "--nnodes=1", SLURM_STEP_NODELIST="unasked")
     assert found["master_addr"] is None
 
 
-def test_outside_of_srun_the_remedy_is_said() -> None:
+def test_from_slurm_outside_srun_gives_an_error_with_a_hint() -> None:
     with pytest.raises(UsageError, match=r"outside a Slurm job.*srun procguard-run"):
         parse(["--from-slurm", "train.py"], {})
     with pytest.raises(UsageError, match="batch script"):
@@ -88,7 +88,7 @@ def variables(left: str, *, stop_before_end: float = 120.0, most: int = 3, **kno
     return slurm.variables(found, {**STEP, **known}, NOW, lambda command: left)
 
 
-def test_workers_know_when_to_stop() -> None:
+def test_the_stop_time_is_derived_from_the_slurm_time_limit() -> None:
     assert variables("1:00:00\n") == {"PROCGUARD_STOP_AT": "1800003480"}
     assert variables("UNLIMITED\n") == {}
     assert variables("1:00:00\n", stop_before_end=0) == {}
@@ -96,14 +96,14 @@ def test_workers_know_when_to_stop() -> None:
     assert variables("1:00", PROCGUARD_STOP_AT="5") == {}
 
 
-def test_nodes_by_themselves_are_replicas_with_a_name() -> None:
+def test_single_node_tasks_get_a_replica_group_id_and_a_job_id() -> None:
     named = {"REPLICA_GROUP_ID": "2", "PROCGUARD_JOB_ID": "slurm-1234"}
     assert variables("UNLIMITED", most=1) == named
     assert variables("UNLIMITED", most=1, PROCGUARD_JOB_ID="mine") == {"REPLICA_GROUP_ID": "2"}
     assert variables("UNLIMITED", most=1, REPLICA_GROUP_ID="7") == {}, "it may meet those of other jobs"
 
 
-def test_an_unknown_end_is_no_reason_not_to_start(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unknown_end_time_only_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     def ask(command: Sequence[str]) -> str:
         raise FileNotFoundError("squeue")
 
@@ -120,7 +120,7 @@ def test_an_unknown_end_is_no_reason_not_to_start(caplog: pytest.LogCaptureFixtu
         ("0   login-1 some\n", "node-8", False),
     ],
 )
-def test_a_job_that_has_lost_its_first_node_is_known(job: str, nodes: str, is_lost: bool) -> None:
+def test_the_loss_of_the_first_node_of_a_job_is_detected(job: str, nodes: str, is_lost: bool) -> None:
     answers = {"squeue": job, "scontrol": f"{nodes}\nnode-9\n"}
     assert slurm.has_lost_first_node("1234", lambda command: answers[command[0]]) is is_lost
 
@@ -129,5 +129,5 @@ def test_a_job_that_has_lost_its_first_node_is_known(job: str, nodes: str, is_lo
     ("text", "seconds"),
     [("0:59", 59), ("12:00", 720), ("2:00:01", 7201), ("364-23:59:59", 31535999), ("INVALID", None)],
 )
-def test_time_left_as_squeue_writes_it(text: str, seconds: int | None) -> None:
+def test_the_time_left_is_parsed_from_squeue_output(text: str, seconds: int | None) -> None:
     assert slurm.seconds_left(text) == seconds

@@ -16,7 +16,7 @@ KINDS = (
     *("logged-slow-exit", "finally-barrier", "new-group-skipped", "irecv-wait", "store-wait"),
     *("loader-hang", "exit-0"),
 )
-"""The kinds that need PyTorch. ``test_hook`` has the others."""
+"""The fault kinds that need PyTorch. ``test_hook`` covers the others."""
 
 
 def check(trials, directory):

@@ -91,7 +91,7 @@ def test_tie_blames_the_unusual_call_or_else_no_rank():
     assert stalled(waiting(0), waiting(1, "barrier")).culprits == ()
 
 
-def test_nobody_is_blamed_without_evidence():
+def test_no_rank_is_blamed_without_evidence():
     uneven = [waiting(rank, "all_to_all", f"Float[{rank}]") for rank in ALL]
     assert stalled(*uneven).culprits == ()
     assert stalled(*map(loading, ALL)).culprits == ()
@@ -160,7 +160,7 @@ def test_receive_blames_only_its_peer_and_an_unknown_wait_needs_one_suspect():
     assert stalled(blocked(0), loading(1), RankState(2, "a", has_succeeded=True)).culprits == (1,)
 
 
-def test_exception_held_up_by_a_barrier_outweighs_the_majority():
+def test_exception_blocked_by_a_barrier_outweighs_the_majority():
     raising = [
         replace(waiting(rank, "barrier"), caught=Caught("KeyError: 7", LOADING, "trace")) for rank in ALL
     ]
@@ -261,7 +261,7 @@ def test_rank_that_finishes_early_is_shown_with_the_exception_that_it_skipped():
     assert "OutOfMemoryError" not in failed(replace(waiting(0), error=LOST, caught=caught), finished).summary
 
 
-def test_hang_at_exit_is_told_from_a_slow_exit():
+def test_hang_at_exit_is_distinguished_from_a_slow_exit():
     slow, hung = RankState(0, "a", is_exiting=True), RankState(1, "a", LOADING, is_exiting=True)
     assert stalled(slow, hung).culprits == (1,)
     assert stalled(slow, RankState(1, "a", has_succeeded=True)).culprits == (0,)

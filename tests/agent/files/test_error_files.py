@@ -1,4 +1,4 @@
-"""What a worker says of its failure, whoever wrote it and whatever became of the file."""
+"""Worker error files, including missing, truncated and third-party ones."""
 
 from __future__ import annotations
 
@@ -10,7 +10,9 @@ import pytest
 from procguard.agent.files.error_files import read_error, record
 
 
-def test_what_record_writes_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_error_file_written_by_record_is_read_back(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     path = tmp_path / "error.json"
     monkeypatch.setenv("TORCHELASTIC_ERROR_FILE", str(path))
 
@@ -28,7 +30,7 @@ def test_what_record_writes_is_read(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert error.written_at == path.stat().st_mtime
 
 
-def test_a_worker_without_an_error_file_has_its_exception_all_the_same(
+def test_record_reraises_the_exception_without_an_error_file(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.delenv("TORCHELASTIC_ERROR_FILE", raising=False)
@@ -47,7 +49,7 @@ def test_a_worker_without_an_error_file_has_its_exception_all_the_same(
         b"[" * 100_000,
     ],
 )
-def test_a_file_that_is_cut_or_none_ends_nobody(tmp_path: Path, content: bytes) -> None:
+def test_a_truncated_or_invalid_error_file_is_reported_as_unreadable(tmp_path: Path, content: bytes) -> None:
     path = tmp_path / "error.json"
     path.write_bytes(content)
     error = read_error(path)
@@ -55,13 +57,13 @@ def test_a_file_that_is_cut_or_none_ends_nobody(tmp_path: Path, content: bytes) 
     assert "cannot be read" in error.message
 
 
-def test_no_file_and_an_empty_one_say_nothing(tmp_path: Path) -> None:
+def test_a_missing_or_empty_error_file_gives_no_error(tmp_path: Path) -> None:
     assert read_error(tmp_path / "error.json") is None
     (tmp_path / "error.json").touch()
     assert read_error(tmp_path / "error.json") is None
 
 
-def test_a_message_may_be_a_mere_text(tmp_path: Path) -> None:
+def test_the_message_in_an_error_file_may_be_a_plain_string(tmp_path: Path) -> None:
     path = tmp_path / "error.json"
     path.write_text(json.dumps({"message": "lost a GPU", "timestamp": 1}), encoding="utf-8")
     error = read_error(path)

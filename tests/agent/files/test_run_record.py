@@ -1,4 +1,4 @@
-"""What an agent that was killed has left is found by the same run alone."""
+"""The run record of a killed agent is found only by an agent with the same run ID."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def left(logs: DefaultLogsSpecs, run_id: str) -> RunFolder:
     return folder
 
 
-def test_a_run_is_found_by_its_own_name_when_its_agent_is_gone(tmp_path: Path) -> None:
+def test_a_run_is_found_by_its_id_only_after_its_agent_has_exited(tmp_path: Path) -> None:
     logs = DefaultLogsSpecs(str(tmp_path))
     living, dead = left(logs, "job"), left(logs, "job_2")
     assert list(left_runs(logs, "job")) == [], "its agent lives"
@@ -35,7 +35,7 @@ def test_a_run_is_found_by_its_own_name_when_its_agent_is_gone(tmp_path: Path) -
     living.close()
 
 
-def test_a_record_that_was_cut_is_none(tmp_path: Path) -> None:
+def test_a_truncated_run_record_is_ignored(tmp_path: Path) -> None:
     logs = DefaultLogsSpecs(str(tmp_path))
     folder = left(logs, "job")
     (folder.path / "agent.json").write_text('{"run_id": "jo')
@@ -43,7 +43,7 @@ def test_a_record_that_was_cut_is_none(tmp_path: Path) -> None:
     assert list(left_runs(logs, "job")) == []
 
 
-def test_a_folder_that_others_could_have_filled_is_not_taken_over(
+def test_a_directory_that_other_users_could_have_written_is_not_adopted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (tmp_path / "elsewhere").mkdir()

@@ -1,4 +1,4 @@
-"""What the console shows of workers' files: whole lines, all of them, each with its prefix."""
+"""``Tee`` copies every line of the workers' log files to the console, whole and with a prefix."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def tee() -> Iterator[Tee]:
 
 
 def shown(tee: Tee, path: Path, *parts: bytes, filters: tuple[bytes, ...] = ()) -> bytes:
-    """What the console gets of a file that is written in these parts."""
+    """Write ``parts`` to a followed file and return the console output."""
     path.write_bytes(b"")
     console = path.with_suffix(".console")
     fd = os.open(console, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
@@ -39,7 +39,7 @@ def shown(tee: Tee, path: Path, *parts: bytes, filters: tuple[bytes, ...] = ()) 
     return console.read_bytes()
 
 
-def test_lines_are_whole_whatever_the_parts_were(tee: Tee, tmp_path: Path) -> None:
+def test_partial_writes_are_joined_into_whole_lines(tee: Tee, tmp_path: Path) -> None:
     assert shown(tee, tmp_path / "a", b"on", b"e\ntwo\nthr", b"ee") == b"[w0]:one\n[w0]:two\n[w0]:three\n"
 
 
@@ -47,7 +47,7 @@ def test_each_state_of_a_progress_bar_is_a_line(tee: Tee, tmp_path: Path) -> Non
     assert shown(tee, tmp_path / "a", b"10%\r20%\r\n") == b"[w0]:10%\n[w0]:20%\n"
 
 
-def test_a_line_without_an_end_does_not_fill_the_memory(tee: Tee, tmp_path: Path) -> None:
+def test_an_unterminated_line_does_not_grow_memory_without_bound(tee: Tee, tmp_path: Path) -> None:
     text = b"x" * (3 * LINE_BYTES_MAX)
     assert shown(tee, tmp_path / "a", text).replace(b"[w0]:", b"").replace(b"\n", b"") == text
 
@@ -57,7 +57,7 @@ def test_a_filter_looks_at_the_line_and_not_at_its_prefix(tee: Tee, tmp_path: Pa
     assert found == b"[w0]:loss 1\n[w0]:step\n"
 
 
-def test_a_console_that_is_gone_stops_nothing(tee: Tee, tmp_path: Path) -> None:
+def test_a_closed_console_is_marked_as_gone_without_an_error(tee: Tee, tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(b"x\n")
     reading, writing = os.pipe()
@@ -69,7 +69,7 @@ def test_a_console_that_is_gone_stops_nothing(tee: Tee, tmp_path: Path) -> None:
     assert sink.is_gone
 
 
-def test_a_console_that_is_stuck_holds_up_nobody_and_misses_nothing(tee: Tee, tmp_path: Path) -> None:
+def test_a_stalled_console_does_not_block_the_agent_or_lose_output(tee: Tee, tmp_path: Path) -> None:
     before, after = tmp_path / "before", tmp_path / "after"
     before.write_bytes(MORE_THAN_A_PIPE_HOLDS)
     after.write_bytes(b"started again\n")
@@ -92,7 +92,7 @@ def test_a_console_that_is_stuck_holds_up_nobody_and_misses_nothing(tee: Tee, tm
     os.close(writing)
 
 
-def test_a_console_that_somebody_made_non_blocking_is_not_gone(tee: Tee, tmp_path: Path) -> None:
+def test_a_nonblocking_console_receives_all_output(tee: Tee, tmp_path: Path) -> None:
     path = tmp_path / "a"
     path.write_bytes(MORE_THAN_A_PIPE_HOLDS)
     reading, writing = os.pipe()

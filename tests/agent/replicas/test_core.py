@@ -1,4 +1,4 @@
-"""Launchers against the real lighthouse core, in virtual time: what they restart, and their exit codes."""
+"""Launchers against the real lighthouse core in virtual time: restart decisions and exit codes."""
 
 from __future__ import annotations
 
@@ -240,7 +240,7 @@ def test_a_node_that_is_replaced_after_the_finish_does_not_begin_a_second_run(jo
     assert job.request("b").directive.is_late
 
 
-def test_a_finisher_outlasts_an_outage_to_tell_the_other_nodes(job):
+def test_a_finished_node_waits_out_an_outage_to_notify_the_other_nodes(job):
     nodes = two_nodes(job)
     training(*nodes, launch_ids=("first", "other"))
     nodes[0].is_connected = False
@@ -264,7 +264,7 @@ def test_a_node_waits_for_the_result_of_a_finisher_whose_launcher_is_silent(job)
     assert [node.exit_code for node in nodes] == [0, 0]
 
 
-def test_a_replica_that_went_back_is_stopped_if_an_evicted_one_finishes(job, launcher):
+def test_a_replica_that_rolled_back_is_stopped_if_an_evicted_one_finishes(job, launcher):
     job.silence("a")
     job.kill("b")
     job.start("b", attempt=1)

@@ -1,4 +1,4 @@
-"""A replica with checkpoint_dir hangs for good: it is left behind, restarted, and heals."""
+"""A replica with ``checkpoint_dir`` that hangs permanently is evicted, restarted and healed."""
 
 from __future__ import annotations
 

@@ -90,7 +90,7 @@ def test_the_job_outlasts_repeated_failures_and_ends_despite_a_stuck_replica(tra
     assert "steps in total" not in errors
 
 
-def test_a_job_that_lost_all_replicas_says_so_and_a_stop_exits_with_143(training):
+def test_a_job_that_lost_all_replicas_reports_lost_steps_and_a_stop_exits_with_143(training):
     until(lambda: training.last("00")[1] > 10, "ten steps")
     pids = [training.last(name)[0] for name in RANKS]
     for pid in pids:

@@ -1,4 +1,4 @@
-"""As torch's tutorials have it: DDP over gloo, started by torchrun or by whoever does its job."""
+"""A DDP script over Gloo in the style of PyTorch's tutorials, for torchrun or ``procguard-run``."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def main() -> None:
     sys.stdout.write(
         f"rank {rank} of {size}: sum {total.item():.0f}, weights {weights:.5f}, {sys.argv[1:]}\n"
     )
-    dist.barrier()  # or a failure could end the others before they have said so
+    dist.barrier()  # Otherwise a failure could stop the other ranks before they print their result.
     dist.destroy_process_group()
     if os.environ["RANK"] in sys.argv[1:]:
         raise ValueError(f"rank {rank} was told to fail")

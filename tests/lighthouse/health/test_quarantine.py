@@ -1,4 +1,4 @@
-"""Which replicas are quarantined, when they come back, and what quarantine never does."""
+"""Which replicas are quarantined, when they are readmitted, and the limits of quarantine."""
 
 from __future__ import annotations
 
@@ -209,7 +209,7 @@ def test_a_quarantined_replica_returns_if_the_others_lose_their_state():
     assert [participant.step for participant in job.quorum.participants] == [0, 0, 5]
 
 
-def test_if_all_fail_alike_none_is_evicted_and_the_job_backs_off(job):
+def test_if_all_replicas_fail_identically_none_is_evicted_and_the_job_backs_off(job):
     job.fail(3, others=ERROR)
     began_at = job.now
     job.fail(8, others=ERROR)

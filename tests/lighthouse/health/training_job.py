@@ -43,7 +43,7 @@ class TrainingJob(Scenario):
             self.ask(name, commit_failures=int(failed), committed_in=1, report=sent)
 
     def answer(self, name):
-        """Take the last answer to a replica's request, if any."""
+        """Remove and return the latest quorum in a replica's inbox, or None."""
         inbox = self.trainer(name).inbox
         answers = [message.quorum for message in inbox if isinstance(message, QuorumFormed)]
         inbox[:] = [message for message in inbox if not isinstance(message, QuorumFormed)]

@@ -1,4 +1,4 @@
-"""What a job's incidents say, in scenarios of virtual time: who was told, what was lost, who has healed."""
+"""A job's incident log in virtual time: notified members, lost steps and time, and healing."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ INTERVAL_S = SETTINGS.heartbeat_interval_s
 
 
 def training(*names: str, steps: int = 3) -> Scenario:
-    """A job whose replicas have committed so many steps and are in the next one."""
+    """Return a job whose replicas have committed ``steps`` steps and started the next one."""
     scenario = Scenario()
     scenario.join(*names)
     for step in range(steps + 1):
@@ -25,7 +25,7 @@ def training(*names: str, steps: int = 3) -> Scenario:
 
 
 def incident(scenario: Scenario, index: int = 0) -> IncidentView:
-    """Newest first."""
+    """Return the incident at ``index``, where 0 is the newest."""
     return scenario.job().incidents[index]
 
 
@@ -71,14 +71,14 @@ def test_a_kill_in_the_middle_of_a_step_costs_that_step() -> None:
     assert seen.training_ratio == pytest.approx(1 - 0.3 / (3 * STEP_S + 0.3 + STEP_S))
 
 
-def test_what_is_settled_of_the_cost_never_falls() -> None:
-    """Prometheus takes a counter that falls for one that has begun anew, and adds all of it again."""
+def test_the_settled_cost_never_decreases() -> None:
+    """Prometheus treats a decreasing counter as a reset and would count its whole value again."""
     scenario = training("a", "b", "c")
     seen = []
     scenario.advance(0.4)
     scenario.kill("c")
     seen.append(cost(scenario))
-    scenario.ask("a", "b", step=4)  # they had that step already
+    scenario.ask("a", "b", step=4)  # They had already committed the step.
     seen.append(cost(scenario))
     scenario.advance(0.2)
     scenario.kill("b")
@@ -89,7 +89,7 @@ def test_what_is_settled_of_the_cost_never_falls() -> None:
     assert [one.seconds_settled for one in seen] == pytest.approx([0.0, 0.0, 0.0, 0.2])
 
 
-def test_it_has_healed_once_it_commits_a_step_among_the_others() -> None:
+def test_a_replica_counts_as_healed_once_it_commits_a_step_with_its_peers() -> None:
     scenario = training("a", "b")
     scenario.kill("b")
     scenario.ask("a", commit_failures=1)
@@ -108,7 +108,7 @@ def test_a_silent_replica_costs_the_time_in_which_it_was_waited_for() -> None:
     scenario = training("a", "b")
     scenario.silence("b")
     scenario.advance(STEP_S)
-    scenario.ask("a", step=4)  # committed with b, which then stopped
+    scenario.ask("a", step=4)  # Committed together with b, which then stopped.
     scenario.advance(2.0)
     stopped = incident(scenario)
     assert stopped.cause.kind is CauseKind.HEARTBEAT_TIMEOUT
@@ -118,7 +118,7 @@ def test_a_silent_replica_costs_the_time_in_which_it_was_waited_for() -> None:
     assert 0.3 < stopped.seconds_lost < 0.7
 
 
-def test_failures_of_one_batch_are_an_incident_each_and_the_job_counts_their_cost_once() -> None:
+def test_failures_in_one_batch_are_separate_incidents_whose_cost_is_counted_once() -> None:
     scenario = training("a", "b", "c")
     scenario.advance(0.2)
     scenario.kill("b", "c")
@@ -172,12 +172,12 @@ def test_a_member_outside_the_quorum_costs_nothing() -> None:
     scenario = training("a", "b")
     scenario.join("c")
     scenario.kill("c")
-    scenario.ask("a", "b", commit_failures=1)  # for a reason of their own
+    scenario.ask("a", "b", commit_failures=1)  # The failure is unrelated to c.
     assert incident(scenario).steps_lost == 0
     assert cost(scenario)[:4] == (1, 0, 0, 0.0)
 
 
-def test_a_job_that_goes_on_from_a_checkpoint_has_lost_the_steps_since() -> None:
+def test_resuming_from_a_checkpoint_loses_the_steps_since_that_checkpoint() -> None:
     scenario = training("a", "b", steps=9)
     scenario.kill("a", "b")
     scenario.advance(30.0)
@@ -194,7 +194,7 @@ def test_a_job_that_goes_on_from_a_checkpoint_has_lost_the_steps_since() -> None
     assert [i.healed_s for i in scenario.job().incidents] == pytest.approx([30.0 + STEP_S] * 2)
 
 
-def test_a_job_may_go_back_more_than_once() -> None:
+def test_a_job_may_roll_back_more_than_once() -> None:
     scenario = training("a", steps=9)
     for step in (5, 6):
         scenario.kill("a")
@@ -208,18 +208,18 @@ def test_a_job_may_go_back_more_than_once() -> None:
     assert cost(scenario).seconds_lost == pytest.approx(4 * STEP_S + 2.0)
 
 
-def test_a_step_that_one_gave_up_and_another_committed_has_cost_no_time() -> None:
+def test_a_step_that_one_replica_aborted_and_another_committed_loses_no_time() -> None:
     scenario = training("a", "b", "c")
     scenario.advance(0.2)
     scenario.kill("c")
     scenario.ask("b", commit_failures=1)
     scenario.trainers["a"].step = 4
-    scenario.advance(5.0)  # it saves a checkpoint, say
+    scenario.advance(5.0)  # For example, while it saves a checkpoint.
     scenario.ask("a")
     assert (incident(scenario).steps_lost, incident(scenario).seconds_lost) == (1, 0.0)
 
 
-def test_only_who_was_up_to_date_in_the_last_quorum_can_give_up_a_step() -> None:
+def test_only_aborts_by_up_to_date_members_of_the_last_quorum_count_as_lost_steps() -> None:
     scenario = training("a", "b", "c")
     scenario.join("healing")
     scenario.ask("healing", step=0)
@@ -232,7 +232,7 @@ def test_only_who_was_up_to_date_in_the_last_quorum_can_give_up_a_step() -> None
     assert cost(scenario)[:4] == (1, 0, 0, 0.0)
 
 
-def test_steps_that_are_done_again_count_again_until_one_is_back() -> None:
+def test_repeated_steps_count_toward_the_steps_until_a_replica_has_healed() -> None:
     scenario = training("a", "b", steps=9)
     scenario.kill("b")
     for step in (9, 10, 11):
@@ -247,7 +247,7 @@ def test_steps_that_are_done_again_count_again_until_one_is_back() -> None:
     assert incident(scenario, 1).healed_steps == 2 + 2
 
 
-def test_what_was_lost_once_is_not_lost_again_with_the_steps_around_it() -> None:
+def test_a_rollback_does_not_count_an_earlier_loss_twice() -> None:
     scenario = training("a", "b", steps=6)
     scenario.kill("b")
     scenario.advance(5.0)
@@ -276,7 +276,7 @@ def test_a_job_that_has_ended_loses_no_more_time() -> None:
     assert cost(scenario).seconds_lost == 0.0
 
 
-def test_a_last_step_counts_though_nobody_asks_for_another_quorum() -> None:
+def test_the_last_step_counts_without_a_further_quorum_request() -> None:
     scenario = training("a", "b", "c")
     scenario.kill("c")
     scenario.ask("a", "b", commit_failures=1)
@@ -285,7 +285,7 @@ def test_a_last_step_counts_though_nobody_asks_for_another_quorum() -> None:
     assert incident(scenario, 1).next_step == 4
 
 
-def test_a_restarted_lighthouse_begins_anew() -> None:
+def test_a_restarted_lighthouse_has_an_empty_incident_log() -> None:
     scenario = training("a", "b", "c")
     scenario.kill("c")
     scenario.restart()
@@ -304,11 +304,11 @@ def test_the_last_incidents_are_remembered_and_all_are_counted() -> None:
     assert shown[0].number == cost(scenario).failures == INCIDENTS_MAX + 5
 
 
-# --- members that take several steps in one quorum, and say so with their heartbeats only
+# --- members that take several steps per quorum and report them only in heartbeats
 
 
 def train_on(scenario: Scenario, *names: str, steps: int) -> None:
-    """So many more steps without a quorum request, the last of them a heartbeat ago."""
+    """Take ``steps`` steps without a quorum request, then wait for one heartbeat interval."""
     for _ in range(steps):
         scenario.advance(STEP_S)
         for name in names:
@@ -316,7 +316,7 @@ def train_on(scenario: Scenario, *names: str, steps: int) -> None:
     scenario.advance(INTERVAL_S)
 
 
-def test_steps_are_heard_of_with_heartbeats() -> None:
+def test_steps_reported_in_heartbeats_count_toward_an_incident() -> None:
     scenario = training("a", "b", "c")
     train_on(scenario, "a", "b", "c", steps=20)
     scenario.advance(0.3)
@@ -338,7 +338,7 @@ def test_a_standing_quorum_that_is_left_between_two_steps_costs_nothing() -> Non
     assert cost(scenario)[:4] == (1, 0, 0, pytest.approx(0.0, abs=INTERVAL_S))
 
 
-def test_a_step_that_one_gave_up_and_another_had_not_begun_has_cost_its_time() -> None:
+def test_a_step_that_one_replica_aborted_and_another_had_not_started_loses_its_time() -> None:
     scenario = training("a", "b", "c")
     train_on(scenario, "a", "b", "c", steps=20)
     scenario.advance(0.3)
@@ -349,7 +349,7 @@ def test_a_step_that_one_gave_up_and_another_had_not_begun_has_cost_its_time() -
     assert incident(scenario).seconds_lost == pytest.approx(0.3, abs=INTERVAL_S)
 
 
-def test_a_lighthouse_that_restarts_goes_on_counting_in_a_quorum_that_it_did_not_form() -> None:
+def test_a_restarted_lighthouse_tracks_the_cost_of_a_quorum_that_it_did_not_form() -> None:
     scenario = training("a", "b", "c")
     scenario.restart()
     train_on(scenario, "a", "b", "c", steps=20)

@@ -1,4 +1,4 @@
-"""How long a job's steps had taken: exact as long as there are few, and never far off."""
+"""The time at which a job reached each step: exact for short runs and approximate for long ones."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ import pytest
 from procguard.lighthouse.incidents.step_times import MARKS_MAX, StepTimes
 
 
-def test_between_two_notes_the_pace_counts() -> None:
+def test_times_between_two_recorded_steps_are_interpolated() -> None:
     times = StepTimes()
     for step, seconds in [(10, 1.0), (12, 5.0), (13, 6.0)]:
         times.note(step, seconds)
     assert [times.seconds_at(step) for step in (0, 10, 11, 12, 13, 99)] == [1.0, 1.0, 3.0, 5.0, 6.0, 6.0]
 
 
-def test_nothing_is_known_of_a_job_without_steps() -> None:
+def test_the_time_is_zero_without_recorded_steps() -> None:
     assert StepTimes().seconds_at(7) == 0.0
 
 
@@ -28,7 +28,7 @@ def test_a_long_run_is_covered_with_a_bounded_number_of_marks() -> None:
         assert times.seconds_at(step) == pytest.approx(step * 2.0)
 
 
-def test_steps_that_are_done_again_are_forgotten() -> None:
+def test_a_rollback_discards_the_times_of_later_steps() -> None:
     times = StepTimes()
     for step in range(10):
         times.note(step, float(step))

@@ -1,4 +1,4 @@
-"""Extends ``Scenario`` with trainers that know their launch."""
+"""Extends ``Scenario`` with trainers that report their launch ID."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ class LaunchScenario(Scenario):
             self.join(name, provenance=Provenance(launch, name, f"#{attempt}", attempt > 0, **provenance))
 
     def answer(self, name):
-        """Take the answer to a replica's last request, if any."""
+        """Clear a replica's inbox and return the latest quorum in it, or None."""
         inbox = self.trainer(name).inbox
         answers = [message.quorum for message in inbox if isinstance(message, QuorumFormed)]
         inbox.clear()

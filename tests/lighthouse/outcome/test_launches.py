@@ -1,4 +1,4 @@
-"""A job's outcome, replicas that come back after it, and jobs that go back."""
+"""A job's outcome, replicas that return after the job has ended, and rollbacks."""
 
 from __future__ import annotations
 
@@ -142,7 +142,7 @@ def test_without_a_launch_id_a_replica_that_missed_the_end_waits_for_a_second_ru
     assert job.answer("b").directive.is_late is not second_run
 
 
-def test_a_job_that_goes_back_says_how_far_and_why():
+def test_a_rollback_reports_the_lost_steps_and_their_cause():
     job = job_without_b()
     job.kill("a")
     job.start("b", attempt=1)
@@ -160,7 +160,7 @@ def test_a_rollback_by_the_script_counts_as_lost_steps():
 
 
 @pytest.mark.parametrize("returns", [True, False])
-def test_the_job_waits_for_a_suspected_replica_before_it_goes_back(returns):
+def test_the_job_waits_for_a_suspected_replica_before_it_rolls_back(returns):
     job = job_without_b()
     job.silence("a")
     job.advance(2.0)
@@ -203,7 +203,7 @@ def evicted_group():
     return job
 
 
-def test_a_group_that_is_partly_back_delays_no_quorum_and_then_rejoins():
+def test_a_partly_rejoined_group_delays_no_quorum_and_joins_once_complete():
     job = evicted_group()
     job.rejoin("b/1")
     job.train("a", start=3, until=4)
@@ -247,7 +247,7 @@ def test_a_restart_that_healed_into_the_second_phase_does_not_begin_a_third(peer
 
 
 @pytest.mark.parametrize(("wait_s", "goes_back"), [(5.0, False), (15.0, True)])
-def test_a_holder_whose_connection_was_reset_gets_time_to_reconnect(wait_s, goes_back):
+def test_the_replica_with_the_newest_state_gets_time_to_reconnect_after_a_reset(wait_s, goes_back):
     job = job_without_b()
     job.cut("a")
     job.start("b", attempt=1)

@@ -1,4 +1,4 @@
-"""The rules of the quorum: each by an example, then all of them as properties of random situations."""
+"""The quorum rules, tested by example and then as properties of random inputs."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ def idle(name: str, number: int = 1, *, suspect: bool = False, counted: bool = T
 
 
 def starting(name: str) -> MemberStatus:
-    """Has joined and never asked."""
+    """Return a member that has joined but never requested a quorum."""
     return idle(name, counted=False)
 
 
 def quorum(*names: str) -> QuorumClaim:
-    """With each at its first incarnation."""
+    """Return a quorum in which each member has its first incarnation."""
     return QuorumClaim(QuorumId(1, 1), tuple((name, Incarnation(1, 1)) for name in names))
 
 
@@ -49,11 +49,11 @@ def names(outcome: Formed | Waiting) -> str:
 
 
 class TestFirstQuorum:
-    def test_nobody_asked(self) -> None:
+    def test_no_quorum_forms_without_a_request(self) -> None:
         assert decide([], None, PLAIN) == Waiting(Reason.NOBODY_ASKED, 0, 1)
         assert decide([starting("a")], None, PLAIN) == Waiting(Reason.NOBODY_ASKED, 0, 1)
 
-    def test_every_live_member_asks(self) -> None:
+    def test_a_quorum_forms_when_every_live_member_requests_it(self) -> None:
         assert names(decide([asking("a"), asking("b"), asking("c")], None, PLAIN)) == "abc"
 
     def test_a_member_that_is_starting_is_waited_for(self) -> None:
@@ -67,21 +67,21 @@ class TestFirstQuorum:
         assert names(outcome) == "ac"
         assert outcome.excluded == (), "it was in no quorum, so there is nothing to abort"
 
-    def test_too_few(self) -> None:
+    def test_no_quorum_forms_below_min_replicas(self) -> None:
         for join_timeout_expired in (False, True):
             conditions = replace(PLAIN, min_replicas=3, join_timeout_expired=join_timeout_expired)
             outcome = decide([asking("a"), asking("b"), starting("c")], None, conditions)
             assert outcome == Waiting(Reason.TOO_FEW_REPLICAS, 2, 3, ("c",))
             assert not outcome.only_for_stragglers
 
-    def test_no_majority_of_those_who_ever_asked(self) -> None:
+    def test_no_quorum_forms_without_a_majority_of_counted_members(self) -> None:
         for join_timeout_expired in (False, True):
             conditions = replace(PLAIN, join_timeout_expired=join_timeout_expired)
             outcome = decide([asking("a"), asking("b"), idle("c"), idle("d")], None, conditions)
             assert outcome == Waiting(Reason.NO_MAJORITY, 2, 3, ("c", "d"))
             assert not outcome.only_for_stragglers
 
-    def test_one_past_its_progress_bound_does_not_count(self) -> None:
+    def test_a_member_past_its_progress_bound_does_not_count_toward_the_majority(self) -> None:
         live = [asking("a"), asking("b"), idle("c"), idle("d", counted=False)]
         assert decide(live, None, PLAIN) == Waiting(Reason.MEMBERS_MISSING, 2, 4, ("c", "d"))
 
@@ -134,7 +134,7 @@ class TestNextQuorum:
 
 
 class TestShrinkOnly:
-    def test_new_members_are_kept_out(self) -> None:
+    def test_shrink_only_excludes_new_members(self) -> None:
         live = [asking("a", shrink_only=True), asking("b"), asking("n")]
         assert names(decide(live, quorum("a", "b", "c"), PLAIN)) == "ab"
 
@@ -142,13 +142,13 @@ class TestShrinkOnly:
         live = [asking("a", shrink_only=True), asking("n"), asking("o"), asking("p")]
         assert names(decide(live, quorum("a", "b", "c", "d"), PLAIN)) == "a"
 
-    def test_is_not_for_new_members_to_say(self) -> None:
+    def test_shrink_only_from_a_new_member_is_ignored(self) -> None:
         assert names(decide([asking("a"), asking("n", shrink_only=True)], quorum("a"), PLAIN)) == "an"
 
-    def test_has_no_meaning_before_the_first_quorum(self) -> None:
+    def test_shrink_only_is_ignored_before_the_first_quorum(self) -> None:
         assert names(decide([asking("a", shrink_only=True), asking("b")], None, PLAIN)) == "ab"
 
-    def test_has_no_meaning_when_no_previous_member_is_left(self) -> None:
+    def test_shrink_only_is_ignored_when_no_previous_member_is_left(self) -> None:
         live = [asking("a", number=2, shrink_only=True), asking("b", number=2, shrink_only=True)]
         assert names(decide(live, quorum("a", "b"), PLAIN)) == "ab"
 
@@ -186,12 +186,14 @@ class TestBesideAStandingQuorum:
 
     @pytest.mark.parametrize("expired", [False, True])
     @pytest.mark.parametrize("members", [[idle("a"), idle("b")], [idle("a", suspect=True)], []])
-    def test_nobody_forms_another(self, members: list[MemberStatus], expired: bool) -> None:
+    def test_no_second_quorum_forms_alongside_a_standing_quorum(
+        self, members: list[MemberStatus], expired: bool
+    ) -> None:
         conditions = replace(self.STANDS, join_timeout_expired=expired)
         outcome = decide([*members, asking("m"), asking("n")], quorum("a", "b"), conditions)
         assert outcome == Waiting(Reason.QUORUM_STANDS, 0, 2, ("a", "b"))
 
-    def test_where_nobody_asks_nothing_is_waited_for(self) -> None:
+    def test_a_standing_quorum_is_not_the_wait_reason_without_a_request(self) -> None:
         outcome = decide([idle("a")], quorum("a"), self.STANDS)
         assert isinstance(outcome, Waiting)
         assert outcome.reason is Reason.NOBODY_ASKED
@@ -204,7 +206,7 @@ def test_waiting_has_the_fields_of_its_message() -> None:
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_which_reasons_are_only_for_stragglers(reason: Reason) -> None:
+def test_only_missing_members_count_as_a_wait_for_stragglers(reason: Reason) -> None:
     holds = reason in (Reason.PREVIOUS_MEMBERS_MISSING, Reason.MEMBERS_MISSING)
     assert Waiting(reason, 0, 1).only_for_stragglers is holds
 
@@ -214,7 +216,7 @@ ABSENT = None
 
 
 def variants(name: str) -> list[MemberStatus | None]:
-    """Whatever can stand behind a name."""
+    """Return every status that a member named ``name`` can have, including absence."""
     found: list[MemberStatus | None] = [ABSENT]
     for number, suspect, flag in product((1, 2), (False, True), (False, True)):
         found.append(asking(name, number, suspect=suspect, shrink_only=flag and number == 1))

@@ -1,4 +1,4 @@
-"""``Nodes``: a ``Scenario`` whose members are agents of one run, with what they report and expect."""
+"""``Nodes``: a ``Scenario`` whose members are the agents of one run."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ RUN = "rdzv/job"
 
 
 class Nodes(Scenario):
-    """Agents by name. ``size`` is what they give as --nnodes."""
+    """Simulated agents, addressed by name. ``size`` is their ``--nnodes`` value."""
 
     def __init__(self, size: str = "1:4", last_call_s: float = 30.0, **options: Any) -> None:
         self.limits = RunLimits(*map(int, size.split(":")), last_call_s, None)
         super().__init__(**options)
 
     def start(self, *names: str, **offer: Any) -> None:
-        """New agents, which ask for a place."""
+        """Start new agents and request a place in the next round for each."""
         for name in names:
             self.join(f"{RUN}:{name}")
             self.trainers[name] = self.trainers.pop(f"{RUN}:{name}")
@@ -48,7 +48,7 @@ class Nodes(Scenario):
 
     def report(self, name: str, **fields: Any) -> None:
         node = self.trainer(name)
-        node.step += 1  # it is nobody else's here
+        node.step += 1  # ``step`` is otherwise unused here and serves as the report's serial number.
         self.send(node.trainer_peer, self.reported(node, **fields))
 
     def reported(self, node: Trainer, **fields: Any) -> NodeReport:
@@ -68,7 +68,7 @@ class Nodes(Scenario):
         return empty._replace(**fields)
 
     def expect_round(self, *names: str) -> Round:
-        """These nodes, by group rank, form a round, and each of them hears it."""
+        """Assert that these nodes, in group rank order, form a round and that each has received it."""
         rounds = [self.expect(name, RoundFormed).round for name in names]
         assert [node.name for node in rounds[0].nodes] == list(names)
         assert all(round == rounds[0] for round in rounds)
@@ -81,11 +81,11 @@ class Nodes(Scenario):
             self.expect_nothing(name, RoundFormed)
 
     def status(self, name: str) -> RunStatus:
-        """The last that it was told."""
+        """Return the latest run status that the node has received."""
         return [message for message in self.trainer(name).inbox if isinstance(message, RunStatus)][-1]
 
     def reason(self, name: str) -> RoundReason:
-        """Why there is no round yet, as its next report is answered."""
+        """Send a report and return the reason why no round has formed yet."""
         node = self.trainer(name)
         self.send(node.trainer_peer, self.reported(node))
         return self.status(name).waiting.reason
@@ -98,15 +98,15 @@ class Nodes(Scenario):
         values: tuple[bytes, ...] = (),
         amount: int = 0,
     ) -> StoreAnswer | None:
-        """Do something in the store of its round. Returns the answer, if there is one at once."""
+        """Send a request to the store of the node's round and return the immediate response, or None."""
         node = self.trainer(name)
-        node.progress += 1  # nobody else's, either
+        node.progress += 1  # ``progress`` is otherwise unused here and serves as the request's serial number.
         request = StoreRequest(node.token, node.round, node.progress, operation, keys, values, amount)
         self.send(node.trainer_peer, request)
         return self.store_answer(name)
 
     def store_answer(self, name: str) -> StoreAnswer | None:
-        """What it has heard from the store since it was last asked."""
+        """Remove and return the node's oldest unread store response, or None."""
         inbox = self.trainer(name).inbox
         answers = [message for message in inbox if isinstance(message, StoreAnswer)]
         return self.expect(name, StoreAnswer) if answers else None

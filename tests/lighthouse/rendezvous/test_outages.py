@@ -92,7 +92,7 @@ def test_two_replicas_are_not_evicted_in_favor_of_each_other():
     assert is_canceled(nodes) != bool(nodes.job("rdzv/other").run.status.called_off)
 
 
-def test_a_silent_node_stays_if_the_quorum_that_went_on_without_it_has_failed():
+def test_a_silent_node_stays_if_the_quorum_that_continued_without_it_has_failed():
     nodes = running_nodes("a", "b")
     nodes.silence("y", "a")
     nodes.advance(3.0)

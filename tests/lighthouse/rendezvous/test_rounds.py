@@ -1,4 +1,4 @@
-"""Rounds of elastic agents: how they form, when they are over, and who gets which rank."""
+"""Rendezvous rounds of elastic agents: how they form, when they are canceled, and rank assignment."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def two_of_two() -> Nodes:
 
 
 class TestForming:
-    def test_a_full_round_forms_at_once(self) -> None:
+    def test_a_full_round_forms_immediately(self) -> None:
         nodes = Nodes("2:2")
         nodes.start("a")
         assert nodes.reason("a") is RoundReason.TOO_FEW_NODES
@@ -37,7 +37,7 @@ class TestForming:
         formed = nodes.expect_round("a", "b")
         assert (formed.id.number, formed.restart_count) == (1, 0)
 
-    def test_more_nodes_have_the_last_call_to_come(self) -> None:
+    def test_more_nodes_may_join_until_the_last_call_timeout(self) -> None:
         nodes = Nodes("1:3", last_call_s=5.0)
         nodes.start("a")
         nodes.advance(3.0)
@@ -48,7 +48,7 @@ class TestForming:
         nodes.advance(0.2)
         nodes.expect_round("a", "b")
 
-    def test_a_node_that_is_gone_is_in_no_round(self) -> None:
+    def test_a_failed_node_is_not_included_in_a_round(self) -> None:
         nodes = Nodes("2:2")
         nodes.start("a")
         nodes.kill("a")
@@ -57,16 +57,16 @@ class TestForming:
         nodes.start("c")
         nodes.expect_round("b", "c")
 
-    def test_one_whose_connection_is_lost_is_waited_for_until_it_is_clear_whether_it_lives(self) -> None:
+    def test_a_disconnected_node_is_awaited_during_the_grace_period(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a")
         nodes.cut("a")
         nodes.start("b")
         nodes.expect_no_round()
-        nodes.advance(0.31)  # it has failed, so this is a last call
+        nodes.advance(0.31)  # Node a has failed, so b waits for the last call timeout.
         assert nodes.reason("b") is RoundReason.LAST_CALL
 
-    def test_a_lost_answer_is_given_again(self) -> None:
+    def test_a_repeated_report_gets_the_same_round(self) -> None:
         nodes = two_of_two()
         node = nodes.trainer("a")
         nodes.send(node.trainer_peer, nodes.reported(node, offer=nodes.offer))
@@ -74,7 +74,7 @@ class TestForming:
 
 
 class TestCallingOff:
-    def test_a_death_ends_the_round_at_once_and_the_rest_goes_on(self) -> None:
+    def test_a_node_failure_cancels_the_round_and_the_other_nodes_continue(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a", "b")
         nodes.expect_round("a", "b")
@@ -85,7 +85,7 @@ class TestCallingOff:
         assert (formed.id.number, formed.restart_count) == (2, 0)
         assert nodes.status("a").called_off == ""
 
-    def test_the_living_are_waited_for_while_they_stop_their_workers(self) -> None:
+    def test_surviving_nodes_are_awaited_while_they_stop_their_workers(self) -> None:
         nodes = Nodes("1:3")
         nodes.start("a", "b", "c")
         nodes.expect_round("a", "b", "c")
@@ -95,7 +95,7 @@ class TestCallingOff:
         nodes.ask_place("b")
         nodes.expect_round("c", "b")  # b keeps its rank, c fills the gap
 
-    def test_they_are_not_waited_for_for_ever(self) -> None:
+    def test_the_wait_for_nodes_to_stop_their_workers_is_bounded(self) -> None:
         nodes = Nodes("1:3", last_call_s=0.0)
         nodes.start("a")
         nodes.expect_round("a")
@@ -111,7 +111,7 @@ class TestCallingOff:
         nodes.ask_place("b")
         assert nodes.status("c").called_off == "b is waiting to join"
 
-    def test_a_newcomer_gets_a_place_where_there_is_one(self) -> None:
+    def test_a_new_node_restarts_a_round_that_is_not_full(self) -> None:
         nodes = Nodes("1:2", last_call_s=1.0)
         nodes.start("a")
         nodes.advance(1.1)
@@ -121,7 +121,7 @@ class TestCallingOff:
         nodes.ask_place("a")
         nodes.expect_round("a", "b")
 
-    def test_a_spare_waits_and_replaces_the_dead(self) -> None:
+    def test_a_spare_waits_and_replaces_a_failed_node(self) -> None:
         nodes = two_of_two()
         nodes.start("spare")
         assert nodes.status("a").called_off == ""
@@ -131,7 +131,7 @@ class TestCallingOff:
         nodes.ask_place("b")
         nodes.expect_round("spare", "b")
 
-    def test_a_spare_drives_no_living_node_out(self) -> None:
+    def test_a_spare_does_not_displace_a_live_node(self) -> None:
         nodes = two_of_two()
         nodes.start("s", "t")
         nodes.kill("a")
@@ -140,7 +140,7 @@ class TestCallingOff:
         nodes.expect_round("s", "b")
         nodes.expect_nothing("t", RoundFormed)
 
-    def test_a_node_that_was_silent_for_too_long_joins_anew(self) -> None:
+    def test_a_node_must_rejoin_after_a_heartbeat_timeout(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a", "b")
         nodes.expect_round("a", "b")
@@ -188,7 +188,7 @@ class TestFailures:
         nodes.ask_place("a", "b")
         assert nodes.expect_round("a", "b").restart_count == 1
 
-    def test_workers_that_fail_because_a_node_is_gone_are_not_to_blame(self) -> None:
+    def test_worker_failures_caused_by_a_lost_node_do_not_count_as_a_restart(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a", "b")
         nodes.expect_round("a", "b")
@@ -198,7 +198,7 @@ class TestFailures:
         assert nodes.expect_round("a").restart_count == 0
 
     def with_one_restart(self) -> Nodes:
-        """Two nodes, after the one failure that they may have."""
+        """Return two nodes that have used up their single allowed restart."""
         nodes = Nodes("1:2")
         nodes.limits = nodes.limits._replace(max_restarts=1)
         nodes.start("a", "b")
@@ -219,7 +219,7 @@ class TestFailures:
         nodes.ask_place("a", "b")
         nodes.expect_no_round()
 
-    def test_workers_that_felt_the_loss_of_a_node_before_it_was_noticed_do_not_end_the_run(self) -> None:
+    def test_a_worker_failure_just_before_a_node_loss_is_detected_does_not_end_the_run(self) -> None:
         nodes = self.with_one_restart()
         nodes.report("a", failure="connection reset")
         nodes.cut("b")
@@ -259,7 +259,7 @@ class TestEnding:
             nodes.send(node.trainer_peer, nodes.reported(node, finish=Finish.FOR_NOW, claim=formed))
         assert nodes.status("a").end is RunEnd.SUCCEEDED
 
-    def test_one_that_has_finished_may_leave_and_the_others_go_on(self) -> None:
+    def test_a_finished_node_may_leave_without_canceling_the_round(self) -> None:
         nodes = two_of_two()
         nodes.report("a", finish=Finish.FOR_GOOD)
         nodes.leave("a")
@@ -278,7 +278,7 @@ class TestEnding:
         nodes.ask_place("a")
         nodes.expect_round("a", "b")
 
-    def test_those_that_have_finished_for_good_are_not_waited_for(self) -> None:
+    def test_permanently_finished_nodes_are_not_awaited(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a", "b")
         nodes.expect_round("a", "b")
@@ -301,13 +301,13 @@ class TestEnding:
         nodes.ask_place("b")
         nodes.expect_round("b")
 
-    def test_a_node_ends_the_run_for_all(self) -> None:
+    def test_the_first_node_to_end_the_run_decides_its_result(self) -> None:
         nodes = two_of_two()
         nodes.report("a", end=RunEnd.FAILED, end_reason="a gave up")
         nodes.report("b", end=RunEnd.SUCCEEDED, end_reason="too late")
         assert nodes.status("b")[-3:-1] == (RunEnd.FAILED, "a gave up")
 
-    def test_an_id_can_be_used_again_once_all_are_gone(self) -> None:
+    def test_a_run_id_can_be_reused_once_all_its_nodes_are_gone(self) -> None:
         nodes = two_of_two()
         nodes.report("a", end=RunEnd.SUCCEEDED)
         nodes.leave("a")
@@ -326,14 +326,14 @@ class TestRanks:
         nodes.start("d")
         nodes.expect_round("a", "d", "c")
 
-    def test_a_rank_that_is_asked_for_is_given(self) -> None:
+    def test_a_requested_node_rank_is_assigned(self) -> None:
         nodes = Nodes("3:3")
         nodes.start("a", node_rank=2)
         nodes.start("b")
         nodes.start("c", node_rank=0)
         nodes.expect_round("c", "b", "a")
 
-    def test_two_nodes_with_one_rank_are_told(self) -> None:
+    def test_a_duplicate_node_rank_is_rejected(self) -> None:
         nodes = Nodes("2:2")
         nodes.start("a", "b", node_rank=1)
         assert nodes.expect("b", Rejected).text.startswith("node rank 1 ")
@@ -342,7 +342,7 @@ class TestRanks:
         nodes.expect_nothing("b", Rejected)
 
 
-def test_nodes_that_disagree_on_their_number_are_told() -> None:
+def test_a_node_with_different_node_limits_is_rejected() -> None:
     nodes = Nodes("2:2")
     nodes.start("a")
     nodes.limits = nodes.limits._replace(max_nodes=3)
@@ -352,7 +352,7 @@ def test_nodes_that_disagree_on_their_number_are_told() -> None:
 
 
 class CountedName(str):
-    """Counts how often any of them is compared with another."""
+    """A string that counts the equality comparisons of all its instances."""
 
     compared = 0
 
@@ -363,7 +363,7 @@ class CountedName(str):
     __hash__ = str.__hash__
 
 
-def test_a_large_job_starts_anew_without_a_search_for_each_of_its_nodes() -> None:
+def test_a_large_job_restarts_with_a_linear_number_of_name_comparisons() -> None:
     count, incarnation = 200, Incarnation(1, 1)
     run = Run(RUN)
     names = [CountedName(f"node{number}") for number in range(count)]
@@ -381,7 +381,7 @@ def test_a_large_job_starts_anew_without_a_search_for_each_of_its_nodes() -> Non
     assert CountedName.compared < 10 * count
 
 
-def test_runs_do_not_meet() -> None:
+def test_nodes_of_different_runs_do_not_form_a_round() -> None:
     nodes = Nodes("2:2")
     nodes.start("a")
     nodes.join("rdzv/job2:b")
@@ -391,14 +391,14 @@ def test_runs_do_not_meet() -> None:
 
 class TestRestartOfTheLighthouse:
     def restart(self, nodes: Nodes, *names: str) -> None:
-        """These come back and report, with what they know of their round."""
+        """Restart the lighthouse, then let the named nodes reconnect and claim their round."""
         formed = nodes.core.rendezvous.runs[RUN].round
         nodes.restart()
         for name in names:
             nodes.come_back(name)
             nodes.report(name, claim=formed)
 
-    def test_the_round_goes_on(self) -> None:
+    def test_a_round_survives_a_lighthouse_restart(self) -> None:
         nodes = two_of_two()
         self.restart(nodes, "a")
         nodes.advance(1.0)
@@ -407,7 +407,7 @@ class TestRestartOfTheLighthouse:
         nodes.advance(10.0)
         assert (nodes.status("a").round.number, nodes.status("a").called_off) == (1, "")
 
-    def test_who_does_not_come_back_is_gone(self) -> None:
+    def test_a_node_that_does_not_reconnect_cancels_the_round(self) -> None:
         nodes = two_of_two()
         self.restart(nodes, "a")
         nodes.silence("b")
@@ -416,7 +416,7 @@ class TestRestartOfTheLighthouse:
             nodes.status("a").called_off == "b was lost: it did not reconnect after the lighthouse restarted"
         )
 
-    def test_a_newcomer_forms_no_round_of_its_own_meanwhile(self) -> None:
+    def test_a_new_node_forms_no_round_while_earlier_nodes_reconnect(self) -> None:
         nodes = Nodes("1:2")
         nodes.start("a", "b")
         nodes.expect_round("a", "b")
@@ -436,7 +436,7 @@ class TestRestartOfTheLighthouse:
 @pytest.mark.parametrize(
     "cause", [Cause(CauseKind.LEFT, signal=15), Cause(CauseKind.PROCESS_EXIT, exit_code=1)]
 )
-def test_the_others_are_told_how_a_node_went(cause: Cause) -> None:
+def test_the_remaining_nodes_receive_the_cause_of_a_node_loss(cause: Cause) -> None:
     nodes = two_of_two()
     nodes.kill("a", cause=cause)
     assert nodes.status("b").called_off == f"a was lost: {cause}"

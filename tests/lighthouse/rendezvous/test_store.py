@@ -1,4 +1,4 @@
-"""The store of a round: values, waiting, numbers; bounded, and over with its round."""
+"""A round's key-value store: set, blocking get, add, the size limit, and the end of the round."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def test_a_value_is_read_by_all(nodes: Nodes) -> None:
     assert answer and answer.values == (b"2", b"1")
 
 
-def test_who_wants_a_value_waits_for_the_last_of_its_keys(nodes: Nodes) -> None:
+def test_a_get_blocks_until_all_its_keys_are_set(nodes: Nodes) -> None:
     assert nodes.store("b", GET, "x", "y") is None
     nodes.store("a", SET, "x", values=(b"1",))
     assert nodes.store_answer("b") is None
@@ -34,22 +34,22 @@ def test_who_wants_a_value_waits_for_the_last_of_its_keys(nodes: Nodes) -> None:
     assert answer and answer.values == (b"1", b"2")
 
 
-def test_a_sum_counts_each_request_once(nodes: Nodes) -> None:
+def test_a_repeated_add_is_applied_once(nodes: Nodes) -> None:
     first = nodes.store("a", ADD, "n", amount=1)
-    nodes.trainer("a").progress -= 1  # the answer was lost, and it asks again
+    nodes.trainer("a").progress -= 1  # Repeat the request, as if the response were lost.
     again = nodes.store("a", ADD, "n", amount=1)
     last = nodes.store("b", ADD, "n", amount=2)
     assert first and first == again and first.amount == 1
     assert last and last.amount == 3
 
 
-def test_nothing_is_added_to_what_is_no_number(nodes: Nodes) -> None:
+def test_adding_to_a_value_that_is_not_a_number_is_an_error(nodes: Nodes) -> None:
     nodes.store("a", SET, "x", values=(b"9" * 5_000,))
     answer = nodes.store("a", ADD, "x", amount=1)
     assert answer and "'x'" in answer.problem
 
 
-def test_whoever_waits_is_told_that_the_round_is_over(nodes: Nodes) -> None:
+def test_pending_and_new_requests_report_a_canceled_round(nodes: Nodes) -> None:
     assert nodes.store("b", GET, "x") is None
     nodes.kill("a")
     answer = nodes.store_answer("b")
