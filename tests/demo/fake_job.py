@@ -1,4 +1,4 @@
-"""A job on paper: replicas that commit steps in virtual time, with the journal entries of real ones."""
+"""A simulated job whose replicas commit steps in virtual time and produce real journal entries."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ UNTIL_STEPS_MAX = 10_000
 
 
 class FakeJob:
-    """Plays acts. At each step all that are present commit it, at the same time and in the same quorum."""
+    """Performs the acts of a story. All present replicas commit each step together, in the same quorum."""
 
     def __init__(self, chronicle: Chronicle, *, notices: bool = True) -> None:
         self.chronicle = chronicle
@@ -48,14 +48,14 @@ class FakeJob:
                 self.chronicle.hear(Ended(name, self.now, self.step, 0.95, "same" + name.partition("/")[2]))
 
     def train(self) -> None:
-        """One step."""
+        """Commit one step on all present replicas."""
         self.now += STEP_S
         self.step += 1
         for name in sorted(self.present):
             self.chronicle.hear(Stepped(name, self.now, self.step, True, self.quorum))
 
     def strike(self, fault: Fault) -> None:
-        """One is gone; the step in progress is lost."""
+        """Inject a fault that removes one replica and discards the step in progress."""
         self.now += fault.moment * STEP_S
         self.chronicle.strike(fault, self.now)
         self.present.difference_update(self.chronicle.names_of(fault.replica_id))

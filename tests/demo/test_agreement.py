@@ -1,4 +1,4 @@
-"""Where the lighthouse and the survivors would say different things."""
+"""Detection of disagreements between the lighthouse's incident report and the survivors' journals."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def played() -> Chronicle:
 
 
 def look(chronicle: Chronicle, **changes: Any) -> LastLook:
-    """What an honest lighthouse says."""
+    """Return a lighthouse report that matches the journals, except for the fields in ``changes``."""
     (noted,) = chronicle.incidents
     assert noted.healed_at is not None
     told_at, asked_at = min(noted.told.values()) - 0.0001, noted.at + 500
@@ -37,12 +37,12 @@ def look(chronicle: Chronicle, **changes: Any) -> LastLook:
     return LastLook(job(incident(1, "?")._replace(**{**true, **changes})), asked_at, asked_at + 0.001, 0.0)
 
 
-def test_an_honest_lighthouse_agrees() -> None:
+def test_a_correct_lighthouse_report_has_no_disagreements() -> None:
     chronicle = played()
     assert disagreements(chronicle, look(chronicle)) == []
 
 
-def test_a_lighthouse_knows_nothing_of_what_was_before_its_start() -> None:
+def test_faults_before_the_lighthouse_started_are_not_compared() -> None:
     chronicle = played()
     honest = look(chronicle)
     assert disagreements(chronicle, honest._replace(job=job(), since=honest.asked_at - 1)) == []
@@ -61,7 +61,7 @@ def test_a_lighthouse_knows_nothing_of_what_was_before_its_start() -> None:
         ({"healed_s": -1.0}, "healing earlier than it occurred"),
     ],
 )
-def test_a_lie_is_found(changes: dict[str, Any], said: str) -> None:
+def test_an_incorrect_lighthouse_report_is_detected(changes: dict[str, Any], said: str) -> None:
     chronicle = played()
     found = disagreements(chronicle, look(chronicle, **changes))
     assert any(said in each for each in found), found

@@ -1,4 +1,4 @@
-"""``procguard demo`` as a user starts it: real processes, really killed."""
+"""``procguard demo`` end to end, with real processes and real signals."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ from procguard.demo.keeper import MARK, sweep
 from procguard.main import main
 
 DEADLINE_S = 240.0
-"""For the whole demo, which takes 12 s on an idle machine."""
+"""The deadline for the whole demo, which takes 12 s on an idle machine."""
 POLL_S = 0.02
 
 
 class Demo:
-    """``procguard demo`` in a process of its own, with its folders in ``folder``."""
+    """``procguard demo`` in a subprocess, with its temporary directories in ``folder``."""
 
     def __init__(self, folder: Path, *flags: str) -> None:
         self._folder = folder
@@ -39,12 +39,12 @@ class Demo:
         )
 
     def processes(self, *words: str) -> list[psutil.Process]:
-        """Those that the demo has started and in whose command line all these words are."""
+        """Return the demo's processes whose command line contains all of ``words``."""
         found = []
         for process in psutil.process_iter():
             try:
                 mark, line = process.environ().get(MARK, ""), " ".join(process.cmdline())
-            except psutil.Error:  # gone meanwhile, or another user's
+            except psutil.Error:  # the process has exited or belongs to another user
                 continue
             if mark.startswith(str(self._folder)) and all(word in line for word in words):
                 found.append(process)
@@ -57,7 +57,7 @@ class Demo:
             time.sleep(POLL_S)
 
     def end(self) -> tuple[int, str, str]:
-        """Its exit code, and what it said."""
+        """Wait for the demo to exit, and return its exit code, stdout and stderr."""
         output, errors = self.process.communicate(timeout=DEADLINE_S)
         return self.process.returncode, output, errors
 
@@ -94,7 +94,7 @@ def test_the_job_survives(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_broken_promise_is_said_and_its_logs_are_kept(tmp_path: Path) -> None:
+def test_a_failed_run_is_reported_and_its_logs_are_kept(tmp_path: Path) -> None:
     with running(tmp_path) as demo:
         demo.wait_until(lambda: demo.processes("train_digits"))
         (lighthouse,) = demo.processes("lighthouse.cli")
@@ -109,7 +109,7 @@ def test_a_broken_promise_is_said_and_its_logs_are_kept(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_a_demo_that_is_ended_takes_everything_with_it(tmp_path: Path, number: signal.Signals) -> None:
+def test_a_terminated_demo_leaves_no_processes(tmp_path: Path, number: signal.Signals) -> None:
     with running(tmp_path) as demo:
         demo.wait_until(lambda: demo.processes("membership.listener"))
         demo.process.send_signal(number)
@@ -120,7 +120,7 @@ def test_a_demo_that_is_ended_takes_everything_with_it(tmp_path: Path, number: s
             assert list(tmp_path.iterdir()) == []
 
 
-def test_without_the_extra_it_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_dependencies_are_reported_with_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(command, "NEEDED", {"numpy": "numpy", "no_such_module": "scikit-learn"})
     answer = CliRunner().invoke(main, ["demo"])
     assert answer.exit_code == 2
@@ -140,7 +140,7 @@ def test_without_the_extra_it_says_what_to_install(monkeypatch: pytest.MonkeyPat
         (["--lighthouse-outage=36"], "36.0 is not in the range"),
     ],
 )
-def test_what_it_refuses(flags: list[str], said: str) -> None:
+def test_invalid_flags_are_rejected(flags: list[str], said: str) -> None:
     answer = CliRunner().invoke(main, ["demo", *flags])
     assert answer.exit_code == 2
     assert said in answer.output

@@ -1,4 +1,4 @@
-"""What is drawn from a seed."""
+"""The fault schedule that the demo draws from a seed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from procguard.demo.faults import STEPS_BEFORE, Kind, draw
 REPLICAS = ["0", "1", "2", "3"]
 
 
-def test_the_same_seed_tells_the_same_story() -> None:
+def test_the_seed_determines_the_faults() -> None:
     assert draw(Random(7), REPLICAS, 2) == draw(Random(7), REPLICAS, 2)
     assert len({draw(Random(seed), REPLICAS, 1) for seed in range(20)}) == 20
 
@@ -24,7 +24,7 @@ def test_kills_come_first_and_a_stop_last(kills: int) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_of_groups_a_further_rank_is_killed_first_then_a_rank_0(seed: int) -> None:
+def test_kills_alternate_between_a_nonzero_rank_and_rank_0(seed: int) -> None:
     faults = draw(Random(seed), REPLICAS, 4, ranks=3)
     assert [fault.kind for fault in faults] == [Kind.KILL] * 4
     ranks = [fault.rank for fault in faults]
@@ -33,7 +33,7 @@ def test_of_groups_a_further_rank_is_killed_first_then_a_rank_0(seed: int) -> No
 
 
 @pytest.mark.parametrize("seed", range(50))
-def test_nobody_is_struck_twice_in_a_row(seed: int) -> None:
+def test_consecutive_faults_target_different_replicas(seed: int) -> None:
     faults = draw(Random(seed), ["0", "1"], 3)
     assert all(this.replica_id != after.replica_id for this, after in pairwise(faults))
     low, high = STEPS_BEFORE

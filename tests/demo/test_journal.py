@@ -1,4 +1,4 @@
-"""The journal of the example, read back."""
+"""Parsing of the journal that the example script writes."""
 
 from __future__ import annotations
 
@@ -24,5 +24,5 @@ from procguard.demo.journal import Ended, Entry, Stepped, Told, parse
         ),
     ],
 )
-def test_each_event(line: str, entry: Entry) -> None:
+def test_each_event_type_is_parsed(line: str, entry: Entry) -> None:
     assert parse("0", line) == entry

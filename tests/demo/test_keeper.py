@@ -1,4 +1,4 @@
-"""Nothing of a run outlives it, even if the demo is killed."""
+"""No process of a demo run outlives it, even if the demo is killed."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ SAYS_READY_AND_WAITS = "import sys; print('ready', flush=True); sys.stdin.read()
 
 @contextmanager
 def waiting(mark: str | None) -> Iterator[subprocess.Popen[bytes]]:
-    """A process that waits for ever, with or without a run's mark."""
+    """Run a process that blocks indefinitely, optionally tagged with a run's mark."""
     environ = {name: value for name, value in os.environ.items() if name != MARK}
     with subprocess.Popen(
         [sys.executable, "-c", SAYS_READY_AND_WAITS],
@@ -35,7 +35,7 @@ def waiting(mark: str | None) -> Iterator[subprocess.Popen[bytes]]:
             process.kill()
 
 
-def test_a_sweep_ends_the_marked_and_nobody_else(tmp_path: Path) -> None:
+def test_a_sweep_kills_only_processes_with_the_mark(tmp_path: Path) -> None:
     mark = str(tmp_path)
     with (
         waiting(mark) as one,
@@ -50,11 +50,11 @@ def test_a_sweep_ends_the_marked_and_nobody_else(tmp_path: Path) -> None:
         assert other.poll() is None
 
 
-def test_a_sweep_of_nothing() -> None:
+def test_a_sweep_without_matching_processes_succeeds() -> None:
     sweep("a run that never was")
 
 
-def test_the_keeper_sweeps_when_its_demo_has_gone_and_not_before(tmp_path: Path) -> None:
+def test_the_keeper_sweeps_only_after_the_demo_exits(tmp_path: Path) -> None:
     mark = str(tmp_path)
     demo = (
         f"import subprocess, sys; subprocess.Popen([sys.executable, '-m', 'procguard.demo.keeper', {mark!r}],"

@@ -1,4 +1,4 @@
-"""What a run is said to mean."""
+"""The report of a demo run: JSON, table, summary, timeline and violated guarantees."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ FAULTS = (Fault(Kind.KILL, "2", 0, 60, 0.5), Fault(Kind.STOP, "0", 0, 60, 0.5))
 
 
 def result(*, proactive: bool = True, **changes: Any) -> Result:
-    """Of a run on paper in which all went well."""
+    """Return the result of a successful simulated run, with ``changes`` applied."""
     chronicle = Chronicle("012", proactive=proactive)
     job = FakeJob(chronicle, notices=proactive)
     for act in story(FAULTS, chronicle):
@@ -36,12 +36,12 @@ def result(*, proactive: bool = True, **changes: Any) -> Result:
     return Result(7, proactive, chronicle, 0, 12.5, "")._replace(**changes)
 
 
-def test_a_good_run_breaks_no_promise() -> None:
+def test_a_successful_run_violates_no_guarantee() -> None:
     assert broken_promises(result()) == []
     assert broken_promises(result(proactive=False)) == []
 
 
-def test_of_groups_each_rank_must_end_with_the_weights_of_its_like() -> None:
+def test_weights_are_compared_per_rank_across_replicas() -> None:
     chronicle = Chronicle("012", proactive=True, ranks=2)
     job = FakeJob(chronicle)
     for act in story([Fault(Kind.KILL, "2", 1, 60, 0.5)], chronicle):
@@ -56,7 +56,7 @@ def test_of_groups_each_rank_must_end_with_the_weights_of_its_like() -> None:
     assert not good.weights_equal
 
 
-def test_its_facts_as_json() -> None:
+def test_the_json_report_contains_the_results_and_timings() -> None:
     facts = json.loads(json.dumps(as_json(result())))
     kill, stop = facts.pop("events")
     assert facts == {
@@ -80,7 +80,7 @@ def test_its_facts_as_json() -> None:
     assert stop["healed_ms"] == pytest.approx(20)
 
 
-def test_its_table() -> None:
+def test_the_table_has_one_row_per_fault() -> None:
     good = result()
     assert rows(good) == [
         (
@@ -103,7 +103,7 @@ def test_its_table() -> None:
     assert len(headings(good)) == len(rows(good)[0])
 
 
-def test_its_words() -> None:
+def test_the_summary_describes_the_outcome_and_the_faults() -> None:
     good = result()
     assert "test accuracy 95.0%, weights equal on all 3 replicas, 2 steps lost" in outcome(good)
     assert closing_sentence(good) == (
@@ -119,7 +119,7 @@ def test_its_words() -> None:
     )
 
 
-def test_a_time_without_the_lighthouse() -> None:
+def test_a_lighthouse_outage_is_reported_and_checked() -> None:
     chronicle = Chronicle("012", proactive=True)
     job = FakeJob(chronicle)
     for act in story(FAULTS[:1], chronicle, outage_s=10.0):
@@ -149,7 +149,7 @@ def test_a_time_without_the_lighthouse() -> None:
     ]
 
 
-def test_its_timeline() -> None:
+def test_the_timeline_lists_the_milestones_in_order() -> None:
     lines = timeline(result().chronicle.milestones, 100.0)
     assert [line.partition(" s  ")[2] for line in lines] == [
         "all replicas are training",
@@ -175,30 +175,32 @@ def test_its_timeline() -> None:
         ({"survivors_restarted": 1}, "1 survivors exited early"),
     ],
 )
-def test_a_run_that_broke_a_promise(changes: dict[str, Any], broken: str) -> None:
+def test_an_aborted_run_or_a_restarted_survivor_violates_a_guarantee(
+    changes: dict[str, Any], broken: str
+) -> None:
     assert broken_promises(result(**changes)) == [broken]
 
 
-def test_other_weights() -> None:
+def test_differing_final_weights_violate_a_guarantee() -> None:
     bad = result()
     bad.chronicle.hear(Ended("1", 200.0, 300, 0.95, "other"))
     assert broken_promises(bad) == ["the final weights differ: other, same"]
     assert not bad.weights_equal
 
 
-def test_a_poor_model() -> None:
+def test_low_accuracy_violates_a_guarantee() -> None:
     bad = result()
     bad.chronicle.hear(Ended("1", 200.0, 300, 0.5, "same"))
     assert broken_promises(bad) == ["the accuracy is 0.500, less than 0.9"]
 
 
-def test_a_false_notice() -> None:
+def test_a_false_failure_notification_violates_a_guarantee() -> None:
     bad = result()
     bad.chronicle.hear(Told("1", 200.0, "2", False))
     assert broken_promises(bad) == ["1 notifications reported healthy replicas as failed"]
 
 
-def test_a_run_that_came_to_a_halt_still_says_what_it_knows() -> None:
+def test_a_stalled_run_reports_its_partial_results() -> None:
     chronicle = Chronicle("012", proactive=True)
     job = FakeJob(chronicle)
     for _ in range(10):

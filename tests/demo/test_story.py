@@ -1,4 +1,4 @@
-"""The script, played by replicas that exist only on paper."""
+"""The demo's sequence of acts, performed by simulated replicas."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def played(*faults: Fault, proactive: bool = True) -> FakeJob:
 
 @pytest.mark.parametrize("kills", [0, 1, 3])
 @pytest.mark.parametrize("proactive", [True, False])
-def test_every_story_comes_to_its_end(kills: int, proactive: bool) -> None:
+def test_every_story_finishes_with_all_replicas_healed(kills: int, proactive: bool) -> None:
     job = played(*draw(Random(kills), REPLICAS, kills), proactive=proactive)
     assert job.acts == ["Strike", "BringBack"] * (kills + 1) + ["Finish"]
     assert set(job.chronicle.ends) == set(REPLICAS)
@@ -35,7 +35,7 @@ def test_every_story_comes_to_its_end(kills: int, proactive: bool) -> None:
 
 
 @pytest.mark.parametrize("kills", [1, 2, 3])
-def test_a_story_of_groups_of_ranks(kills: int) -> None:
+def test_a_fault_affects_all_ranks_of_its_replica(kills: int) -> None:
     chronicle = Chronicle(REPLICAS, proactive=True, ranks=2)
     job = FakeJob(chronicle)
     faults = draw(Random(kills), REPLICAS, kills, ranks=2)
@@ -56,14 +56,14 @@ def test_a_fault_comes_after_its_undisturbed_steps() -> None:
     assert second.step > first.step + 100
 
 
-def test_the_victim_comes_back_when_the_others_have_gone_on() -> None:
+def test_the_victim_returns_after_the_survivors_have_continued() -> None:
     job = played(Fault(Kind.STOP, "0", 0, 60, 0.0))
     (incident,) = job.chronicle.incidents
     assert set(incident.gone_on) == {"1", "2", "3"}
     assert incident.return_step - incident.step + 1 == ALONE_STEPS[Kind.STOP]
 
 
-def test_the_story_waits_until_the_last_survivor_is_told() -> None:
+def test_the_story_waits_until_all_survivors_are_notified() -> None:
     chronicle = Chronicle(REPLICAS, proactive=True)
     job = FakeJob(chronicle, notices=False)
     with pytest.raises(AssertionError, match="the survivors detect the failure of 3"):
@@ -72,7 +72,7 @@ def test_the_story_waits_until_the_last_survivor_is_told() -> None:
     assert job.acts == ["Strike"]
 
 
-def test_each_wait_says_what_for() -> None:
+def test_each_wait_describes_its_condition() -> None:
     chronicle = Chronicle(REPLICAS, proactive=True)
     job = FakeJob(chronicle)
     said = []

@@ -1,4 +1,4 @@
-"""What is concluded from journals, also from entries that come late or in between."""
+"""What ``Chronicle`` infers from journal entries, including late and interleaved ones."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ STOP = Fault(Kind.STOP, "2", 0, 0, 0.5)
 
 
 def trained(*, proactive: bool = True, step: int = 10) -> Chronicle:
-    """Three replicas that have committed a step together, in quorum 5."""
+    """Return a chronicle of three replicas that have committed a step together in quorum 5."""
     chronicle = Chronicle("012", proactive=proactive)
     for replica_id in "012":
         chronicle.hear(Stepped(replica_id, 1.0, step, True, 5))
@@ -26,7 +26,7 @@ def struck(fault: Fault = KILL, *, proactive: bool = True) -> tuple[Chronicle, I
     return chronicle, chronicle.incidents[0]
 
 
-def test_it_begins_when_all_train_in_one_quorum() -> None:
+def test_training_begins_when_all_replicas_share_a_quorum() -> None:
     chronicle = Chronicle("01", proactive=True)
     chronicle.hear(Stepped("0", 1.0, 3, True, 4))
     chronicle.hear(Stepped("1", 1.1, 4, True, 5))
@@ -36,7 +36,7 @@ def test_it_begins_when_all_train_in_one_quorum() -> None:
     assert chronicle.milestones == [(1.2, Stage.TRAINING, None)]
 
 
-def test_who_was_told_when() -> None:
+def test_the_notification_delay_is_recorded_per_survivor() -> None:
     chronicle, incident = struck()
     chronicle.hear(Told("1", 2.002, "2", False))
     assert not any(milestone.stage is Stage.TOLD for milestone in chronicle.milestones)
@@ -54,21 +54,21 @@ def test_who_was_told_when() -> None:
         pytest.param(Told("2", 2.1, "2", False), id="by the newcomer, of the one before it"),
     ],
 )
-def test_a_false_notice(told: Told) -> None:
+def test_a_notification_without_a_matching_fault_counts_as_false(told: Told) -> None:
     chronicle, incident = struck()
     chronicle.hear(told)
     assert chronicle.false_notices == 1
     assert not incident.told
 
 
-def test_a_second_notice_of_the_same_death_is_one_too_many() -> None:
+def test_a_duplicate_notification_counts_as_false() -> None:
     chronicle, _ = struck()
     chronicle.hear(Told("0", 2.1, "2", False))
     chronicle.hear(Told("0", 2.2, "2", False))
     assert chronicle.false_notices == 1
 
 
-def test_a_departure_is_no_failure() -> None:
+def test_a_graceful_departure_is_not_a_failure() -> None:
     chronicle, incident = struck()
     chronicle.hear(Told("0", 2.1, "2", True))
     assert chronicle.false_notices == 0
@@ -87,7 +87,7 @@ def test_the_next_step_is_the_first_without_the_victim() -> None:
     assert incident.steps_lost == chronicle.steps_lost == 1
 
 
-def test_entries_from_before_the_fault_that_are_read_after_it() -> None:
+def test_late_entries_from_before_the_fault_do_not_count_as_recovery() -> None:
     chronicle, incident = struck()
     for replica_id in "012":
         chronicle.hear(Stepped(replica_id, 1.9, 11, True, 6))
@@ -97,21 +97,21 @@ def test_entries_from_before_the_fault_that_are_read_after_it() -> None:
     assert not incident.resumed
 
 
-def test_without_notices_a_survivor_knows_from_its_own_error() -> None:
+def test_without_notifications_a_failed_step_or_new_quorum_counts_as_detection() -> None:
     chronicle, incident = struck(proactive=False)
     chronicle.hear(Stepped("0", 7.0, 10, False, 5))
     chronicle.hear(Stepped("0", 7.1, 11, True, 6))
-    chronicle.hear(Stepped("1", 7.2, 11, True, 6))  # its step was complete: it learns from the new quorum
+    chronicle.hear(Stepped("1", 7.2, 11, True, 6))  # detects the failure from the new quorum
     assert incident.told_ms == pytest.approx([5000, 5200])
 
 
-def test_with_notices_an_error_is_not_yet_being_told() -> None:
+def test_with_notifications_a_failed_step_does_not_count_as_detection() -> None:
     chronicle, incident = struck()
     chronicle.hear(Stepped("0", 2.1, 10, False, 5))
     assert not incident.told
 
 
-def test_a_new_process_has_healed_with_its_first_step_among_the_others() -> None:
+def test_a_restarted_replica_has_healed_at_its_first_shared_commit() -> None:
     chronicle, incident = struck()
     for replica_id in "01":
         chronicle.hear(Stepped(replica_id, 2.5, 20, True, 6))
@@ -124,7 +124,7 @@ def test_a_new_process_has_healed_with_its_first_step_among_the_others() -> None
     assert chronicle.steps_lost == 0
 
 
-def test_one_that_continues_has_not_healed_by_ending_its_old_step() -> None:
+def test_a_resumed_replica_has_not_healed_by_finishing_its_old_step() -> None:
     chronicle, incident = struck(STOP)
     for replica_id in "01":
         chronicle.hear(Stepped(replica_id, 4.0, 20, True, 6))
@@ -135,7 +135,7 @@ def test_one_that_continues_has_not_healed_by_ending_its_old_step() -> None:
     assert incident.healed_ms == pytest.approx(40)  # since the SIGCONT
 
 
-def test_progress_is_that_of_those_who_are_there() -> None:
+def test_progress_counts_only_present_replicas() -> None:
     chronicle, _ = struck()
     for replica_id in "01":
         chronicle.hear(Stepped(replica_id, 2.5, 20, True, 6))
@@ -145,20 +145,20 @@ def test_progress_is_that_of_those_who_are_there() -> None:
     assert chronicle.step == 20
 
 
-def test_a_step_lost_for_no_reason_is_counted_once() -> None:
+def test_a_step_lost_without_a_fault_is_counted_once() -> None:
     chronicle = trained()
     for replica_id in "012":
         chronicle.hear(Stepped(replica_id, 1.1, 10, False, 5))
     assert chronicle.steps_lost == 1
 
 
-def test_what_fails_before_all_train_is_not_counted() -> None:
+def test_steps_that_fail_before_training_begins_are_not_counted() -> None:
     chronicle = Chronicle("012", proactive=True)
     chronicle.hear(Stepped("0", 1.1, 0, False, 0))
     assert chronicle.steps_lost == 0
 
 
-def test_it_ends_when_all_have_ended() -> None:
+def test_the_run_ends_when_all_replicas_have_finished() -> None:
     chronicle = trained()
     for replica_id in "012":
         assert chronicle.milestones[-1].stage is not Stage.ENDED

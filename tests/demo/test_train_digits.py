@@ -1,4 +1,4 @@
-"""The example's own arithmetic: were the gradient wrong, nothing that the demo shows would mean much."""
+"""The example's model and data. The demo's results are meaningful only if its gradients are correct."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def loss(model: Model, pixels: np.ndarray, digits: np.ndarray) -> float:
 
 
 @pytest.mark.parametrize("name", ["w1", "b1", "w2", "b2"])
-def test_the_gradient_is_the_slope_of_the_loss(name: str) -> None:
+def test_the_gradient_matches_finite_differences(name: str) -> None:
     model, batch = Model(1), Digits().batch(0, 0)
     gradient = model.gradients(*batch)[name]
     place = np.unravel_index(np.abs(gradient).argmax(), gradient.shape)
@@ -34,20 +34,20 @@ def test_replicas_learn_from_different_images() -> None:
     assert not np.array_equal(one, other)
 
 
-def test_images_are_learnt_from_or_tested_with_not_both() -> None:
+def test_the_images_are_split_into_training_and_test_sets() -> None:
     digits = Digits()
     assert len(digits.train[0]) + len(digits.test[0]) == 1797
     assert len(digits.test[0]) == 360
 
 
-def test_the_digest_tells_weights_apart() -> None:
+def test_the_digest_detects_the_smallest_weight_change() -> None:
     model, same = Model(1), Model(1)
     assert model.digest() == same.digest()
     same.weights["w1"][0, 0] = np.nextafter(same.weights["w1"][0, 0], 1)
     assert model.digest() != same.digest()
 
 
-def test_weights_are_taken_over_as_copies() -> None:
+def test_load_copies_the_weights() -> None:
     model, healed = Model(1), Model(2)
     healed.load(model.weights)
     assert healed.digest() == model.digest()

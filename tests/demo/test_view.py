@@ -1,4 +1,4 @@
-"""What is shown while a run goes on."""
+"""The demo's terminal output during and after a run."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def shown_by(view: LineView) -> None:
             view.show(chronicle, "something happens")
 
 
-def test_lines_are_said_once_each() -> None:
+def test_each_line_is_printed_once() -> None:
     output = io.StringIO()
     shown_by(LineView(Console(file=output, width=120)))
     lines = output.getvalue().splitlines()
@@ -37,7 +37,7 @@ def test_lines_are_said_once_each() -> None:
     assert "replica 2: kill -9 in step 62" in lines[1]
 
 
-def test_the_live_picture_leaves_the_timeline() -> None:
+def test_the_live_view_ends_with_the_timeline() -> None:
     output = io.StringIO()
     shown_by(LiveView(Console(file=output, width=120, height=40, force_terminal=True)))
     assert "something happens" in output.getvalue()
@@ -46,7 +46,7 @@ def test_the_live_picture_leaves_the_timeline() -> None:
 
 
 @pytest.mark.parametrize("width", [40, 50, 60, 69, 70, 80, 120])
-def test_the_report_is_whole_at_every_width(
+def test_the_report_is_not_truncated_at_any_width(
     width: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("COLUMNS", str(width))
@@ -61,7 +61,7 @@ def test_the_report_is_whole_at_every_width(
 @pytest.mark.parametrize(
     ("width", "last_column"), [(40, "Step"), (51, "Cause"), (64, "Cause"), (80, "Cause"), (120, "Cause")]
 )
-def test_the_live_picture_shows_the_members_for_which_there_is_room(width: int, last_column: str) -> None:
+def test_the_live_view_shows_the_member_columns_that_fit(width: int, last_column: str) -> None:
     process = Process("host", "boot", 1234567, 1)
     rank = RankView(0, False, 0.1, 62, Phase.COLLECTIVE, process)
     killed = Cause(CauseKind.PROCESS_EXIT, signal=9)

@@ -1,4 +1,4 @@
-"""Debian's Chromium without a window, driven by playwright; where one is missing, the reason is told."""
+"""Headless Chromium from Debian, driven by Playwright, and a check that both are installed."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Any
 from urllib.parse import urlsplit
 
 DEADLINE_MS = 60_000
-"""For what takes a fraction of a second on an idle machine."""
+"""The deadline for actions that take a fraction of a second on an idle machine."""
 NAMES = ("chromium", "chromium-browser", "google-chrome")
 
 
 def missing() -> str:
-    """Why there is no browser here; empty where there is one."""
+    """Return why no browser is available, or an empty string if one is."""
     try:
         import playwright.sync_api  # noqa: F401
     except ImportError:
@@ -25,7 +25,7 @@ def missing() -> str:
 
 @contextmanager
 def chromium() -> Iterator[Any]:
-    """A browser. While it is open, this thread cannot run another event loop."""
+    """Yield a browser. While it is open, this thread cannot run another event loop."""
     from playwright.sync_api import sync_playwright
 
     path = next(filter(None, map(shutil.which, NAMES)))
@@ -40,8 +40,10 @@ def chromium() -> Iterator[Any]:
 
 @contextmanager
 def page(browser: Any, **settings: Any) -> Iterator[Any]:
-    """A page that nobody has seen yet. ``page.complaints`` are errors and warnings of the console, and
-    requests to other hosts."""
+    """Yield a page in a new browser context.
+
+    ``page.complaints`` collects console errors and warnings, uncaught errors, and requests to other hosts.
+    """
     context = browser.new_context(**{"viewport": {"width": 1440, "height": 900}, **settings})
     fresh = context.new_page()
     fresh.set_default_timeout(DEADLINE_MS)

@@ -1,4 +1,4 @@
-"""The browser, one for the tests of a module."""
+"""The browser fixture, which the tests of one module share."""
 
 from __future__ import annotations
 

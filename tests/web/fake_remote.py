@@ -1,4 +1,4 @@
-"""The guard's side of launchers, in memory: ``RemoteApi`` with commands that a test gives."""
+"""An in-memory ``RemoteApi``, the guard's interface to remote agents, with commands that a test queues."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ EPOCH = 7
 
 
 class FakeRemote:
-    """Knows who has registered, and keeps what is said."""
+    """Records the registrations, heartbeats and logs of remote agents."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -31,7 +31,7 @@ class FakeRemote:
         self._callbacks: list[Callable[[str], None]] = []
 
     def command(self, worker_id: str, verb: CommandVerb = CommandVerb.START) -> None:
-        """Have something for a launcher to do."""
+        """Queue a command for a remote agent."""
         with self._lock:
             waiting = self.commands.setdefault(worker_id, [])
             waiting.append(RemoteCommand(number=len(waiting) + 1, verb=verb))

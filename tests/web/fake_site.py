@@ -1,8 +1,8 @@
-"""The web server over a guard that does nothing, for tests; and for those who work on the page:
+"""The web server with a fake guard, for tests and for dashboard development.
 
     python -m tests.web.fake_site --port 5000 --workers 20
 
-There each worker's process dies now and then and is started again, and commands are followed.
+When run this way, the simulated workers occasionally fail and restart, and they respond to commands.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ HOST = "127.0.0.1"
 
 
 class FakePageGuard(FakeCommands):
-    """With logs."""
+    """A fake guard that also serves logs and counts status requests."""
 
     def __init__(self, *workers: Mapping[str, Any]) -> None:
         super().__init__(*workers)
@@ -51,7 +51,7 @@ def fake_site(
     lighthouse: Target | None = None,
     **settings: Any,
 ) -> Iterator[tuple[str, FakePageGuard]]:
-    """A server that listens, as its URL, and the guard behind it."""
+    """Start a web server, and yield its URL and its guard."""
     guard = guard or FakePageGuard()
     config = WebConfig(**{"enabled": True, "host": HOST, "port": 0, **settings})
     server = WebServer(config, guard, remote or FakeRemote(), lighthouse)
@@ -64,7 +64,7 @@ def fake_site(
 
 
 class LivelyGuard(FakePageGuard):
-    """Workers that do what they are told, and fail now and then."""
+    """A fake guard whose workers respond to commands and occasionally fail."""
 
     def __init__(self, count: int) -> None:
         super().__init__(*(worker(f"worker{n}", pid=4000 + n, started_at=time.time()) for n in range(count)))
@@ -94,7 +94,7 @@ class LivelyGuard(FakePageGuard):
         return dict.fromkeys(ids, True)
 
     def ends(self, one: dict[str, Any], *, failed: bool) -> None:
-        """A worker's process ends."""
+        """Simulate the exit of a worker's process."""
         text = "killed by SIGKILL" if failed else "stopped"
         last_exit = {"kind": "signal" if failed else "clean", "text": text, "at": time.time()}
         state, health = ("failed", "dead") if failed else ("stopped", "stopped")
@@ -106,18 +106,18 @@ class LivelyGuard(FakePageGuard):
             self.fails(one["worker_id"], text, time.time())
 
     def starts(self, one: dict[str, Any]) -> None:
-        """A worker's process starts."""
+        """Simulate the start of a worker's process."""
         pid = random.randrange(5000, 30000)
         one.update(pid=pid, state="running", health="healthy", started_at=time.time())
         self.happens("started", f"started, pid {pid}", one["worker_id"])
 
     def writes(self, worker_id: str) -> None:
-        """A line of its log, with colours, and what a page must not take for HTML."""
+        """Append a log line with ANSI colors and with markup that the dashboard must not render as HTML."""
         loss = f"\x1b[32mloss {random.random():.3f}\x1b[0m <b>not bold</b>\n".encode()
         self.written[worker_id, "stdout"] = self.written.get((worker_id, "stdout"), b"") + loss
 
     def change(self) -> None:
-        """Each worker writes and computes; who has failed starts again."""
+        """Restart failed workers, and update the log and resource usage of each running worker."""
         with self._lock:
             for one in self.workers:
                 if one["state"] == "failed":
@@ -130,7 +130,7 @@ class LivelyGuard(FakePageGuard):
                     )
 
     def live(self) -> None:
-        """Have something happen each half second, without end."""
+        """Simulate activity every half second, indefinitely."""
         while True:
             time.sleep(0.5)
             self.change()

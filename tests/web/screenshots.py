@@ -1,8 +1,7 @@
-"""``make screenshots``: the pictures of the page in docs/img, of real processes that fail for real.
+"""``make screenshots``: capture the dashboard images in docs/img, with real processes and failures.
 
-A lighthouse, a guard and two launchers, each launcher on a machine of its own as far as host names go (UTS
-namespaces); four replicas train, and one is killed. It takes two minutes, and needs Linux, Chromium and
-pngquant.
+This runs a lighthouse, a guard and two remote agents. UTS namespaces give each agent its own host name.
+Four replicas train, and one is killed. It takes two minutes, and needs Linux, Chromium and pngquant.
 """
 
 from __future__ import annotations
@@ -42,13 +41,13 @@ for batch in range(10 ** 6):
 """
 SHARDS = "import time\nfor shard in range(8):\n    print('shard', shard, flush=True)\n    time.sleep(1)"
 STORY_S = 100
-"""So long it runs before the pictures are taken, which are about the last two minutes."""
+"""The run time before the screenshots, which show about the last two minutes."""
 DEADLINE_S = 60
 
 
 @contextmanager
 def running(host: str, *command: str, folder: Path, **environ: str) -> Iterator[None]:
-    """A program on a machine that is called ``host``."""
+    """Run a program in a UTS namespace with the host name ``host``."""
     named = ["unshare", "--uts", "--user", "--map-root-user", "sh", "-c", 'hostname "$0" && exec "$@"']
     if os.geteuid() == 0:
         del named[2:4]
@@ -69,7 +68,7 @@ def python(code: str) -> list[str]:
 
 @contextmanager
 def cluster(folder: Path) -> Iterator[str]:
-    """Three machines that train; the URL of their page."""
+    """Start a training job on three simulated machines, and yield the URL of its dashboard."""
     port, lighthouse = free_ports(), f"127.0.0.1:{free_ports()}"
     url = f"http://127.0.0.1:{port}"
     workers: list[dict[str, Any]] = [
@@ -105,7 +104,7 @@ def cluster(folder: Path) -> Iterator[str]:
 
 
 def wait(holds: Any) -> None:
-    """Until it does."""
+    """Poll until ``holds()`` is true, ignoring connection errors."""
     until = time.monotonic() + DEADLINE_S
     while True:
         try:
@@ -123,7 +122,7 @@ def worker(url: str, name: str) -> dict[str, Any]:
 
 
 def take(page: Any, name: str) -> None:
-    """Save it, small."""
+    """Save a compressed screenshot."""
     file = IMAGES / f"{name}.png"
     page.screenshot(path=file)
     subprocess.run(["pngquant", "--force", "--speed=1", f"--output={file}", "64", str(file)], check=True)
@@ -131,7 +130,7 @@ def take(page: Any, name: str) -> None:
 
 
 def tell(url: str, browser: Any) -> None:
-    """What happens, and the pictures of it."""
+    """Run the failure scenario and take the screenshots."""
     begun = time.monotonic()
     wide = {"viewport": {"width": 1440, "height": 720}, "device_scale_factor": 1.5}
     phone = {"viewport": {"width": 390, "height": 780}, "device_scale_factor": 2, "has_touch": True}

@@ -1,6 +1,6 @@
-"""A real guard does what its API's own description says, whatever it is sent.
+"""A real guard conforms to its OpenAPI schema for generated requests.
 
-python -m pytest tests/web/test_api_description.py -m chaos      # for a few minutes
+python -m pytest tests/web/test_api_description.py -m chaos      # takes a few minutes
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ web: {enabled: true, port: 0}
 state: {state_file: state.json}
 """
 DEADLINE_S = 60.0
-"""A launcher that has registered and says no more holds up a recovery for the heartbeat timeout."""
+"""A remote agent that registers and then goes silent blocks a recovery for the heartbeat timeout."""
 CHECKS = [
     not_a_server_error,
     status_code_conformance,
@@ -44,7 +44,7 @@ CHECKS = [
     response_schema_conformance,
 ]
 DESCRIBED = WebServer(WebConfig(), FakePageGuard(), FakeRemote()).app.openapi()
-schema = schemathesis.openapi.from_dict(DESCRIBED).exclude(path="/api/events")  # it has no end
+schema = schemathesis.openapi.from_dict(DESCRIBED).exclude(path="/api/events")  # an endless stream
 few = settings(
     max_examples=20, deadline=None, suppress_health_check=[HealthCheck.too_slow, HealthCheck.filter_too_much]
 )
@@ -60,10 +60,10 @@ def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
 
 
 def hold(case: schemathesis.Case, url: str, is_known: bool) -> None:
-    """Ask, and look at the answer.
+    """Send the request and validate the response against the schema.
 
     Args:
-        is_known: it concerns a worker that is there.
+        is_known: Whether to address a worker that exists.
     """
     if is_known and "worker_id" in case.path_parameters:
         case.path_parameters["worker_id"] = "w0"
@@ -85,5 +85,7 @@ def test_each_route_answers_as_described(case: schemathesis.Case, url: str, is_k
 @schema.given(is_known=st.booleans())
 @schema.parametrize()
 @settings(few, max_examples=200)
-def test_each_route_answers_as_described_for_long(case: schemathesis.Case, url: str, is_known: bool) -> None:
+def test_each_route_answers_as_described_with_many_examples(
+    case: schemathesis.Case, url: str, is_known: bool
+) -> None:
     hold(case, url, is_known)

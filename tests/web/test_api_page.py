@@ -1,4 +1,4 @@
-"""The page that describes the API, in a browser."""
+"""The API documentation page, in a browser."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ DEADLINE_MS = 60_000
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing() or "-")
-def test_it_shows_and_tries_routes_without_another_host() -> None:
+def test_the_api_docs_execute_a_route_without_external_requests() -> None:
     with fake_site() as (url, _), chromium() as browser, page(browser) as seen:
         seen.set_default_timeout(DEADLINE_MS)
         seen.goto(f"{url}/docs")

@@ -1,4 +1,4 @@
-"""What Prometheus is told of a job."""
+"""The Prometheus metrics of a job."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.cli.incident_views import job
 from tests.lighthouse.scenario import SETTINGS
 
 
-def test_time_counts_as_lost_once_that_is_certain() -> None:
+def test_lost_seconds_count_only_time_that_is_certainly_lost() -> None:
     train = job(cost=CostView(1, 0, 0, 5.0, 60.0, 0.9, 2.0))
     text = exposition(None, Snapshot(7, 60.0, SETTINGS, (train,), ()), has_lighthouse=True).decode()
     assert 'procguard_job_lost_seconds_total{job_id="train"} 2.0' in text

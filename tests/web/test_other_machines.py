@@ -1,4 +1,4 @@
-"""Who comes from another address than loopback: a host of its own, in a network namespace."""
+"""Requests from a non-loopback address, sent from another network namespace."""
 
 from __future__ import annotations
 
@@ -58,8 +58,10 @@ def test_all_but_the_probes_need_the_token() -> None:
 
 
 def _described(url: str) -> list[tuple[str, str]]:
-    """Every route of the API, with names in the place of its parameters; this machine's own needs a token
-    here, too, for it comes from no loopback address."""
+    """Return every API route, with sample values for its path parameters.
+
+    This local request also needs the token, because it does not come from a loopback address.
+    """
     import httpx
 
     description: dict[str, Any] = httpx.get(

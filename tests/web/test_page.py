@@ -1,4 +1,4 @@
-"""The page in a real browser, over a real guard with real workers."""
+"""The dashboard in a real browser, with a real guard and real workers."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ for n in range(10 ** 6):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Guard, str]]:
-    """A guard with three workers, and its URL."""
+    """Yield a guard with three workers, and its URL."""
     port = free_ports()
     many = {"max_restarts": 100}
     workers = [worker("a", TALKS, **many), worker("b", SPEAKS, **many), worker("c", SPEAKS, **many)]
@@ -65,7 +65,7 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Guard, str]
 
 @pytest.fixture
 def page(browser: Any, site: tuple[Guard, str]) -> Iterator[Any]:
-    """The guard's page, once it shows its workers."""
+    """Yield the dashboard once it shows the workers."""
     with browsers.page(browser) as opened:
         opened.goto(site[1])
         opened.get_by_role("heading", level=1).filter(has_text="3 of 3 workers running").wait_for()
@@ -104,7 +104,7 @@ def test_restart_and_kill_by_click(page: Any, site: tuple[Guard, str]) -> None:
     guard.until(lambda: guard.until_running("b")["b"] != between, "another process runs")
 
 
-def test_several_are_stopped_and_started_together(page: Any, site: tuple[Guard, str]) -> None:
+def test_selected_workers_are_stopped_and_started_together(page: Any, site: tuple[Guard, str]) -> None:
     guard, _ = site
     for name in ("b", "c"):
         page.get_by_role("checkbox", name=f"Select {name}").click()
@@ -119,7 +119,7 @@ def test_several_are_stopped_and_started_together(page: Any, site: tuple[Guard, 
     guard.until_running("a", "b", "c")
 
 
-def test_a_log_is_followed_as_text_with_its_colours_until_somebody_scrolls_up(page: Any) -> None:
+def test_a_log_is_followed_as_colored_text_until_the_user_scrolls_up(page: Any) -> None:
     row(page, "a").get_by_role("button", name="a", exact=True).click()
     log = page.get_by_role("log")
     log.get_by_text("<b>bold</b> is no tag red", exact=True).first.wait_for()
@@ -153,7 +153,7 @@ def test_a_failure_opens_its_report(page: Any, site: tuple[Guard, str]) -> None:
     page.get_by_role("heading", name="c", exact=True).wait_for()
 
 
-def test_keys_open_filter_and_close(page: Any) -> None:
+def test_keyboard_shortcuts_filter_open_and_close(page: Any) -> None:
     page.keyboard.press("/")
     page.keyboard.type("nobody")
     page.get_by_text("No workers match this filter").wait_for()
@@ -176,8 +176,8 @@ def test_keys_open_filter_and_close(page: Any) -> None:
 
 
 @pytest.mark.parametrize(("width", "scheme"), [(1440, "light"), (360, "dark")])
-def test_nothing_keeps_anybody_out(browser: Any, site: tuple[Guard, str], width: int, scheme: str) -> None:
-    """axe-core finds no serious fault, and a phone needs not scroll sideways."""
+def test_the_dashboard_is_accessible(browser: Any, site: tuple[Guard, str], width: int, scheme: str) -> None:
+    """axe-core finds no serious violations, and a phone needs no horizontal scrolling."""
     from axe_playwright_python.sync_playwright import Axe
 
     settings = {"color_scheme": scheme, "viewport": {"width": width, "height": 800}}
@@ -206,8 +206,8 @@ def test_dashboard_recovers_from_an_aborted_module_download(browser: Any, site: 
         assert ["ERR_FAILED" in text for text in page.complaints] == [True]
 
 
-def test_the_state_has_room_on_a_laptop(browser: Any) -> None:
-    """Beside all columns, those of a lighthouse too."""
+def test_the_state_column_fits_on_a_laptop_screen(browser: Any) -> None:
+    """It must fit with all columns shown, including the lighthouse columns."""
     rank = RankView(0, False, 0.1, 7, Phase.COMPUTE, Process("node1", "boot", 5, 99))
     member = MemberView("0", MemberState.ALIVE, 95.0, 7, Incarnation(7, 1), 1, (rank,), False, None)
     snapshot = as_json(Snapshot(7, 95.0, SETTINGS, (job(members=(member,)),), ()))
@@ -224,9 +224,7 @@ def test_the_state_has_room_on_a_laptop(browser: Any) -> None:
         assert age["x"] + age["width"] < host["x"] + 8, "where the host's name begins"
 
 
-def test_it_says_when_the_connection_is_lost_and_goes_on_when_it_is_back(
-    browser: Any, tmp_path: Path
-) -> None:
+def test_the_dashboard_reports_a_lost_connection_and_reconnects(browser: Any, tmp_path: Path) -> None:
     port = free_ports()
     with Guard(tmp_path, [worker("a")], web={"enabled": True, "port": port}) as guard:
         guard.start()
@@ -268,9 +266,9 @@ def test_a_lighthouse_alone_shows_its_replicas_and_kills_one(browser: Any, tmp_p
             assert page.complaints == []
 
 
-@pytest.mark.chaos  # a share of time, which a slow machine's page may need
+@pytest.mark.chaos  # a slow machine may exceed the limit on the CPU share
 def test_500_workers_that_change_all_the_time_leave_the_browser_idle(browser: Any) -> None:
-    """By the processor's time of the page's thread; a crowded machine leaves it less of that."""
+    """This measures the CPU time of the page's thread, which gets less CPU on a loaded machine."""
     guard = LivelyGuard(500)
     with fake_site(guard) as (url, _), browsers.page(browser) as page:
         page.goto(url)
@@ -285,7 +283,7 @@ def test_500_workers_that_change_all_the_time_leave_the_browser_idle(browser: An
         before_s, begun = busy_s(), time.monotonic()
         for change in range(CHANGES_COUNT):
             guard.change()
-            guard.workers[499]["rss_bytes"] = (600 + change) << 20  # out of sight
+            guard.workers[499]["rss_bytes"] = (600 + change) << 20  # a row outside the viewport
             guard.workers[0]["restarts"] = 1000 + change
             page.locator("[data-key='w/worker0'] .restarts").get_by_text(str(1000 + change)).wait_for()
         last = page.locator("[data-key='w/worker499'] .memory")

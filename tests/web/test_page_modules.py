@@ -1,4 +1,4 @@
-"""What the page decides, without the page: its pure modules, run where they will run."""
+"""The dashboard's JavaScript modules, tested individually in a real browser."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ AT = 1000.0
 
 @pytest.fixture(scope="module")
 def call(browser: Any) -> Iterator[Call]:
-    """``call("format.js", "span", 0.5)``: what a function of a module returns."""
+    """Yield ``call(module, expression, *arguments)``, which evaluates JavaScript in the browser.
+
+    In the expression, ``it`` is the module and ``all`` is the list of arguments.
+    """
     with fake_site() as (url, _), browsers.page(browser) as page:
         page.goto(url)
 
@@ -30,7 +33,7 @@ def call(browser: Any) -> Iterator[Call]:
 
 
 def lines(call: Call, *parts: str) -> Any:
-    """What a terminal makes of parts of a text, the last line included."""
+    """Feed chunks of text to ``TerminalText`` and return the lines, including the incomplete last one."""
     feed = """((terminal) => {
         const done = [];
         let begun = [];
@@ -57,12 +60,12 @@ def lines(call: Call, *parts: str) -> Any:
         (["\x1b[38;2;1;2;3mx"], [[["x", {"color": "rgb(1 2 3)"}]]]),
     ],
 )
-def test_a_log_keeps_its_colours_and_no_other_escape(call: Call, parts: list[str], shown: Any) -> None:
+def test_a_log_keeps_its_colors_and_drops_other_escapes(call: Call, parts: list[str], shown: Any) -> None:
     assert lines(call, *parts) == shown
 
 
-def test_a_log_is_followed_beyond_a_remark_of_several_lines(call: Call) -> None:
-    """In a narrow panel a remark is higher than what counts as the end."""
+def test_a_log_is_still_followed_after_a_multiline_message(call: Call) -> None:
+    """In a narrow panel, the message is taller than the margin that counts as scrolled to the end."""
     follow = """(async () => {
         const log = new it.LogView();
         log.terminal = new (await import("/static/terminal_text.js")).TerminalText();
@@ -86,7 +89,7 @@ def failure(number: int, after_s: float, text: str = "killed by SIGKILL") -> dic
     return {"id": f"{number}", "worker_id": "a", "at": AT + after_s, "text": text}
 
 
-def test_a_failure_tells_what_its_events_say(call: Call) -> None:
+def test_related_events_are_merged_into_the_failure_entry(call: Call) -> None:
     events = [
         event(1, 0.0, "ended", "killed by SIGKILL"),
         event(2, 0.0, "health", "dead: killed by SIGKILL"),
@@ -103,7 +106,7 @@ def test_a_failure_tells_what_its_events_say(call: Call) -> None:
     assert entries[1]["back_s"] == 2.0
 
 
-def test_a_worker_that_a_new_guard_adopts_is_not_back_from_an_old_failure(call: Call) -> None:
+def test_adopting_a_worker_does_not_count_as_recovery_from_an_old_failure(call: Call) -> None:
     adopted = [event(1, 82800.0, "started", "adopted, pid 7")]
     entries = call("timeline.js", "it.timelineOf(all[0], all[1], [], new Map())", adopted, [failure(1, 0.0)])
     assert [(entry["kind"], entry["text"]) for entry in entries] == [
@@ -138,7 +141,7 @@ def test_failures_that_repeat_are_one_entry(call: Call) -> None:
     ]
 
 
-def test_what_needs_somebody_comes_first(call: Call) -> None:
+def test_workers_that_need_attention_are_sorted_first(call: Call) -> None:
     exit = {"kind": "error", "text": "exit code 1", "at": AT}
     down = {"health": "dead", "pid": None, "last_exit": exit}
     workers = [
@@ -159,7 +162,7 @@ def test_what_needs_somebody_comes_first(call: Call) -> None:
     ]
 
 
-def test_a_short_wait_for_a_quorum_is_not_told(call: Call) -> None:
+def test_a_short_wait_for_a_quorum_is_not_shown(call: Call) -> None:
     job = {"job_id": "j", "members": [{"step": 7}], "waiting": {"reason": "members_missing"}}
     on = {**job, "members": [{"step": 8}]}
     looks = (
@@ -169,7 +172,7 @@ def test_a_short_wait_for_a_quorum_is_not_told(call: Call) -> None:
     assert call("jobs.js", looks, *seen) == [False, False, True, False, True]
 
 
-def test_the_headline_does_not_turn_for_a_moment(call: Call) -> None:
+def test_the_headline_ignores_a_brief_failure(call: Call) -> None:
     good, bad = {"tone": "good", "parts": ["2 run"]}, {"tone": "bad", "parts": [{"bad": "a failed"}]}
     said = "((calm) => all.map((one) => calm.of(one).tone))(new it.CalmHeadline(() => {}))"
     assert call("summary.js", said, good, bad, good) == ["good", "good", "good"]

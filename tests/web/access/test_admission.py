@@ -1,4 +1,4 @@
-"""Who may ask."""
+"""Authentication and origin checks for HTTP requests."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def visit(
 
 
 def refused(admission: Admission, asked: Visit, now: float = 0.0) -> int:
-    """The status of the refusal."""
+    """Check that the request is rejected without revealing the token, and return the HTTP status."""
     with pytest.raises(ApiError) as caught:
         admission.check(asked, now)
     assert TOKEN not in caught.value.body().decode()
@@ -60,29 +60,29 @@ def test_only_health_is_open_to_all(admission: Admission) -> None:
         assert refused(admission, visit(ELSEWHERE, path=path)) == 401
 
 
-def test_a_refusal_names_the_variable(admission: Admission) -> None:
+def test_a_rejection_names_the_token_environment_variable(admission: Admission) -> None:
     with pytest.raises(ApiError) as caught:
         admission.check(visit(ELSEWHERE), 0.0)
     assert "PROCGUARD_TOKEN" in caught.value.fault.remedy
 
 
-def test_a_name_that_another_site_points_here_is_refused(admission: Admission) -> None:
+def test_an_unknown_host_header_is_rejected(admission: Admission) -> None:
     assert refused(admission, visit(host="rebound.example:5000")) == 403
     assert refused(admission, visit(host="localhost.example:5000")) == 403
 
 
 @pytest.mark.parametrize("origin", ["http://example.org", "http://localhost:3000", "null", "http://["])
-def test_another_sites_page_is_refused(admission: Admission, origin: str) -> None:
+def test_cross_origin_requests_are_rejected(admission: Admission, origin: str) -> None:
     assert refused(admission, visit(method="POST", origin=origin)) == 403
     assert refused(admission, visit(ELSEWHERE, "POST", cookie=TOKEN, host="gpu7:5000", origin=origin)) == 403
 
 
-def test_our_own_page_may_ask(admission: Admission) -> None:
+def test_same_origin_requests_are_accepted(admission: Admission) -> None:
     admission.check(visit(method="POST", origin="http://localhost:5000", sec_fetch_site="same-origin"), 0.0)
     admission.check(visit(ELSEWHERE, "POST", cookie=TOKEN, host="gpu7", origin="http://gpu7"), 0.0)
 
 
-def test_what_another_site_embeds_is_refused_and_its_link_is_not(admission: Admission) -> None:
+def test_cross_site_requests_are_rejected_except_for_links(admission: Admission) -> None:
     assert refused(admission, visit(sec_fetch_site="cross-site", sec_fetch_mode="no-cors")) == 403
     admission.check(visit(path="/", sec_fetch_site="cross-site", sec_fetch_mode="navigate"), 0.0)
     form = visit(method="POST", sec_fetch_site="cross-site", sec_fetch_mode="navigate")
@@ -90,17 +90,17 @@ def test_what_another_site_embeds_is_refused_and_its_link_is_not(admission: Admi
 
 
 @pytest.mark.parametrize("header", ["x_forwarded_for", "forwarded", "via", "x_real_ip"])
-def test_what_a_proxy_passes_on_comes_from_elsewhere(admission: Admission, header: str) -> None:
+def test_proxied_requests_need_the_token(admission: Admission, header: str) -> None:
     assert refused(admission, visit(**{header: "127.0.0.1"})) == 401
 
 
-def test_this_machine_can_be_distrusted() -> None:
+def test_loopback_needs_the_token_if_it_is_not_trusted() -> None:
     admission = Admission(TOKEN, trusts_machine=False)
     assert refused(admission, visit()) == 401
     admission.check(visit(authorization=f"Bearer {TOKEN}"), 0.0)
 
 
-def test_a_token_in_the_url_is_taken_by_pages_only(admission: Admission) -> None:
+def test_a_token_in_the_url_is_accepted_only_for_pages(admission: Admission) -> None:
     assert admission.check(visit(ELSEWHERE, path="/", url_token=TOKEN), 0.0) is True
     assert refused(admission, visit(ELSEWHERE, path="/api/workers", url_token=TOKEN)) == 401
     assert refused(admission, visit(ELSEWHERE, path="/", url_token="wrong")) == 401
@@ -113,12 +113,12 @@ def test_a_wrong_token_does_not_matter_where_none_is_needed(admission: Admission
         assert admission.check(asked, 0.0) is False
 
 
-def test_a_token_opens_this_machine_under_any_name(admission: Admission) -> None:
+def test_a_valid_token_allows_any_host_header(admission: Admission) -> None:
     admission.check(visit(host="any.name", cookie=TOKEN), 0.0)
     admission.check(visit(host="any.name", authorization=f"Bearer {TOKEN}"), 0.0)
 
 
-def test_who_guesses_waits_and_who_repeats_himself_does_not(admission: Admission) -> None:
+def test_only_distinct_wrong_tokens_are_rate_limited(admission: Admission) -> None:
     for _ in range(5 * GUESSES_COUNT_MAX):
         assert refused(admission, visit(ELSEWHERE, authorization="Bearer an-old-token")) == 401
     admission.check(visit(ELSEWHERE, authorization=f"Bearer {TOKEN}"), 0.0)
@@ -130,13 +130,13 @@ def test_who_guesses_waits_and_who_repeats_himself_does_not(admission: Admission
     assert refused(admission, another, GUESSES_WINDOW_S) == 401
 
 
-def test_who_has_the_token_passes_however_many_are_guessed_beside_him(admission: Admission) -> None:
+def test_a_valid_token_is_accepted_from_a_rate_limited_address(admission: Admission) -> None:
     for number in range(2 * GUESSES_COUNT_MAX):
         refused(admission, visit(ELSEWHERE, authorization=f"Bearer guess-{number}"))
     admission.check(visit(ELSEWHERE, authorization=f"Bearer {TOKEN}"), 0.0)
 
 
-def test_a_visitor_has_one_network_of_ipv6(admission: Admission) -> None:
+def test_ipv6_clients_are_rate_limited_per_network(admission: Admission) -> None:
     for number in range(GUESSES_COUNT_MAX):
         peer = f"2001:db8:1:2:{number}:1:2:3"
         refused(admission, visit(f"2001:db8::{number}:1", authorization=f"Bearer guess-{number}"))

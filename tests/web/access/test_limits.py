@@ -1,4 +1,4 @@
-"""What a visitor may take of the server, tried over real connections."""
+"""The server's resource limits, cookies and TLS, tested over real connections."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def connect(url: str) -> socket.socket:
 
 
 def is_cut(connection: socket.socket) -> bool:
-    """Wait for the end of a connection that says nothing."""
+    """Wait on a connection, and return whether the server closed it without sending data."""
     try:
         return connection.recv(1) == b""
     except ConnectionResetError:
@@ -45,16 +45,14 @@ def url() -> Iterator[str]:
 @pytest.mark.parametrize(
     "said", [b"", b"GET /heal", b"POST /api/command HTTP/1.1\r\nContent-Length: 9\r\n\r\n{"]
 )
-def test_who_never_finishes_a_request_is_cut_off(
-    monkeypatch: pytest.MonkeyPatch, url: str, said: bytes
-) -> None:
+def test_an_incomplete_request_times_out(monkeypatch: pytest.MonkeyPatch, url: str, said: bytes) -> None:
     monkeypatch.setattr(connections, "RECEIVE_S", 0.1)
     with closing(connect(url)) as slow:
         slow.sendall(said)
         assert is_cut(slow)
 
 
-def test_who_sends_a_byte_now_and_then_is_cut_off_too(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
+def test_a_trickling_request_times_out(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
     monkeypatch.setattr(connections, "RECEIVE_S", 0.3)
     until = time.monotonic() + DEADLINE_S
     with closing(connect(url)) as slow, pytest.raises(ConnectionError):
@@ -63,7 +61,7 @@ def test_who_sends_a_byte_now_and_then_is_cut_off_too(monkeypatch: pytest.Monkey
             time.sleep(0.02)
 
 
-def test_who_does_not_take_the_answer_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_that_does_not_read_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "TAKE_S", 0.2)
     guard = FakePageGuard()
     guard.written["w0", "stdout"] = b"x" * (1 << 20)
@@ -78,27 +76,29 @@ def test_who_does_not_take_the_answer_is_cut_off(monkeypatch: pytest.MonkeyPatch
                 time.sleep(0.02)
 
 
-def test_a_head_without_end_is_cut_off(url: str) -> None:
+def test_endless_headers_close_the_connection(url: str) -> None:
     with closing(connect(url)) as endless, pytest.raises(ConnectionError):
         endless.sendall(b"GET / HTTP/1.1\r\n")
         while True:
             endless.sendall(b"X-Long: " + b"y" * 8000 + b"\r\n")
 
 
-def test_a_long_head_is_refused_also_when_it_comes_at_once(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
+def test_oversized_headers_are_rejected_even_in_a_single_send(
+    monkeypatch: pytest.MonkeyPatch, url: str
+) -> None:
     monkeypatch.setattr(connections, "HEAD_BYTES_MAX", 1000)
     with closing(connect(url)) as visitor:
         visitor.sendall(b"GET /healthz HTTP/1.1\r\nX-Long: " + b"y" * 1000 + b"\r\n\r\n")
         assert visitor.recv(100).startswith(b"HTTP/1.1 400")
 
 
-def test_a_body_that_is_too_long_is_refused_by_its_length_or_its_bytes(url: str) -> None:
+def test_an_oversized_body_is_rejected_with_or_without_content_length(url: str) -> None:
     long = b"x" * (BODY_BYTES_MAX + 1)
     assert httpx.post(f"{url}/api/command", content=long).status_code == 413
     assert httpx.post(f"{url}/api/command", content=iter([long])).status_code == 413
 
 
-def test_connections_beyond_the_limit_are_closed_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_connections_beyond_the_limit_are_closed_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "CONNECTIONS_COUNT_MAX", 5)
     monkeypatch.setattr(connections, "RESERVED_COUNT", 0)
     with fake_site() as (url, _), ExitStack() as stack:
@@ -118,14 +118,14 @@ def test_connections_beyond_the_limit_are_closed_at_once(monkeypatch: pytest.Mon
         pytest.fail("no connection was free again")
 
 
-def test_curl_need_not_say_that_it_sends_json(url: str) -> None:
+def test_a_json_body_is_accepted_with_curls_default_content_type(url: str) -> None:
     form = {"Content-Type": "application/x-www-form-urlencoded"}
     answer = httpx.post(f"{url}/api/workers/w0/command", content=b'{"command": "restart"}', headers=form)
     assert answer.json()["ok"] is True
 
 
-def test_a_form_of_another_site_commands_nothing() -> None:
-    """A browser sends it to this machine without asking anybody, as text, with the token's cookie."""
+def test_a_cross_site_form_cannot_send_commands() -> None:
+    """A browser posts such a form as text, with the token cookie and without a CORS preflight."""
     text = {"Content-Type": "text/plain"}
     with fake_site() as (url, guard), httpx.Client(base_url=url, headers=text) as form:
         for origin in ("http://example.org", "http://127.0.0.1:1", "null"):
@@ -149,7 +149,7 @@ def test_the_first_visit_leaves_the_token_in_a_cookie() -> None:
 
 
 @pytest.mark.parametrize("neighbour", ["a=foo bar", 'p={"x":1}', "procguard=x", "alone", "a@b=1"])
-def test_cookies_of_other_sites_hide_nothing(neighbour: str) -> None:
+def test_unrelated_cookies_do_not_hide_the_token_cookie(neighbour: str) -> None:
     token = "a-token-of-this-guard"
     with fake_site(token=token, trust_loopback=False) as (url, _):
         kept = httpx.get(url, params={"token": token}).headers["set-cookie"].partition(";")[0]
@@ -170,7 +170,7 @@ def test_https(tmp_path: Path) -> None:
         assert httpx.get(f"{secure}/healthz", verify=trusting).json() == {"status": "ok"}
 
 
-def test_files_that_are_no_certificate_are_told(tmp_path: Path) -> None:
+def test_an_invalid_or_missing_certificate_is_reported(tmp_path: Path) -> None:
     nothing = tmp_path / "nothing.pem"
     nothing.write_text("nothing")
     for file, said in ((nothing, "invalid certificate"), (tmp_path / "missing", "cannot be read")):
@@ -178,7 +178,7 @@ def test_files_that_are_no_certificate_are_told(tmp_path: Path) -> None:
             WebServer(WebConfig(certfile=str(file)), FakePageGuard()).start()
 
 
-def test_a_port_in_use_is_told_with_the_remedy() -> None:
+def test_a_port_in_use_is_reported_with_a_hint() -> None:
     with (
         fake_site() as (url, _),
         pytest.raises(ConfigError, match=r"web\.port = \d+ is in use .* choose another"),

@@ -1,4 +1,4 @@
-"""Where the token comes from."""
+"""Sources of the API token: the configuration, the environment and the token file."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from procguard.web.access.token import FILE_NAME, find_token
 CHOSEN, OTHER = "chosen-by-a-person", "chosen-by-another"
 
 
-def test_the_setting_goes_before_the_variable(tmp_path: Path) -> None:
+def test_the_setting_overrides_the_environment_variable(tmp_path: Path) -> None:
     variable = {"PROCGUARD_TOKEN": OTHER}
     assert find_token(CHOSEN, variable, tmp_path) == (CHOSEN, True)
     assert find_token(None, variable, tmp_path) == (OTHER, True)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_one_that_is_made_is_kept_for_the_next_guard(tmp_path: Path) -> None:
+def test_a_generated_token_is_kept_for_the_next_guard(tmp_path: Path) -> None:
     made = find_token(None, {}, tmp_path / "new")
     assert len(made.text) > 40
     assert not made.is_chosen
@@ -41,7 +41,7 @@ def test_a_token_that_others_may_have_read_is_replaced(tmp_path: Path) -> None:
     assert find_token(None, {}, tmp_path) != first
 
 
-def test_a_variable_that_is_no_token_is_told_without_its_value() -> None:
+def test_an_invalid_token_variable_is_rejected_without_showing_its_value() -> None:
     with pytest.raises(ConfigError, match="PROCGUARD_TOKEN: its value must be 16 to 200 letters") as caught:
         find_token(None, {"PROCGUARD_TOKEN": "s3cret"}, None)
     assert "s3cret" not in str(caught.value)

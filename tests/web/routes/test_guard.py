@@ -1,4 +1,4 @@
-"""The routes over a guard, its logs and its failures."""
+"""The HTTP routes for a guard, its logs and its failures."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_workers_are_shown_as_status_shows_them(client: httpx.Client) -> None:
         ({"command": "kill", "signal": "TERM"}, ("kill", ["w0"], 15), True),
     ],
 )
-def test_a_command(
+def test_a_command_is_forwarded_to_the_guard(
     client: httpx.Client, guard: FakePageGuard, said: object, told: object, changed: bool
 ) -> None:
     answer = client.post("/api/workers/w0/command", json=said)
@@ -54,7 +54,9 @@ def test_a_command(
     assert guard.told == [told]
 
 
-def test_a_command_for_all(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_a_bulk_command_applies_to_all_workers_and_is_validated(
+    client: httpx.Client, guard: FakePageGuard
+) -> None:
     answer = client.post("/api/command", json={"command": "start", "workers": "all"}).json()
     assert {worker_id: outcome["changed"] for worker_id, outcome in answer.items()} == {
         "w0": False,
@@ -76,14 +78,14 @@ def test_an_unknown_worker_is_answered_with_the_nearest_names(
     assert guard.told == []
 
 
-def test_a_name_that_is_a_path_is_none(client: httpx.Client) -> None:
+def test_a_path_in_place_of_a_name_returns_404(client: httpx.Client) -> None:
     for path in ("/api/workers/{}", "/api/workers/{}/logs", "/api/failures/{}", "/static/{}"):
         for name in ("%2e%2e", "..%2f..%2fetc%2fpasswd", "%2fetc%2fpasswd", "w0%00"):
             answer = client.get(client.base_url.copy_with(raw_path=path.format(name).encode()))
             assert (answer.status_code, answer.json()["error"]["what"] != "") == (404, True), (path, name)
 
 
-def test_what_a_guard_refuses_is_told(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_a_guard_error_returns_503_with_a_hint(client: httpx.Client, guard: FakePageGuard) -> None:
     guard.refusal = GuardError("the guard is about to end; ask the next one")
     answer = client.post("/api/workers/w0/command", json={"command": "start"})
     assert answer.status_code == 503
@@ -91,7 +93,7 @@ def test_what_a_guard_refuses_is_told(client: httpx.Client, guard: FakePageGuard
     assert answer.json()["error"]["remedy"] == "ask the next one"
 
 
-def test_a_bug_is_told_without_its_traceback(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_internal_error_returns_500_without_details(caplog: pytest.LogCaptureFixture) -> None:
     guard = FakePageGuard()
     guard.refusal = RuntimeError("secret")
     with fake_site(guard) as (url, _):
@@ -101,7 +103,7 @@ def test_a_bug_is_told_without_its_traceback(caplog: pytest.LogCaptureFixture) -
     assert "secret" in caplog.text
 
 
-def test_a_command_that_takes_long_holds_up_nobody(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_a_slow_command_does_not_block_other_requests(client: httpx.Client, guard: FakePageGuard) -> None:
     guard.slow.add("stop")
     with ThreadPoolExecutor() as threads:
         stops = [
@@ -114,7 +116,7 @@ def test_a_command_that_takes_long_holds_up_nobody(client: httpx.Client, guard: 
         assert all(stop.result(DEADLINE_S).json()["ok"] for stop in stops)
 
 
-def test_failures(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_only_the_failure_details_include_stderr(client: httpx.Client, guard: FakePageGuard) -> None:
     guard.fails("w0", "killed by SIGKILL")
     (failure,) = client.get("/api/failures").json()
     assert "stderr" not in failure
@@ -148,7 +150,7 @@ def test_following_a_log_waits_for_the_next_bytes(client: httpx.Client, guard: F
 
 
 def events(lines: Iterator[str], kind: str) -> Iterator[tuple[str, dict[str, object]]]:
-    """Id and content of each event of this kind, as they come."""
+    """Yield the ID and data of each server-sent event of this kind."""
     event_id = event = ""
     for line in lines:
         name, _, value = line.partition(": ")
@@ -162,7 +164,7 @@ def happens(guard: FakePageGuard, seq: int) -> None:
     guard.happened.append({"seq": seq, "at": 1.0, "worker_id": None, "kind": "ended", "text": f"the {seq}th"})
 
 
-def test_events_go_on_where_a_reader_left(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_the_event_stream_resumes_from_the_last_event_id(client: httpx.Client, guard: FakePageGuard) -> None:
     happens(guard, 1)
     happens(guard, 2)
     with client.stream("GET", "/api/events?count=1") as answer:
@@ -178,7 +180,9 @@ def test_events_go_on_where_a_reader_left(client: httpx.Client, guard: FakePageG
         assert next(events(answer.iter_lines(), "happened"))[1]["seq"] == 1, "of an earlier guard"
 
 
-def test_the_status_comes_whole_and_then_in_changes(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_the_status_stream_sends_a_snapshot_and_then_changes(
+    client: httpx.Client, guard: FakePageGuard
+) -> None:
     with client.stream("GET", "/api/events?status=1") as answer:
         seen = events(answer.iter_lines(), "status")
         whole = next(seen)[1]
@@ -189,7 +193,7 @@ def test_the_status_comes_whole_and_then_in_changes(client: httpx.Client, guard:
     assert change["removed"] == ["w1"]
 
 
-def test_nothing_is_measured_while_nobody_looks(client: httpx.Client, guard: FakePageGuard) -> None:
+def test_the_status_is_collected_on_demand_and_cached(client: httpx.Client, guard: FakePageGuard) -> None:
     client.get("/healthz")
     assert guard.looks_count == 0
     for _ in range(20):
@@ -198,7 +202,7 @@ def test_nothing_is_measured_while_nobody_looks(client: httpx.Client, guard: Fak
 
 
 @pytest.mark.parametrize("path", ["/", "/static/app.js", "/docs/assets/swagger-ui.css"])
-def test_no_browser_keeps_the_page_of_an_earlier_version(client: httpx.Client, path: str) -> None:
+def test_dashboard_files_are_served_with_no_cache(client: httpx.Client, path: str) -> None:
     answer = client.get(path)
     assert (answer.status_code, answer.headers["cache-control"]) == (200, "no-cache")
 
@@ -210,7 +214,7 @@ def test_health_and_metrics(client: httpx.Client, guard: FakePageGuard) -> None:
     assert 'procguard_worker_up{worker_id="w1"} 0.0' in metrics
 
 
-def test_a_guard_that_has_given_up_is_not_ready() -> None:
+def test_a_guard_at_its_restart_limit_is_not_ready() -> None:
     guard = FakePageGuard()
     guard.guard.update(state="gave_up", reason="w0 failed 5 times")
     with fake_site(guard) as (url, _):
@@ -221,7 +225,7 @@ def test_a_guard_that_has_given_up_is_not_ready() -> None:
     assert (strangers.status_code, strangers.content) == (503, b"")
 
 
-def test_who_has_no_token_is_told_of_health_alone(client: httpx.Client) -> None:
+def test_only_health_probes_work_without_a_token(client: httpx.Client) -> None:
     def status(path: str, method: str = "GET") -> int:
         return client.request(method, path, headers={"X-Forwarded-For": "192.0.2.1"}).status_code
 

@@ -1,4 +1,4 @@
-"""What launchers say, and how a command gets to them."""
+"""The HTTP routes for remote agents (launchers): registration, heartbeats, commands and logs."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def test_a_second_launcher_of_that_name_is_refused(client: httpx.Client) -> None
     assert answer.json()["error"]["remedy"] == "choose another name"
 
 
-def test_a_command_ends_the_wait(client: httpx.Client, remote: FakeRemote) -> None:
+def test_a_command_ends_the_long_poll(client: httpx.Client, remote: FakeRemote) -> None:
     register(client)
     with ThreadPoolExecutor() as threads:
         waiting = threads.submit(beat, client, wait_s=60)
@@ -73,7 +73,7 @@ def test_a_command_ends_the_wait(client: httpx.Client, remote: FakeRemote) -> No
     assert beat(client, received=1, wait_s=0.01).json()["commands"] == []
 
 
-def test_a_launcher_that_asks_again_ends_its_older_wait(client: httpx.Client) -> None:
+def test_a_new_long_poll_ends_the_previous_one(client: httpx.Client) -> None:
     register(client)
     with ThreadPoolExecutor() as threads:
         waits = [threads.submit(beat, client, wait_s=60), threads.submit(beat, client, wait_s=60)]
@@ -96,7 +96,7 @@ def test_logs_are_raw_bytes_at_their_offset(client: httpx.Client, remote: FakeRe
     assert too_long.status_code == 413
 
 
-def test_people_see_launchers_and_may_strike_one_off(client: httpx.Client) -> None:
+def test_remote_workers_can_be_listed_and_removed(client: httpx.Client) -> None:
     register(client, "w1")
     (shown,) = client.get("/api/remote-workers").json()["workers"]
     assert (shown["worker_id"], shown["host"], shown["worker"]["state"]) == ("w1", "gpu7", "running")
@@ -104,7 +104,7 @@ def test_people_see_launchers_and_may_strike_one_off(client: httpx.Client) -> No
     assert client.delete("/api/remote-workers/w1").status_code == 404
 
 
-def test_the_end_of_the_server_answers_all_who_wait(remote: FakeRemote) -> None:
+def test_server_shutdown_answers_pending_long_polls(remote: FakeRemote) -> None:
     with ThreadPoolExecutor() as threads, httpx.Client(timeout=DEADLINE_S) as client:
         with fake_site(remote=remote) as (url, _):
             client.base_url = httpx.URL(url)
