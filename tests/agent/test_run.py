@@ -1,4 +1,4 @@
-"""``procguard-run`` with real workers: what they are told, how they end, and what is said of it."""
+"""``procguard-run`` with real workers: their arguments, restarts, shutdown and failure reports."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ print("went on", flush=True)
 """
 
 
-def test_workers_get_their_ranks_and_the_arguments_as_they_stand(run: Run, tmp_path: Path) -> None:
+def test_workers_get_their_ranks_and_the_script_arguments(run: Run, tmp_path: Path) -> None:
     running = run(TELL, "--nproc-per-node", "2", arguments=("--tee", "-h", "$HOME ${local_rank}"))
     output, errors = running.communicate()
     assert sorted(map(json.loads, output.splitlines())) == [
@@ -55,7 +55,7 @@ def test_workers_get_their_ranks_and_the_arguments_as_they_stand(run: Run, tmp_p
     assert [path.name for path in tmp_path.iterdir()] == ["train.py"], "nothing is left where all went well"
 
 
-def test_all_workers_start_again_and_earlier_output_stays(run: Run, tmp_path: Path) -> None:
+def test_all_workers_restart_and_the_logs_of_earlier_attempts_are_kept(run: Run, tmp_path: Path) -> None:
     running = run(
         FAIL_ONCE,
         "--nproc-per-node=2",
@@ -76,7 +76,7 @@ def test_all_workers_start_again_and_earlier_output_stays(run: Run, tmp_path: Pa
     assert path.read_text().endswith("[default1]:ValueError: boom\n")
 
 
-def test_a_run_that_fails_says_who_and_why_and_exits_as_they_did(run: Run, tmp_path: Path) -> None:
+def test_a_failed_run_reports_the_rank_and_error_and_exits_with_its_code(run: Run, tmp_path: Path) -> None:
     error_file = tmp_path / "mine.json"
     running = run(FAIL_ONCE, "--nproc-per-node=3", arguments=("0",), TORCHELASTIC_ERROR_FILE=str(error_file))
     _, errors = running.communicate()
@@ -87,14 +87,16 @@ def test_a_run_that_fails_says_who_and_why_and_exits_as_they_did(run: Run, tmp_p
     assert json.loads(error_file.read_text())["message"]["message"] == "ValueError: boom"
 
 
-def test_a_run_that_fails_names_the_file_with_the_stderr_of_who_failed(run: Run, tmp_path: Path) -> None:
+def test_a_failed_run_names_the_stderr_file_of_the_failed_worker(run: Run, tmp_path: Path) -> None:
     _, errors = run("no python", "--redirects=3").communicate()
     (path,) = tmp_path.glob("*/attempt_0/0/stderr.log")
     assert f"stderr:     {path}\n" in errors
     assert "SyntaxError" in path.read_text()
 
 
-def test_who_waits_for_workers_to_end_is_told_for_whom_and_how_long(run: Run, tmp_path: Path) -> None:
+def test_a_slow_shutdown_logs_the_remaining_workers_and_the_time_until_sigkill(
+    run: Run, tmp_path: Path
+) -> None:
     program = """\
 import os, signal, time
 if os.environ["RANK"] == "0":
@@ -121,13 +123,13 @@ os._exit(3)
 @pytest.mark.parametrize(
     ("program", "status"), [("import sys; sys.exit(7)", 7), ("import os; os.abort()", 128 + signal.SIGABRT)]
 )
-def test_a_workers_status_is_passed_on(run: Run, program: str, status: int) -> None:
+def test_a_worker_exit_status_becomes_the_agent_exit_code(run: Run, program: str, status: int) -> None:
     running = run(program)
     running.communicate()
     assert running.returncode == status
 
 
-def test_a_signal_ends_all_in_good_order(run: Run, tmp_path: Path) -> None:
+def test_sigterm_stops_all_workers_and_their_children_gracefully(run: Run, tmp_path: Path) -> None:
     running = run(STAY, "--nproc-per-node=2")
     pids = pids_in(tmp_path / "pids", 4)
     running.send_signal(signal.SIGTERM)
@@ -144,7 +146,7 @@ def test_nothing_outlives_an_agent_that_is_killed(run: Run, tmp_path: Path) -> N
     until(lambda: not any(map(lives, pids)), "the end of all workers and their children")
 
 
-def test_the_next_agent_goes_on_with_the_workers_of_one_that_was_killed(run: Run, tmp_path: Path) -> None:
+def test_a_new_agent_adopts_the_workers_of_a_killed_agent(run: Run, tmp_path: Path) -> None:
     options = ("--nproc-per-node=2", "--on-agent-death=keep", "--rdzv-id=job", "--log-dir=logs", "--tee=1")
     first = run(STAY, *options)
     pids = pids_in(tmp_path / "pids", 4)
@@ -161,7 +163,7 @@ def test_the_next_agent_goes_on_with_the_workers_of_one_that_was_killed(run: Run
     assert not list(tmp_path.glob("logs/*/agent*")), "there is nothing more to go on with"
 
 
-def test_a_mistake_is_one_line_and_status_2(run: Run) -> None:
+def test_a_usage_error_is_one_line_and_exit_code_2(run: Run) -> None:
     running = run(TELL, "--nproc-per-node=none")
     _, errors = running.communicate()
     assert running.returncode == 2
@@ -169,7 +171,7 @@ def test_a_mistake_is_one_line_and_status_2(run: Run) -> None:
     assert len(errors.splitlines()) == 1
 
 
-def test_workers_of_an_agent_that_was_killed_are_ended_where_others_are_wanted(
+def test_workers_of_a_killed_agent_are_terminated_if_the_worker_count_changes(
     run: Run, tmp_path: Path
 ) -> None:
     options = ("--on-agent-death=keep", "--rdzv-id=job", "--log-dir=logs")
@@ -184,7 +186,7 @@ def test_workers_of_an_agent_that_was_killed_are_ended_where_others_are_wanted(
     assert not any(map(lives, pids))
 
 
-def test_a_forwarded_signal_reaches_the_workers_and_ends_nothing(run: Run, tmp_path: Path) -> None:
+def test_a_forwarded_signal_reaches_the_workers_without_stopping_the_run(run: Run, tmp_path: Path) -> None:
     program = """\
 import os, signal, sys, threading
 told = threading.Event()
@@ -201,7 +203,7 @@ while not told.wait(0.01):
     assert running.returncode == 0
 
 
-def test_a_script_run_by_path_needs_no_record(run: Run) -> None:
+def test_run_path_reports_an_exception_without_the_record_decorator(run: Run) -> None:
     program = "import sys\nprint(__name__, sys.argv[1:])\nraise ValueError('boom')\n"
     running = run(program, "--run-path", arguments=("-m", "x"))
     output, errors = running.communicate()
@@ -210,7 +212,7 @@ def test_a_script_run_by_path_needs_no_record(run: Run) -> None:
     assert "\n  ValueError: boom\n" in errors.partition("FAILED")[2]
 
 
-def test_too_few_devices_are_a_mistake_and_no_failure(run: Run) -> None:
+def test_too_few_devices_are_a_usage_error_and_cause_no_restart(run: Run) -> None:
     options = ("--nproc-per-node=2", "--max-restarts=3", "--virtual-local-rank")
     running = run(TELL, *options, CUDA_VISIBLE_DEVICES="0")
     _, errors = running.communicate()

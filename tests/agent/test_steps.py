@@ -1,4 +1,4 @@
-"""What an agent makes of its workers' steps: hangs, and restarts that lead nowhere."""
+"""How an agent uses step reports to detect hangs and restarts without progress."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def said(*steps: int, pid: int = 100) -> list[Report]:
 
 
 def rounds(*reports: list[Report | int], has_failed: bool = True) -> list[int]:
-    """How many restarts in a row were in vain, after each round."""
+    """Return the number of consecutive restarts without progress after each round."""
     steps, found = Steps(), []
     for number, one in enumerate(reports):
         for report in one:
@@ -30,16 +30,16 @@ def rounds(*reports: list[Report | int], has_failed: bool = True) -> list[int]:
     return found
 
 
-def test_a_restart_is_in_vain_when_it_gets_no_further_than_any_before() -> None:
+def test_a_restart_makes_no_progress_unless_it_passes_the_highest_earlier_step() -> None:
     assert rounds([*said(1, 2, 3)], [*said(2, 3)], [*said(2)], [], [*said(3, 4)]) == [0, 1, 2, 3, 0]
 
 
-def test_nothing_is_concluded_of_workers_that_never_say_anything() -> None:
+def test_restarts_are_not_counted_as_stalled_without_step_reports() -> None:
     assert rounds([], [], [], []) == [0, 0, 0, 0]
     assert rounds([*said(1, pid=999)], [], []) == [0, 0, 0], "whoever spoke is on another node now"
 
 
-def test_a_round_that_was_called_off_is_no_failure() -> None:
+def test_a_canceled_round_does_not_count_as_a_stalled_restart() -> None:
     assert rounds([*said(5)], [*said(4)], [*said(4)], has_failed=False) == [0, 0, 0]
 
 
@@ -64,7 +64,7 @@ class Watched:
             self.watch.hear(Report(100, round(self.now / each_s)))
 
 
-def test_where_workers_are_is_looked_at_before_any_is_ended() -> None:
+def test_an_early_hang_check_precedes_the_progress_timeout() -> None:
     worker = Watched(40.0)
     worker.steps(2, 1.0)
     assert worker.watch.look() is None
@@ -76,7 +76,7 @@ def test_where_workers_are_is_looked_at_before_any_is_ended() -> None:
     assert worker.watch.look() is None
 
 
-def test_a_learned_timeout_is_sure_only_when_it_has_seen_enough() -> None:
+def test_a_learned_timeout_restarts_only_after_enough_steps() -> None:
     for count, is_sure in (50, False), (1000, True):
         worker = Watched("auto")
         worker.steps(count, 1.0)
@@ -116,7 +116,7 @@ def test_progress_within_a_step_starts_the_timer_but_is_not_a_new_step():
     assert worker.watch.last_step is None
 
 
-def test_a_manager_that_hangs_in_its_first_step_is_worth_a_warning():
+def test_a_manager_that_hangs_in_its_first_step_causes_a_warning():
     worker = Watched(None)
     worker.watch.hear(Report(100, is_state=True, manager=0.0))
     assert worker.after(50.0).is_early
@@ -142,7 +142,7 @@ def test_restart_gets_twice_the_earlier_startup_time_for_its_first_step(next_ran
     assert bool(worker.after(2.0).not_restarting) is not restarts
 
 
-def test_a_long_step_is_on_time_where_others_were_as_long() -> None:
+def test_a_long_step_is_not_overdue_if_earlier_steps_were_long() -> None:
     worker = Watched(None)
     worker.steps(20, 90.0)
     worker.now += 800.0
@@ -211,7 +211,7 @@ def test_healing_does_not_excuse_a_replica_that_is_left_behind(has_returned):
 
 
 @pytest.mark.parametrize("wrong", [b"", b"[]", b'{"pid": 1, "step": 1e999}', b'{"step": 1}'])
-def test_what_says_nothing_of_steps_is_left_to_others(wrong: bytes) -> None:
+def test_a_line_that_is_not_a_step_report_is_not_parsed(wrong: bytes) -> None:
     assert parse(wrong) is None
 
 
@@ -229,7 +229,7 @@ def test_a_worker_and_an_agent_of_different_releases_use_the_pipe(run, tmp_path,
     assert "after step 7" in errors
 
 
-def test_a_hang_without_a_restart_is_no_preemption(run: Run) -> None:
+def test_a_hang_without_a_restart_does_not_exit_like_a_preemption(run: Run) -> None:
     program = "import time; from procguard.client import report_step; report_step(7); time.sleep(1000)"
     running = run(program, "--progress-timeout=0.5")
     _, errors = running.communicate()
@@ -285,7 +285,7 @@ time.sleep(1000)
 
 
 @pytest.mark.parametrize(("last_steps", "stalled"), [([80, 10, 20, 30], 0), ([50, 50, 50, 50], 3)])
-def test_a_group_that_went_back_makes_progress_by_passing_its_previous_attempt(last_steps, stalled):
+def test_a_group_that_rolled_back_makes_progress_by_passing_its_previous_attempt(last_steps, stalled):
     steps = Steps(follows_rollbacks=True)
     for attempt, step in enumerate(last_steps):
         steps.report(1, step)

@@ -1,4 +1,4 @@
-"""Workers that hang, and a node's health: by timers, by state D, and over HTTP."""
+"""Hang detection by timers and uninterruptible sleep (state D), and the HTTP health check."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def test_a_process_hangs_once_however_many_timers_it_has() -> None:
         line().replace(b"9", b"null"),
     ],
 )
-def test_what_is_no_timer_is_refused(wrong: bytes) -> None:
+def test_a_malformed_timer_is_rejected(wrong: bytes) -> None:
     with pytest.raises(ProtocolError):
         Timers().take(wrong)
 
@@ -98,7 +98,7 @@ def answer(port: int) -> tuple[int, str]:
             return error.code, error.read().decode()
 
 
-def test_the_health_port_says_since_when_nothing_has_moved() -> None:
+def test_the_health_port_reports_the_time_without_progress() -> None:
     silent_s = [1.0]
     health = HealthPort(0, lambda: silent_s[0])
     try:
@@ -111,7 +111,7 @@ def test_the_health_port_says_since_when_nothing_has_moved() -> None:
         health.close()
 
 
-def test_who_says_nothing_at_the_health_port_holds_up_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_idle_connection_does_not_block_the_health_port(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(health_port, "REQUEST_TIMEOUT_S", 1000.0)
     health = HealthPort(0, lambda: 0.0)
     with socket.create_connection(("127.0.0.1", health.port)):
@@ -128,7 +128,7 @@ def test_connections_to_the_health_port_are_bounded(monkeypatch: pytest.MonkeyPa
     health.close()
 
 
-def test_a_worker_past_its_own_time_is_ended_and_all_start_again(run: Run, tmp_path: Path) -> None:
+def test_an_expired_timer_kills_the_worker_and_restarts_all_workers(run: Run, tmp_path: Path) -> None:
     options = ("--nproc-per-node=2", "--max-restarts=1", "--log-dir=logs")
     running = run(HANG, *options, TORCHELASTIC_ENABLE_FILE_TIMER="1")
     _, errors = running.communicate()
@@ -152,7 +152,7 @@ def test_a_hang_without_a_restart_is_the_cause_in_the_report(run: Run) -> None:
     assert "First observed failure on rank 1:\n\n  reason:     hung: its timer 'step 7'" in errors
 
 
-def test_events_tell_each_workers_fate(run: Run, tmp_path: Path) -> None:
+def test_the_event_log_records_the_state_changes_of_each_worker(run: Run, tmp_path: Path) -> None:
     program = "import os, sys, time; sys.exit(3) if os.environ['RANK'] == '0' else time.sleep(1000)"
     running = run(program, "--nproc-per-node=2", "--log-dir=logs", "--event-log-handler=console")
     _, errors = running.communicate()

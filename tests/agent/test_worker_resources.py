@@ -1,4 +1,4 @@
-"""What must outlive a worker, as under torchrun: the default store, and the cleanup of its shared memory."""
+"""Resources that must outlive a worker, as under torchrun: the default store and shared memory cleanup."""
 
 from __future__ import annotations
 

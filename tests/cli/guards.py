@@ -1,12 +1,12 @@
-"""A real guard in a test: started as a user starts it, asked over its socket, and cleaned up after.
+"""Start a real guard process in a test, query it over its socket, and clean up afterward.
 
     with Guard(tmp_path, [worker("a"), worker("b")]) as guard:
         guard.start()
         guard.until(lambda: guard.states() == {"a": "running", "b": "running"}, "both run")
 
-Everything that is waited for has one deadline, generous enough for a crowded machine; when it is over, what
-the guard said and showed stands in the failure's message. At the end nothing may live that came of the guard:
-whatever carries its mark is killed, and, where the test has not killed the guard itself, told as a failure.
+Every wait has the same timeout, which is long enough for a loaded machine. On a timeout, the failure message
+includes the guard's status and output. On exit, all processes with the guard's tag are killed. Leftover
+processes fail the test if the guard was still running and ``orderly`` is set.
 """
 
 from __future__ import annotations
@@ -31,34 +31,34 @@ from procguard.guard.control.client import ControlClient
 
 REPOSITORY = Path(__file__).parent.parent.parent
 DEADLINE_S = 60.0
-"""For what takes a fraction of a second on an idle machine."""
+"""A generous timeout for operations that take a fraction of a second on an idle machine."""
 TICK_S = 0.02
 MARK = "OWN_TEST_GUARD"
-"""In the environment of the guard, and so of every process that comes of it."""
+"""The environment variable that tags the guard and all its descendants."""
 
 T = TypeVar("T")
 Entry = dict[str, Any]
 
 
 def worker(worker_id: str, command: str | Sequence[str] = "sleep 1000", **keys: Any) -> Entry:
-    """An entry of the YAML's ``workers`` that fails fast and comes back fast."""
+    """Return a ``workers`` entry for the YAML configuration with short restart delays."""
     words = command if isinstance(command, str) else list(command)
     quick = {"restart_delay": 0.05, "restart_delay_max": 0.1, "stop_timeout": 5}
     return {"worker_id": worker_id, "command": words, **quick, **keys}
 
 
 def python(code: str) -> list[str]:
-    """A command that runs this code in a bare interpreter, which starts in few milliseconds."""
+    """Return a command that runs ``code`` in a bare interpreter, which starts in a few milliseconds."""
     return [sys.executable, "-I", "-S", "-c", code]
 
 
 class Guard:
-    """One guard on one configuration; it can be started, killed and started again.
+    """A guard process with its configuration file. It can be started, killed and restarted.
 
     Args:
-        folder: for its file and all that it writes.
-        sections: of the YAML, besides ``workers``.
-        orderly: all workers are expected to be gone when the guard has been stopped.
+        folder: The directory for the configuration file and all output.
+        sections: Top-level YAML sections other than ``workers``.
+        orderly: Whether to stop the guard gracefully on exit and assert that no process is left.
     """
 
     def __init__(
@@ -77,14 +77,14 @@ class Guard:
         self.write(workers, **sections)
 
     def write(self, workers: Sequence[Entry], **sections: Any) -> None:
-        """Have the configuration file say this."""
+        """Write the configuration file."""
         content = {"workers": list(workers), "state": {"state_file": str(self.state_file)}, **sections}
         self.config.write_text(yaml.safe_dump(content))
 
-    # --- its life
+    # --- lifecycle
 
     def start(self, *words: str, at: Sequence[str] = ()) -> None:
-        """Start it; ``at`` stands before its command line, such as ``nohup``."""
+        """Start the guard. ``at`` is a command prefix, such as ``nohup``."""
         assert self.process is None or self.process.poll() is not None, "it runs"
         with self.said_file.open("ab") as said:
             self.process = subprocess.Popen(
@@ -110,17 +110,17 @@ class Guard:
         self.process.send_signal(number)
 
     def kill(self) -> None:
-        """SIGKILL, as the kernel or an operator at 3 a.m. does it."""
+        """Send SIGKILL and wait for the guard to exit."""
         self.signal(signal.SIGKILL)
         self.wait()
 
     def stop(self) -> int:
-        """SIGTERM; the exit code."""
+        """Send SIGTERM and return the exit code."""
         self.signal(signal.SIGTERM)
         return self.wait()
 
     def wait(self) -> int:
-        """The exit code, once it has ended by itself."""
+        """Wait for the guard to exit and return its exit code."""
         assert self.process is not None
         try:
             return self.process.wait(DEADLINE_S)
@@ -141,7 +141,7 @@ class Guard:
             elif self.lives:
                 self.process.kill()
             self.process.wait()
-        for _ in range(100):  # what is killed may have started something a moment before
+        for _ in range(100):  # A process may have forked just before it was killed.
             living = self.processes()
             for pid in living:
                 with suppress(ProcessLookupError):
@@ -151,10 +151,10 @@ class Guard:
             time.sleep(TICK_S)
         assert not left, f"an orderly stop left {left}\n{self.account()}"
 
-    # --- what it says
+    # --- queries
 
     def ask(self, verb: str, **args: Any) -> Any:
-        """What it answers over its socket; raises ``ProcGuardError``."""
+        """Send a request over the control socket and return the response, or raise ``ProcGuardError``."""
         if self._client is None:
             self._client = ControlClient(find_guard(str(self.config)).socket, DEADLINE_S)
         try:
@@ -165,7 +165,7 @@ class Guard:
             raise
 
     def cli(self, *words: str) -> subprocess.CompletedProcess[str]:
-        """``procguard WORDS``, with this guard named."""
+        """Run ``procguard WORDS`` against this guard."""
         return subprocess.run(
             [sys.executable, "-m", "procguard.main", *words, "--config", str(self.config)],
             cwd=REPOSITORY, env={**os.environ, **self.environ}, capture_output=True, text=True,
@@ -173,7 +173,7 @@ class Guard:
         )  # fmt: skip
 
     def run_another(self) -> subprocess.CompletedProcess[str]:
-        """A second guard on the same file, which is expected to end soon."""
+        """Run a second guard with the same configuration file. It is expected to exit soon."""
         return subprocess.run(
             [sys.executable, "-m", "procguard.main", "--config", str(self.config)],
             cwd=REPOSITORY, env={**os.environ, MARK: self.mark, **self.environ}, capture_output=True,
@@ -181,39 +181,39 @@ class Guard:
         )  # fmt: skip
 
     def cli_json(self, *words: str) -> Any:
-        """What ``procguard WORDS --json`` prints."""
+        """Return the parsed output of ``procguard WORDS --json``."""
         done = self.cli(*words, "--json")
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout)
 
     def snapshot(self) -> dict[str, Any] | None:
-        """All it shows; None when it cannot be asked."""
+        """Return the guard's status, or None if the guard is unreachable."""
         with suppress(ProcGuardError):
             return dict(self.ask("status"))
         return None
 
     def workers(self) -> dict[str, dict[str, Any]]:
-        """By worker; empty when it cannot be asked."""
+        """Return each worker's status by ID, or an empty dict if the guard is unreachable."""
         return {one["worker_id"]: one for one in (self.snapshot() or {"workers": []})["workers"]}
 
     def states(self) -> dict[str, str]:
         return {worker_id: one["state"] for worker_id, one in self.workers().items()}
 
     def pids(self) -> dict[str, int]:
-        """Of those that have one."""
+        """Return the PID of each worker that has one."""
         return {worker_id: one["pid"] for worker_id, one in self.workers().items() if one["pid"]}
 
     def log(self, worker_id: str) -> Path:
-        """Where its stdout goes."""
+        """Return the path of a worker's stdout log."""
         return Path(self.ask("log_paths", id=worker_id)["stdout"])
 
     @property
     def own_folder(self) -> Path:
-        """The guard's, beside its state file."""
+        """The guard's data directory, next to its state file."""
         return self.state_file.with_name(f"{self.state_file.name}.d")
 
     def events(self, kind: str = "", worker_id: str | None = None) -> list[dict[str, Any]]:
-        """What has happened, of this kind and to this worker; oldest first."""
+        """Return the guard's events, oldest first, optionally filtered by kind and worker."""
         return [
             event
             for event in self.ask("events", after_seq=None, count=1000)
@@ -222,17 +222,17 @@ class Guard:
 
     @property
     def said(self) -> str:
-        """On stderr and stdout, so far."""
+        """The guard's stdout and stderr so far."""
         return self.said_file.read_text(errors="replace") if self.said_file.exists() else ""
 
     def state(self) -> dict[str, Any]:
-        """What stands in its state file."""
+        """Return the parsed state file."""
         return dict(json.loads(self.state_file.read_text()))
 
     # --- waiting
 
     def until(self, condition: Callable[[], T], what: str) -> T:
-        """Return what the condition returns, as soon as that is true."""
+        """Poll ``condition`` until it returns a true value, and return that value."""
         until = time.monotonic() + DEADLINE_S
         while True:
             if found := condition():
@@ -241,7 +241,7 @@ class Guard:
             time.sleep(TICK_S)
 
     def until_running(self, *worker_ids: str) -> dict[str, int]:
-        """The pids of these workers, or of all of them, once they run and no recovery is under way."""
+        """Wait until these workers (default: all) run and no recovery is active, and return their PIDs."""
 
         def running() -> dict[str, int] | None:
             snapshot = self.snapshot()
@@ -258,7 +258,7 @@ class Guard:
         return self.until(running, f"{', '.join(worker_ids) or 'all'} run")
 
     def until_recovered(self, chains_count: int = 1) -> None:
-        """Return when so many recovery chains have ever been begun, and the last of them is over."""
+        """Wait until at least ``chains_count`` recoveries have started in total and none is active."""
 
         def over() -> bool:
             state = self.state()
@@ -267,14 +267,14 @@ class Guard:
         self.until(over, f"{chains_count} recovery chains are over")
 
     def account(self) -> str:
-        """What can be said of it, for whoever reads a failure."""
+        """Return the guard's status and output for a failure message."""
         status = json.dumps(self.snapshot(), indent=1) if self.lives else "it does not run"
         return f"--- status\n{status}\n--- {self.said_file}\n{self.said}"
 
-    # --- what lives
+    # --- processes
 
     def processes(self) -> set[int]:
-        """Living processes that came of it, itself among them."""
+        """Return the PIDs of the guard and its descendants that are still running."""
         return {pid for pid in map(int, filter(str.isdigit, os.listdir("/proc"))) if self._is_mine(pid)}
 
     def _is_mine(self, pid: int) -> bool:
@@ -286,7 +286,7 @@ class Guard:
 
 
 def lives(pid: int) -> bool:
-    """Whether it runs; a zombie does not."""
+    """Return whether the process exists and is not a zombie."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
     except OSError:
@@ -295,7 +295,7 @@ def lives(pid: int) -> bool:
 
 
 def lines(path: Path) -> list[str]:
-    """The whole lines of a file that somebody else writes; none if there is no such file yet."""
+    """Return the complete lines of a file that another process writes, or [] if it does not exist."""
     try:
         text = path.read_text()
     except FileNotFoundError:

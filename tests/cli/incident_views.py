@@ -1,4 +1,4 @@
-"""A job with incidents, for tests of what is said of it."""
+"""Job views with incidents for the CLI output tests."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ LEFT = Cause(CauseKind.LEFT)
 
 
 def incident(number: int, replica_id: str, **changes: Any) -> IncidentView:
-    """A killed replica that is back; each number is a minute earlier than the one after it."""
+    """Return an incident of a killed replica that has healed. Successive numbers are a minute apart."""
     view = IncidentView(
         number=number,
         replica_id=replica_id,
@@ -50,7 +50,7 @@ def incident(number: int, replica_id: str, **changes: Any) -> IncidentView:
 
 
 def job(*incidents: IncidentView, **changes: Any) -> JobView:
-    """Oldest first are given, newest first is what a lighthouse says."""
+    """Return a job view. ``incidents`` are given oldest first and reversed, as a lighthouse lists them."""
     failures = sum(not one.departure for one in incidents)
     view = JobView(
         "train",

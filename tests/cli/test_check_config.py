@@ -1,4 +1,4 @@
-"""``procguard check-config``: the file's problems, or that there are none."""
+"""``procguard check-config`` lists the problems in a configuration file or confirms that it is valid."""
 
 from __future__ import annotations
 
@@ -26,18 +26,18 @@ def check(path: Path, *flags: str) -> Result:
     return CliRunner().invoke(main, ["check-config", str(path), *flags])
 
 
-def test_a_good_file_is_one_line(path: Path) -> None:
+def test_a_valid_file_prints_one_line(path: Path) -> None:
     path.write_text(GOOD)
     found = check(path)
     assert (found.exit_code, found.stdout) == (0, f"{path}: valid; 2 workers (a, b), adapter mock\n")
 
 
-def test_a_file_without_workers_is_good(path: Path) -> None:
+def test_a_file_without_workers_is_valid(path: Path) -> None:
     path.write_text("")
     assert check(path).stdout == f"{path}: valid; 0 workers, adapter mock\n"
 
 
-def test_a_bad_file_is_a_line_for_each_problem_and_2(path: Path) -> None:
+def test_an_invalid_file_prints_one_line_per_problem_and_exits_with_2(path: Path) -> None:
     path.write_text(BAD)
     found = check(path)
     assert found.exit_code == 2
@@ -47,13 +47,13 @@ def test_a_bad_file_is_a_line_for_each_problem_and_2(path: Path) -> None:
     assert second.startswith(f"{path}, line 3: recovery.recovery_timeout = 0 must be greater than 0")
 
 
-def test_for_another_machine_programs_are_not_looked_for(path: Path) -> None:
+def test_elsewhere_skips_the_check_for_programs(path: Path) -> None:
     path.write_text("workers: [{worker_id: a, command: /no/such/program, working_dir: /no/such}]\n")
     assert check(path).exit_code == 2
     assert check(path, "--elsewhere").exit_code == 0
 
 
-def test_an_adapter_of_ones_own_is_looked_for(path: Path) -> None:
+def test_a_custom_adapter_must_be_importable(path: Path) -> None:
     path.write_text("communication: {adapter_type: 'no_such_module:Adapter'}\n")
     found = check(path)
     assert found.exit_code == 2
@@ -61,7 +61,7 @@ def test_an_adapter_of_ones_own_is_looked_for(path: Path) -> None:
     assert check(path, "--elsewhere").exit_code == 0
 
 
-def test_what_the_page_needs_is_looked_for(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_dashboard_dependencies_are_checked(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path.write_text("web: {enabled: true}\n")
     assert check(path).exit_code == 0
     monkeypatch.setattr(config_file, "WEB_MODULES", ("no_such_module",))
@@ -71,7 +71,7 @@ def test_what_the_page_needs_is_looked_for(path: Path, monkeypatch: pytest.Monke
     assert check(path, "--elsewhere").exit_code == 0
 
 
-def test_as_json(path: Path) -> None:
+def test_json_output_contains_the_config_or_the_problems(path: Path) -> None:
     path.write_text(GOOD)
     found = check(path, "--json")
     told = json.loads(found.stdout)
@@ -88,21 +88,21 @@ def test_as_json(path: Path) -> None:
     assert told["problems"][1]["place"] == f"{path}, line 3"
 
 
-def test_what_may_be_secret_is_not_shown(path: Path) -> None:
+def test_environment_values_are_not_shown(path: Path) -> None:
     path.write_text("workers: [{worker_id: a, command: sleep 1, env: {TOKEN: hunter2, A: b}}]\n")
     found = check(path, "--json")
     assert "hunter2" not in found.output
     assert json.loads(found.stdout)["config"]["workers"][0]["env"] == ["A", "TOKEN"]
 
 
-def test_no_file_at_all(path: Path) -> None:
+def test_a_missing_file_exits_with_2(path: Path) -> None:
     found = check(path)
     assert found.exit_code == 2
     assert f"{path}: cannot be read (No such file or directory)" in found.stderr
     assert json.loads(check(path, "--json").stdout)["ok"] is False
 
 
-def test_as_users_run_it(path: Path) -> None:
+def test_check_config_reports_problems_when_run_as_a_subprocess(path: Path) -> None:
     path.write_text(BAD)
     command = [sys.executable, "-m", "procguard.main", "check-config", str(path)]
     found = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)

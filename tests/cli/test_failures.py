@@ -1,4 +1,4 @@
-"""``procguard failures`` and ``procguard report``: whom they ask, and what they print."""
+"""``procguard failures`` and ``procguard report``: which server they query and what they print."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def guard(folder: Path) -> Iterator[FakeCommands]:
 
 @pytest.fixture
 def address() -> Iterator[str]:
-    """Of a lighthouse that has seen a replica fail."""
+    """Yield the address of a lighthouse that has recorded a replica failure."""
     with Lighthouse("--port=0").listening() as lighthouse:
         says_hello(lighthouse, "a")
         says_hello(lighthouse, "b")
@@ -51,7 +51,7 @@ def procguard(*arguments: str, **environ: str) -> Result:
     return CliRunner().invoke(main, arguments, env=environ)
 
 
-def test_a_guards_failures_the_last_one_at_the_end(guard: FakeCommands) -> None:
+def test_guard_failures_are_listed_with_the_newest_last(guard: FakeCommands) -> None:
     shown = procguard("failures", "-n", "2")
     assert (shown.exit_code, shown.stderr) == (0, "")
     head, titles, *rows = shown.stdout.splitlines()
@@ -60,7 +60,7 @@ def test_a_guards_failures_the_last_one_at_the_end(guard: FakeCommands) -> None:
     assert [row.split()[2] for row in rows if row] == ["w1", "w0"]
 
 
-def test_a_whole_report_by_worker_or_by_id(guard: FakeCommands) -> None:
+def test_a_full_report_is_selected_by_worker_or_report_id(guard: FakeCommands) -> None:
     last = procguard("failures", "w0").stdout
     assert last.startswith("w0 failed at ")
     assert "killed by SIGSEGV" in last
@@ -71,7 +71,7 @@ def test_a_whole_report_by_worker_or_by_id(guard: FakeCommands) -> None:
     assert (unknown.exit_code, "'w7'" in unknown.stderr) == (2, True)
 
 
-def test_both_are_asked_where_both_are_there(guard: FakeCommands, address: str) -> None:
+def test_both_the_guard_and_the_lighthouse_are_queried(guard: FakeCommands, address: str) -> None:
     both = procguard("failures", PROCGUARD_LIGHTHOUSE=address).stdout
     assert "Job train: 1 replica failed. No training steps recorded yet." in both
     assert "killed by SIGSEGV" in both
@@ -89,7 +89,7 @@ def test_both_are_asked_where_both_are_there(guard: FakeCommands, address: str) 
     assert "### w0: killed by SIGSEGV" in page
 
 
-def test_one_that_is_away_hides_nothing_of_the_other(guard: FakeCommands) -> None:
+def test_an_unreachable_lighthouse_does_not_hide_guard_failures(guard: FakeCommands) -> None:
     with closed_port() as port:
         shown = procguard("failures", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
     assert shown.exit_code == 1
@@ -97,7 +97,7 @@ def test_one_that_is_away_hides_nothing_of_the_other(guard: FakeCommands) -> Non
     assert "No lighthouse responded at localhost" in shown.stderr
 
 
-def test_a_guard_that_has_ended_has_left_its_reports(folder: Path) -> None:
+def test_reports_are_read_from_disk_after_the_guard_has_exited(folder: Path) -> None:
     config = folder / "guard.yaml"
     config.write_text("state: {state_file: state.json}\n")
     missing = procguard("failures", f"--config={config}")
@@ -109,7 +109,7 @@ def test_a_guard_that_has_ended_has_left_its_reports(folder: Path) -> None:
     assert "last words" in procguard("report", f"--config={config}").stdout
 
 
-def test_where_neither_is_both_are_explained(folder: Path) -> None:
+def test_the_error_mentions_both_guard_and_lighthouse_if_neither_is_running(folder: Path) -> None:
     for command in ("failures", "report"):
         shown = procguard(command, "--timeout=0.05")
         assert (shown.exit_code, shown.stdout) == (1, "")
@@ -118,6 +118,6 @@ def test_where_neither_is_both_are_explained(folder: Path) -> None:
     assert "--config FILE" in procguard("failures", "w0").stderr
 
 
-def test_a_job_that_is_not_there(address: str) -> None:
+def test_an_unknown_job_is_a_usage_error(address: str) -> None:
     shown = procguard("failures", f"--lighthouse={address}", "--job=other")
     assert (shown.exit_code, "no job 'other' at this lighthouse" in shown.stderr) == (2, True)

@@ -1,4 +1,4 @@
-"""Which guard is meant: by flag, by variable, the only one; and what is said where that is not clear."""
+"""Guard discovery by flag, environment variable or registry, and the errors for ambiguous cases."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.guard.fake_guard import fake_guard
 
 @pytest.fixture
 def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A short path; guards are registered in ``run`` there."""
+    """Yield a directory with a short path. Guards register in its ``run`` subdirectory."""
     with tempfile.TemporaryDirectory(prefix="pg-") as name:
         monkeypatch.setenv("PROCGUARD_RUNTIME_DIR", str(Path(name) / "run"))
         yield Path(os.path.realpath(name))
@@ -30,7 +30,7 @@ def in_folder(folder: Path, name: str) -> Path:
     return folder / name
 
 
-def test_the_only_one_that_runs(folder: Path) -> None:
+def test_the_only_running_guard_is_found_without_flags(folder: Path) -> None:
     assert only_guard() is None
     with fake_guard(folder, folders=guard_folders()) as (server, _):
         assert find_guard().socket == server.path
@@ -38,7 +38,7 @@ def test_the_only_one_that_runs(folder: Path) -> None:
         find_guard()
 
 
-def test_of_several_none_is_chosen(folder: Path) -> None:
+def test_several_running_guards_require_a_flag(folder: Path) -> None:
     one, other = in_folder(folder, "one"), in_folder(folder, "other")
     with (
         fake_guard(one, config=one / "g.yaml", folders=guard_folders()) as (server, _),
@@ -52,7 +52,9 @@ def test_of_several_none_is_chosen(folder: Path) -> None:
         assert find_guard(socket=str(server.path)).origin == "--socket"
 
 
-def test_flags_go_over_the_variable(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_flags_override_the_socket_environment_variable(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PROCGUARD_GUARD_SOCKET", "/from/variable")
     assert find_guard() == (Path("/from/variable"), "PROCGUARD_GUARD_SOCKET")
     assert find_guard(socket="/from/flag").socket == Path("/from/flag")
@@ -60,7 +62,7 @@ def test_flags_go_over_the_variable(folder: Path, monkeypatch: pytest.MonkeyPatc
         find_guard(config="g.yaml", socket="/from/flag")
 
 
-def test_a_guard_is_found_though_its_file_is_broken_by_now(folder: Path) -> None:
+def test_a_guard_is_found_after_its_config_file_has_become_invalid(folder: Path) -> None:
     config = in_folder(folder, "one") / "g.yaml"
     with fake_guard(folder, config=config, folders=guard_folders()) as (server, _):
         config.write_text("workers: [")
@@ -69,7 +71,7 @@ def test_a_guard_is_found_though_its_file_is_broken_by_now(folder: Path) -> None
         assert find_guard(config=str(folder / "link.yaml")).socket == server.path
 
 
-def test_of_the_guards_of_one_file_the_variable_says_which(
+def test_an_environment_variable_in_the_state_path_selects_among_guards_of_one_config(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = folder / "job.yaml"
@@ -109,7 +111,7 @@ def test_a_guard_that_is_not_registered_is_found_by_its_state_file(folder: Path)
         assert find_guard(config=str(deep / "g.yaml")).socket == server.path
 
 
-def test_none_runs_with_this_file(folder: Path) -> None:
+def test_a_config_without_a_running_guard_gives_an_error_with_a_hint(folder: Path) -> None:
     config = in_folder(folder, "one") / "g.yaml"
     with pytest.raises(
         GuardUnreachable, match=rf".*/s.json.sock\). Start it with `procguard --config {config}`"
@@ -130,14 +132,14 @@ def test_a_file_without_a_state_file_has_the_default_one(folder: Path, content: 
 
 
 @pytest.mark.parametrize("content", ["[]", "workers: [", "\x00"])
-def test_a_file_that_is_no_configuration_is_said_to_be_none(folder: Path, content: str) -> None:
+def test_an_invalid_config_file_is_a_usage_error(folder: Path, content: str) -> None:
     config = folder / "g.yaml"
     config.write_text(content)
     with pytest.raises(UsageError, match=rf"--config: {config}"):
         find_guard(config=str(config))
 
 
-def test_where_guards_are_registered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_guard_directories_follow_the_runtime_environment_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     assert guard_folders({"PROCGUARD_RUNTIME_DIR": "/here"}) == (Path("/here"),)
     folders = guard_folders({"XDG_RUNTIME_DIR": "/run/mine"}, uid=987654)
     assert folders == (Path("/run/mine/procguard"), Path("/tmp/procguard-987654"))

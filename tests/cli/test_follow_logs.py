@@ -1,4 +1,4 @@
-"""Following files that others write, cut, copy and rename: nothing is lost, nothing comes twice."""
+"""Following a log file across appends, truncation and rotation without losing or repeating output."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def copy_to_backup(path: Path, content: bytes) -> None:
 
 
 def cut_all(path: Path) -> None:
-    """Copied, and then cut to nothing."""
+    """Simulate a rotation that copies the file to a backup and truncates it."""
     whole = path.read_bytes()
     os.truncate(path, 0)
     copy_to_backup(path, whole)
 
 
 def cut_front(path: Path, size: int) -> None:
-    """The front is copied and taken out, as a file system can do it; the copy gets its name afterwards."""
+    """Simulate a rotation that moves the first ``size`` bytes to a backup, which is renamed last."""
     whole = path.read_bytes()
     with path.open("r+b") as file:
         file.write(whole[size:])
@@ -77,24 +77,24 @@ def tail(path: Path, count: int) -> bytes:
         (b"\n\n\n", 2, b"\n\n"),
     ],
 )
-def test_the_last_lines(log: Path, content: bytes, count: int, lines: bytes) -> None:
+def test_tail_returns_the_last_lines(log: Path, content: bytes, count: int, lines: bytes) -> None:
     log.write_bytes(content)
     assert tail(log, count) == lines
 
 
-def test_the_last_lines_of_a_great_file(log: Path) -> None:
+def test_tail_returns_the_last_lines_of_a_large_file(log: Path) -> None:
     log.write_bytes(b"".join(b"%06d\n" % number for number in range(100_000)))
     assert tail(log, 20_000) == b"".join(b"%06d\n" % number for number in range(80_000, 100_000))
 
 
-def test_a_file_that_has_just_begun_anew_is_continued_backwards(log: Path) -> None:
+def test_tail_continues_into_the_backup_after_a_rotation(log: Path) -> None:
     log.write_bytes(b"3\n4\n")
     rotated(log).write_bytes(b"0\n1\n2\n")
     assert tail(log, 4) == b"1\n2\n3\n4\n"
     assert tail(log, 1) == b"4\n"
 
 
-def test_what_is_no_file_has_no_lines(tmp_path: Path) -> None:
+def test_a_path_that_is_not_a_regular_file_has_no_lines(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "fifo")
     for path in (tmp_path, tmp_path / "fifo", tmp_path / "nothing", Path("/dev/zero")):
         assert tail(path, 5) == b""
@@ -106,7 +106,7 @@ def test_what_is_no_file_has_no_lines(tmp_path: Path) -> None:
 # --- following
 
 
-def test_what_is_added(log: Path, following: Following) -> None:
+def test_read_returns_appended_data(log: Path, following: Following) -> None:
     assert following.read() == b""
     append(log, b"one\n")
     assert following.read() == b"one\n"
@@ -115,7 +115,7 @@ def test_what_is_added(log: Path, following: Following) -> None:
     assert following.read() == b"half"
 
 
-def test_it_begins_where_the_tail_ended(log: Path) -> None:
+def test_read_starts_where_the_tail_ended(log: Path) -> None:
     log.write_bytes(b"old\n" * 100)
     following = Following(log)
     assert following.tail(3) == b"old\n" * 3
@@ -124,7 +124,7 @@ def test_it_begins_where_the_tail_ended(log: Path) -> None:
     following.close()
 
 
-def test_a_file_that_comes_later(tmp_path: Path) -> None:
+def test_a_file_created_later_is_followed(tmp_path: Path) -> None:
     following = Following(tmp_path / "later.log")
     assert following.read() == b""
     append(tmp_path / "later.log", b"here\n")
@@ -132,7 +132,7 @@ def test_a_file_that_comes_later(tmp_path: Path) -> None:
     following.close()
 
 
-def test_cut_to_nothing(log: Path, following: Following) -> None:
+def test_unread_data_survives_a_copy_and_truncate_rotation(log: Path, following: Following) -> None:
     append(log, b"one\n")
     following.read()
     append(log, b"unread\n")
@@ -141,7 +141,9 @@ def test_cut_to_nothing(log: Path, following: Following) -> None:
     assert following.read() == b"unread\ntwo\n"
 
 
-def test_cut_and_grown_past_the_old_place(log: Path, following: Following) -> None:
+def test_truncation_is_detected_after_the_file_grows_past_the_old_offset(
+    log: Path, following: Following
+) -> None:
     append(log, b"one\n")
     following.read()
     cut_all(log)
@@ -150,7 +152,9 @@ def test_cut_and_grown_past_the_old_place(log: Path, following: Following) -> No
 
 
 @pytest.mark.parametrize("size", [1, 4, 5, 8])
-def test_cut_at_the_front(log: Path, following: Following, size: int) -> None:
+def test_removing_the_front_of_the_file_loses_and_repeats_nothing(
+    log: Path, following: Following, size: int
+) -> None:
     append(log, b"one\ntwo\n")
     assert following.read() == b"one\ntwo\n"
     append(log, b"three\n")
@@ -161,7 +165,7 @@ def test_cut_at_the_front(log: Path, following: Following, size: int) -> None:
     assert following.read() == b"five\n"
 
 
-def test_the_copy_gets_its_name_after_the_cut(log: Path, following: Following) -> None:
+def test_read_waits_for_the_backup_to_be_renamed_after_a_rotation(log: Path, following: Following) -> None:
     append(log, b"one\ntwo\n")
     following.read()
     append(log, b"three\n")
@@ -172,7 +176,7 @@ def test_the_copy_gets_its_name_after_the_cut(log: Path, following: Following) -
     assert following.read() == b"three\n"
 
 
-def test_cut_without_a_copy(log: Path, following: Following) -> None:
+def test_read_resumes_after_truncation_without_a_backup(log: Path, following: Following) -> None:
     append(log, b"one\ntwo\n")
     following.read()
     os.truncate(log, 0)
@@ -180,7 +184,7 @@ def test_cut_without_a_copy(log: Path, following: Following) -> None:
     assert b"".join(following.read() for _ in range(LOST_LOOKS_MAX + 1)) == b"three\n"
 
 
-def test_renamed_and_made_anew(log: Path, following: Following) -> None:
+def test_a_renamed_and_recreated_file_is_followed(log: Path, following: Following) -> None:
     append(log, b"one\n")
     following.read()
     append(log, b"two\n")
@@ -189,7 +193,7 @@ def test_renamed_and_made_anew(log: Path, following: Following) -> None:
     assert following.read() + following.read() == b"two\nthree\n"
 
 
-def test_removed_and_made_anew(log: Path, following: Following) -> None:
+def test_a_removed_and_recreated_file_is_followed(log: Path, following: Following) -> None:
     append(log, b"one\n")
     following.read()
     log.unlink()
@@ -199,7 +203,7 @@ def test_removed_and_made_anew(log: Path, following: Following) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_whatever_happens_between_two_looks_each_line_comes_once(
+def test_each_line_is_read_exactly_once_across_random_rotations(
     log: Path, following: Following, seed: int
 ) -> None:
     chance = random.Random(seed)
@@ -220,7 +224,7 @@ def test_whatever_happens_between_two_looks_each_line_comes_once(
     assert read + following.read() == written, f"seed {seed}"
 
 
-def test_lines_are_whole() -> None:
+def test_partial_lines_are_buffered_until_complete() -> None:
     lines = WholeLines()
     assert lines.add(b"one\ntw") == [b"one"]
     assert lines.add(b"o") == []

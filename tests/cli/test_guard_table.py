@@ -1,4 +1,4 @@
-"""How a guard looks: what people see at a glance, wide and narrow, and what cannot harm their terminal."""
+"""The guard status table at different terminal sizes, and its escaping of control characters."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def shown(
     return as_text(guard_lines(snapshot(*workers, **more), NOW, width, height)).splitlines()
 
 
-def test_all_at_a_glance() -> None:
+def test_the_table_shows_the_guard_the_recovery_and_each_worker() -> None:
     assert shown(UP, WAITING, GAVE_UP, SICK, STOPPED, recovery=RECOVERY, state="recovering") == [
         "Guard 42: recovering, up for 2 h 3 min",
         "  /etc/g.yaml",
@@ -82,7 +82,7 @@ def test_all_at_a_glance() -> None:
 
 
 @pytest.mark.parametrize("width", [40, 60, 80, 120])
-def test_it_fits_the_terminal(width: int) -> None:
+def test_the_table_fits_the_terminal_width(width: int) -> None:
     long = worker("a-worker-with-a-name-of-some-length-and-more-of-it", reasons=["it says " + "much " * 50])
     lines = shown(UP, WAITING, GAVE_UP, SICK, long, width=width, recovery=RECOVERY)
     assert max(map(len, lines)) <= width
@@ -92,7 +92,7 @@ def test_it_fits_the_terminal(width: int) -> None:
     assert "STATE" in text
 
 
-def test_a_narrow_terminal_loses_what_matters_least() -> None:
+def test_a_narrow_terminal_drops_the_least_important_columns() -> None:
     def head(width: int) -> str:
         return next(line for line in shown(UP, WAITING, width=width) if line.startswith("WORKER"))
 
@@ -102,7 +102,7 @@ def test_a_narrow_terminal_loses_what_matters_least() -> None:
     assert head(40).split() == ["WORKER", "STATE", "FOR", "PID"]
 
 
-def test_with_more_workers_than_lines_those_in_trouble_are_shown() -> None:
+def test_a_short_terminal_shows_failing_workers_first() -> None:
     fleet = [worker(f"w{i}") for i in range(50)]
     fleet[40] = {**GAVE_UP, "worker_id": "w40"}
     fleet[45] = {**WAITING, "worker_id": "w45"}
@@ -113,28 +113,28 @@ def test_with_more_workers_than_lines_those_in_trouble_are_shown() -> None:
     assert lines[-1].endswith(" running")
 
 
-def test_with_lines_enough_they_stay_in_their_order() -> None:
+def test_workers_keep_their_order_if_all_fit() -> None:
     lines = shown(UP, GAVE_UP, WAITING, width=120, height=30)
     assert [line.split()[0] for line in lines if line.startswith("w")] == ["w0", "w2", "w1"]
 
 
-def test_a_guard_that_gave_up_says_why() -> None:
+def test_a_guard_that_gave_up_shows_the_reason() -> None:
     lines = shown(GAVE_UP, state="gave_up", reason="3 recoveries in a row failed", exit_code=3)
     assert lines[0] == "Guard 42: gave up: 3 recoveries in a row failed (exit code 3), up for 2 h 3 min"
 
 
-def test_no_workers() -> None:
+def test_a_guard_without_workers_shows_a_message() -> None:
     assert shown()[-1].startswith("No workers")
 
 
-def test_what_is_not_known_is_left_out() -> None:
+def test_missing_fields_are_omitted() -> None:
     assert as_text(guard_lines({}, NOW)).splitlines()[0] == "Guard ?: running"
     lines = as_text(guard_lines({"workers": [{"worker_id": "w", "state": "levitating"}]}, NOW)).splitlines()
     assert lines[-1] == "w       levitating"
     assert style_of({"state": "levitating"}) is Style.BAD
 
 
-def test_a_name_cannot_steer_the_terminal() -> None:
+def test_control_characters_in_names_are_escaped() -> None:
     evil = worker("\x1b[2J", reasons=["\x1b]0;title\x07\nnext"], state="\x9b31m")
     text = as_text(guard_lines(snapshot(evil, reason="\x1b[H", config="\r"), NOW, 60))
     assert text.replace("\n", "").isprintable()
@@ -159,12 +159,12 @@ def test_a_name_cannot_steer_the_terminal() -> None:
         ({"state": "finished", "last_exit": {"text": "exit code 0", "at": NOW}}, "exit code 0"),
     ],
 )
-def test_why_and_what_next(fields: dict[str, Any], said: str) -> None:
+def test_the_details_show_the_cause_and_the_next_action(fields: dict[str, Any], said: str) -> None:
     assert why(fields, NOW).startswith(said)
     assert bool(why(fields, NOW)) == bool(said)
 
 
-def test_amounts_and_ages_are_no_change() -> None:
+def test_cpu_and_memory_usage_do_not_count_as_a_change() -> None:
     before = snapshot(UP, WAITING)
     assert without_usage(before) == without_usage(
         snapshot({**UP, "cpu_percent": 3.0, "rss_bytes": 1}, WAITING)
@@ -173,7 +173,7 @@ def test_amounts_and_ages_are_no_change() -> None:
     assert without_usage(before) != without_usage(snapshot(UP, WAITING, recovery=RECOVERY))
 
 
-def test_tasks_and_events() -> None:
+def test_task_rows_and_event_lines_are_formatted_and_escaped() -> None:
     rows = task_rows({"workers": {"w0": ["a", "b"], "w1": []}, "queue": ["c\x1b"]})
     assert rows == [("a", "w0"), ("b", "w0"), (r"c\x1b", "(unassigned)")]
     line = event_line({"seq": 1, "at": STARTED_AT, "worker_id": "w0", "kind": "ended", "text": "exit\x1b 3"})
@@ -181,7 +181,7 @@ def test_tasks_and_events() -> None:
     assert event_line({"seq": 1, "kind": "recovery"}) == "?  -  recovery"
 
 
-def test_a_worker_elsewhere_says_where() -> None:
+def test_a_remote_worker_shows_its_host() -> None:
     silence = "no word from its launcher on node7 for 10 s"
     away = worker("far", "unreachable", host="node7", reasons=[silence])
     lines = as_text(guard_lines(snapshot(UP, away), NOW)).splitlines()

@@ -1,4 +1,4 @@
-"""The verbs of a running guard, as a person and as a script meet them."""
+"""The subcommands that control a running guard, with text and JSON output."""
 
 from __future__ import annotations
 
@@ -50,11 +50,11 @@ def procguard(*arguments: str) -> Result:
 
 
 class Enough(Exception):
-    """Ends what has no end."""
+    """Raised to break out of an endless follow loop."""
 
 
 def turns(*steps: Callable[[], Any]) -> Callable[[float], None]:
-    """A pause that does the next step instead of waiting, and raises ``Enough`` after the last."""
+    """Return a fake sleep that runs one of ``steps`` per call and then raises ``Enough``."""
     left = iter(steps)
 
     def pause(seconds: float) -> None:
@@ -66,7 +66,7 @@ def turns(*steps: Callable[[], Any]) -> Callable[[float], None]:
     return pause
 
 
-# --- what changes something
+# --- commands that change workers
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,9 @@ def turns(*steps: Callable[[], Any]) -> Callable[[float], None]:
         (["restart", "--all"], "w0: restarted\nw1: restarted\n", ("restart", ["w0", "w1"])),
     ],
 )
-def test_commands(guard: FakeCommands, arguments: list[str], said: str, told: tuple[Any, ...]) -> None:
+def test_start_stop_and_restart_reach_the_guard_and_print_the_result(
+    guard: FakeCommands, arguments: list[str], said: str, told: tuple[Any, ...]
+) -> None:
     for _ in range(2):
         shown = procguard(*arguments)
         assert (shown.exit_code, shown.stdout, shown.stderr) == (0, said, "")
@@ -87,7 +89,7 @@ def test_commands(guard: FakeCommands, arguments: list[str], said: str, told: tu
     assert as_json == dict.fromkeys(told[1], True)
 
 
-def test_a_stop_says_who_had_to_be_killed_in_it(guard: FakeCommands) -> None:
+def test_stop_reports_workers_that_it_had_to_kill(guard: FakeCommands) -> None:
     text = "stopped by operator: it did not end within 2 s (stop_timeout) and was killed"
     killed = {"kind": "operator", "text": text, "at": time.time() + 60}
     earlier = {**killed, "at": time.time() - 60}
@@ -98,7 +100,7 @@ def test_a_stop_says_who_had_to_be_killed_in_it(guard: FakeCommands) -> None:
     ]
 
 
-def test_what_could_not_be_done_is_exit_code_1(guard: FakeCommands) -> None:
+def test_a_failed_command_exits_with_1(guard: FakeCommands) -> None:
     guard.outcome = False
     shown = procguard("stop", "w0")
     assert (shown.exit_code, shown.stdout) == (1, "")
@@ -110,7 +112,7 @@ def test_what_could_not_be_done_is_exit_code_1(guard: FakeCommands) -> None:
 
 
 @pytest.mark.parametrize("verb", ["start", "stop", "restart"])
-def test_nothing_is_never_all(guard: FakeCommands, verb: str) -> None:
+def test_a_command_requires_known_workers_or_all_but_not_both(guard: FakeCommands, verb: str) -> None:
     shown = procguard(verb)
     assert shown.exit_code == 2
     assert f"procguard {verb} WORKER..." in shown.stderr
@@ -120,7 +122,7 @@ def test_nothing_is_never_all(guard: FakeCommands, verb: str) -> None:
     assert guard.told == []
 
 
-def test_without_a_guard_each_verb_says_how_to_start_one(folder: Path) -> None:
+def test_without_a_guard_each_subcommand_explains_how_to_start_one(folder: Path) -> None:
     for arguments in (
         ["start", "w0"],
         ["stop", "--all"],
@@ -134,7 +136,7 @@ def test_without_a_guard_each_verb_says_how_to_start_one(folder: Path) -> None:
         assert "Start one with `procguard --config FILE`" in shown.stderr
 
 
-def test_a_guard_without_workers(guard: FakeCommands) -> None:
+def test_stop_all_reports_a_guard_without_workers(guard: FakeCommands) -> None:
     guard.workers = []
     assert procguard("stop", "--all").stdout == "This guard has no workers\n"
 
@@ -142,7 +144,7 @@ def test_a_guard_without_workers(guard: FakeCommands) -> None:
 # --- tasks and events
 
 
-def test_tasks(guard: FakeCommands) -> None:
+def test_tasks_lists_each_task_with_its_worker(guard: FakeCommands) -> None:
     assert procguard("tasks").stdout.splitlines() == [
         "  TASK  WORKER",
         "  t1    w0",
@@ -156,7 +158,7 @@ def happened(seq: int) -> dict[str, Any]:
     return {"seq": seq, "at": STARTED_AT + seq, "worker_id": "w0", "kind": "started", "text": f"start {seq}"}
 
 
-def test_the_last_events(guard: FakeCommands) -> None:
+def test_events_shows_the_most_recent_events(guard: FakeCommands) -> None:
     guard.happened = [happened(seq) for seq in range(1, 30)]
     lines = procguard("events", "-n", "3").stdout.splitlines()
     assert [line.split("  ")[1:] for line in lines] == [
@@ -178,7 +180,7 @@ def test_events_are_followed_over_a_restart_of_the_guard(
     server, _ = running.__enter__()
     with ControlClient(server.path) as client:
         client.ask("status")
-        client.guard_pid = -1  # both guards are this process: let the first be another
+        client.guard_pid = -1  # Both guards run in this process, so fake a different PID for the first.
         later = fake_guard(folder, second)
         pause = turns(
             lambda: first.happened.append(happened(3)),
@@ -226,7 +228,9 @@ def test_one_file_for_both_is_shown_once(guard: FakeCommands, folder: Path) -> N
     assert procguard("logs", "w0").stdout_bytes == b"one\n\x1b[32mgreen\x1b[0m\n"
 
 
-def test_what_is_not_there(guard: FakeCommands, folder: Path) -> None:
+def test_logs_handles_empty_files_unknown_workers_and_missing_paths(
+    guard: FakeCommands, folder: Path
+) -> None:
     wrote(guard, folder, "", "")
     assert procguard("logs", "w0").stdout == ""
     assert procguard("logs", "w9").exit_code == 2
@@ -235,7 +239,7 @@ def test_what_is_not_there(guard: FakeCommands, folder: Path) -> None:
     assert shown.exit_code == 1 and "output of w0" in shown.stderr
 
 
-def test_logs_are_followed_over_rotation_other_paths_and_the_guards_absence(
+def test_logs_are_followed_across_rotation_path_changes_and_guard_outages(
     guard: FakeCommands,
     folder: Path,
     capfdbinary: pytest.CaptureFixture[bytes],
@@ -299,11 +303,11 @@ def test_lines_of_two_streams_never_mix(capfdbinary: pytest.CaptureFixture[bytes
     )
 
 
-# --- what it costs
+# --- import cost
 
 
 @pytest.mark.parametrize("arguments", [["stop", "--help"], ["logs", "--help"], ["events", "--help"]])
-def test_a_verb_loads_nothing_of_the_lighthouses_wire(arguments: list[str]) -> None:
+def test_guard_subcommands_import_no_heavy_dependencies(arguments: list[str]) -> None:
     program = (
         "import sys; from procguard.main import main; main(sys.argv[1:], standalone_mode=False);"
         "print(sorted({'numpy', 'rich', 'zmq', 'msgspec', 'pydantic', 'psutil'} & set(sys.modules)))"
@@ -313,7 +317,7 @@ def test_a_verb_loads_nothing_of_the_lighthouses_wire(arguments: list[str]) -> N
     assert shown.stdout.splitlines()[-1] == "[]"
 
 
-def test_a_terminal_without_a_size_is_of_the_usual_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_terminal_without_a_size_is_80_columns_wide(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "stdout", SimpleNamespace(isatty=lambda: True))
     monkeypatch.setattr(shutil, "get_terminal_size", lambda **_: os.terminal_size((0, 0)))
     assert width_of_terminal() == 80

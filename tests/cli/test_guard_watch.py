@@ -1,4 +1,4 @@
-"""``procguard status --watch`` of a guard: what is drawn, what is printed, and how it ends."""
+"""``procguard status --watch`` for a guard: the live view, the printed output, and exiting."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def snapshot(*workers: dict[str, Any]) -> dict[str, Any]:
     return {"guard": {"pid": 42, "started_at": STARTED_AT, "state": "running"}, "workers": [*workers]}
 
 
-def test_a_snapshot_for_each_change(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_watch_prints_a_snapshot_for_each_change(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     commands = FakeCommands(worker("w0"))
     with fake_guard(folder, commands) as (server, _), ControlClient(server.path) as client:
         pause = turns(
@@ -51,7 +51,9 @@ def test_a_snapshot_for_each_change(folder: Path, capsys: pytest.CaptureFixture[
     assert [json.loads(line)["workers"][0]["pid"] for line in lines] == [4000, 5]
 
 
-def test_without_json_it_is_the_picture_with_the_time_of_day(capsys: pytest.CaptureFixture[str]) -> None:
+def test_text_output_prints_the_table_with_a_timestamp_on_each_change(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     printed = Printed(json_wanted=False)
     printed.show(snapshot(worker("w0")), NOW)
     printed.show(snapshot(worker("w0")), NOW + 1)
@@ -62,7 +64,7 @@ def test_without_json_it_is_the_picture_with_the_time_of_day(capsys: pytest.Capt
     assert "w0      stopped" in out
 
 
-def test_a_guard_that_is_away_is_asked_again(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_watch_reconnects_to_a_restarted_guard(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     first = fake_guard(folder)
     server, _ = first.__enter__()
     second = fake_guard(folder, FakeCommands(worker("new")))
@@ -82,13 +84,13 @@ def test_a_guard_that_is_away_is_asked_again(folder: Path, capsys: pytest.Captur
     assert said.err.count("retrying") == 1
 
 
-def test_one_that_never_answered_is_an_error(folder: Path) -> None:
+def test_watch_fails_if_the_guard_never_responded(folder: Path) -> None:
     with ControlClient(folder / "none.sock") as client, pytest.raises(GuardUnreachable):
         watch(client, Printed(json_wanted=True), turns())
 
 
 @pytest.mark.parametrize("width", [60, 120])
-def test_the_live_picture(width: int) -> None:
+def test_the_live_view_uses_the_alternate_screen_and_shows_an_outage(width: int) -> None:
     out = io.StringIO()
     console = Console(file=out, force_terminal=True, width=width, height=20, color_system="standard")
     with live_screen(console) as screen:
@@ -103,7 +105,7 @@ def test_the_live_picture(width: int) -> None:
 
 
 def run_on_terminal(folder: Path, end: signal.Signals) -> tuple[int, bytes]:
-    """The command on a terminal of its own, ended by a signal once it shows a worker."""
+    """Run the command on a pseudo-terminal, signal it once it shows a worker, and return the result."""
     ours, theirs = pty.openpty()
     command = [
         sys.executable,
@@ -126,7 +128,7 @@ def run_on_terminal(folder: Path, end: signal.Signals) -> tuple[int, bytes]:
             assert select.select([ours], [], [], DEADLINE_S)[0], seen
             try:
                 piece = os.read(ours, 65536)
-            except OSError:  # the last who had it open has gone
+            except OSError:  # The last process that had the terminal open has exited.
                 break
             if not piece:
                 break
@@ -139,7 +141,7 @@ def run_on_terminal(folder: Path, end: signal.Signals) -> tuple[int, bytes]:
 
 
 @pytest.mark.parametrize(("end", "code"), [(signal.SIGINT, 0), (signal.SIGTERM, 143)])
-def test_the_terminal_is_given_back(folder: Path, end: signal.Signals, code: int) -> None:
+def test_the_terminal_is_restored_on_exit(folder: Path, end: signal.Signals, code: int) -> None:
     with fake_guard(folder):
         exit_code, seen = run_on_terminal(folder, end)
     assert exit_code == code

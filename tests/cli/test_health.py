@@ -1,4 +1,4 @@
-"""Status, the failure list, and the report show the same health, and trainers' text stays text."""
+"""``status``, ``failures`` and ``report`` show the same job health and escape text from trainers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is said of a job's incidents."""
+"""Formatting of a job's incidents."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.cli.incident_views import LEFT, incident, job
 NOW = 1_766_000_000.0
 
 
-def test_a_row_says_what_became_of_it() -> None:
+def test_a_row_shows_the_cause_cost_and_recovery_of_an_incident() -> None:
     assert row(incident(9, "b"), NOW) == (
         clock(NOW - 60),
         "b",
@@ -26,7 +26,7 @@ def test_a_row_says_what_became_of_it() -> None:
     assert row(incident(9, "b", **nothing_yet), NOW)[4:] == ("-", "nothing", "-")
 
 
-def test_a_narrow_terminal_gets_lines_that_break_between_the_facts() -> None:
+def test_a_narrow_terminal_wraps_a_row_between_fields() -> None:
     assert as_lines(HEADINGS, row(incident(9, "b"), NOW), 60) == [
         f"{clock(NOW - 60)}  b  killed by SIGKILL",
         "    notified 3; next step after 31 ms; lost 1 step, 24 ms;",
@@ -34,13 +34,13 @@ def test_a_narrow_terminal_gets_lines_that_break_between_the_facts() -> None:
     ]
 
 
-def test_nothing_of_a_strangers_text_reaches_the_terminal_as_it_is() -> None:
+def test_control_characters_from_a_replica_are_escaped() -> None:
     cause = Cause(CauseKind.PROCESS_EXIT, exit_code=1, text="\x1b[2Jgone\n")
     cells = row(incident(1, "b\x07", cause=cause), NOW)
     assert cells[1:3] == ("b\\x07", "exited with code 1 (\\x1b[2Jgone\\n)")
 
 
-def test_a_departure_is_told_if_it_cost_something() -> None:
+def test_a_departure_is_listed_only_if_it_had_a_cost() -> None:
     quiet = {"departure": True, "cause": LEFT, "steps_lost": 0}
     view = job(
         incident(1, "a", **quiet, seconds_lost=0.0),
@@ -51,7 +51,7 @@ def test_a_departure_is_told_if_it_cost_something() -> None:
     assert [one.replica_id for one in worth_telling(view.incidents)] == ["b", "c", "d"]
 
 
-def test_the_cost_in_words() -> None:
+def test_the_summary_describes_the_cost_of_failures() -> None:
     assert summary(job(incident(1, "b"), incident(2, "c"))) == (
         "2 replicas failed. In 12 min 4 s the job lost 2 steps and 1.3 s: "
         "99.82 % of the time was spent training."
@@ -66,5 +66,5 @@ def test_the_cost_in_words() -> None:
 @pytest.mark.parametrize(
     ("ratio", "said"), [(1.0, "100 %"), (0.999_999, "99.99 %"), (0.5, "50 %"), (0.98765, "98.77 %")]
 )
-def test_only_all_is_a_hundred_percent(ratio: float, said: str) -> None:
+def test_only_a_ratio_of_one_is_shown_as_100_percent(ratio: float, said: str) -> None:
     assert share(ratio) == said

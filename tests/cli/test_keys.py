@@ -1,4 +1,4 @@
-"""``procguard keys`` as a user types it."""
+"""The ``procguard keys`` subcommands."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ ME = Listed(OPERATOR, "me")
         "DIR --members=a b c --operator=me",
     ],
 )
-def test_members_are_named_in_one_go(words: str) -> None:
+def test_new_accepts_several_members_in_any_argument_order(words: str) -> None:
     made = keys("new", *words.split())
     assert made.exit_code == 0, made.stderr
     assert listed() == {A, B, C, ME}
@@ -49,7 +49,7 @@ def test_members_are_named_in_one_go(words: str) -> None:
     assert "export PROCGUARD_KEYS=DIR/members/a.key" in made.stdout
 
 
-def test_a_directory_that_was_forgotten_is_not_made_of_a_member() -> None:
+def test_a_member_name_is_not_mistaken_for_a_missing_directory() -> None:
     made = keys("new", "--members", "a", "b", "DIR")
     assert made.exit_code == 2
     assert "Missing argument 'DIR'" in made.stderr
@@ -72,7 +72,7 @@ def test_add_revoke_and_list() -> None:
     assert [line.split()[0] for line in shown.stdout.splitlines()] == ["lighthouse", "member", "operator"]
 
 
-def test_what_is_shown_is_no_secret(here: Path) -> None:
+def test_the_output_contains_no_secret_key(here: Path) -> None:
     made = Keys(here / "DIR")
     said = [keys("list", "DIR"), keys("add", "DIR", "c"), keys("add", "DIR", "a"), keys("new", "DIR")]
     shown = "".join(result.output for result in said)
@@ -88,7 +88,7 @@ def test_nothing_is_overwritten(here: Path) -> None:
         assert "already" in refused.stderr
 
 
-def test_a_directory_that_is_none_of_ours(here: Path) -> None:
+def test_a_directory_without_keys_is_an_error_with_a_hint(here: Path) -> None:
     for attempt in (["list", "nowhere"], ["add", "nowhere", "x"], ["list", "."]):
         refused = keys(*attempt)
         assert refused.exit_code == 2

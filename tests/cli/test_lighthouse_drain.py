@@ -1,4 +1,4 @@
-"""``procguard drain`` gets over a restart of the lighthouse; see also test_locked_job."""
+"""``procguard drain`` survives a lighthouse restart. See also ``test_locked_job``."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from tests.lighthouse.trainer import JOB
 
 
 class Waiting:
-    """Somebody who has asked "b" to end, when the lighthouse is restarted.
+    """A client that has requested a drain of replica "b" just before the lighthouse restarts.
 
     Args:
-        back_at: when each of the replicas comes back.
-        in_quorum: they were in one, so each tells of the other.
+        back_at: The time at which each replica reconnects.
+        in_quorum: Whether the replicas were in a quorum, so that each one's claim names the other.
     """
 
     def __init__(self, back_at: dict[str, float], *, in_quorum: bool = False) -> None:
@@ -44,7 +44,7 @@ class Waiting:
         self.scenario.come_back(*[who for who, at in self.back_at.items() if at == self.scenario.now])
 
 
-def test_a_restarted_lighthouse_is_asked_again_when_the_replica_is_back(
+def test_the_drain_is_repeated_when_the_replica_reconnects_after_a_restart(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     waiting = Waiting({"b": 1.0})
@@ -53,7 +53,7 @@ def test_a_restarted_lighthouse_is_asked_again_when_the_replica_is_back(
     assert capsys.readouterr().out == "Replica b has left at step 12\n"
 
 
-def test_one_that_left_while_the_lighthouse_was_away_is_not_waited_for_longer_than_it_could_take(
+def test_the_wait_for_a_replica_that_left_during_the_outage_is_bounded(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     waiting = Waiting({})
@@ -62,13 +62,13 @@ def test_one_that_left_while_the_lighthouse_was_away_is_not_waited_for_longer_th
     assert capsys.readouterr().out == "Replica b has left\n"
 
 
-def test_a_replica_that_only_another_one_has_told_of_is_asked_when_it_is_back_itself() -> None:
+def test_a_replica_known_only_from_a_claim_is_drained_once_it_reconnects() -> None:
     waiting = Waiting({"a": 0.5, "b": 1.5}, in_quorum=True)
     wait_for_end(waiting.lives, waiting.look, waiting.ask_to_end, waiting.pause)
     assert waiting.asked_at == [1.5]
 
 
-def test_it_is_waited_for_as_long_as_others_come_back() -> None:
+def test_the_wait_is_extended_while_other_replicas_reconnect() -> None:
     waiting = Waiting({"a": 1.5, "b": 3.0})
     wait_for_end(waiting.lives, waiting.look, waiting.ask_to_end, waiting.pause)
     assert waiting.asked_at == [3.0]

@@ -1,4 +1,4 @@
-"""``procguard kill``: which replica is meant, and what is said when none is; see also test_locked_job."""
+"""``procguard kill``: replica selection and its errors. See also ``test_locked_job``."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ def snapshot(*names: str, dead: str = "") -> Snapshot:
     return scenario.core.snapshot("", scenario.now)
 
 
-def test_a_name_is_enough_where_one_job_has_it() -> None:
+def test_a_replica_name_is_enough_if_only_one_job_has_it() -> None:
     job_id, member = choose(snapshot("a", "b", "other:c"), "c", "")
     assert (job_id, member.replica_id, member.state) == ("other", "c", MemberState.ALIVE)
 
 
-def test_after_a_restart_a_replica_is_given_a_moment_to_come_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_lookup_waits_for_a_replica_after_a_lighthouse_restart(monkeypatch: pytest.MonkeyPatch) -> None:
     whole = snapshot("a")
     empty = whole._replace(jobs=(), uptime_s=0.1)
     answers = [empty, empty, whole, empty, empty._replace(uptime_s=60.0)]
@@ -44,14 +44,14 @@ def test_after_a_restart_a_replica_is_given_a_moment_to_come_back(monkeypatch: p
     assert answers == []
 
 
-def test_where_several_jobs_have_it_one_must_be_named() -> None:
+def test_a_name_in_several_jobs_requires_the_job_option() -> None:
     both = snapshot("a", "other:a")
     with pytest.raises(UsageError, match=r"replica a .*other, train.*--job"):
         choose(both, "a", "")
     assert choose(both, "a", "other")[0] == "other"
 
 
-def test_the_living_one_is_meant() -> None:
+def test_a_live_replica_is_preferred_over_a_failed_one() -> None:
     assert choose(snapshot("a", "other:a", dead="a"), "a", "")[0] == "other"
 
 
@@ -63,7 +63,7 @@ def test_the_living_one_is_meant() -> None:
         ("a", "", "replica a of job train .*failed.* killed by SIGKILL"),
     ],
 )
-def test_one_that_cannot_be_meant(name: str, job_id: str, said: str) -> None:
+def test_an_unknown_or_failed_replica_is_a_usage_error(name: str, job_id: str, said: str) -> None:
     with pytest.raises(UsageError, match=said):
         choose(snapshot("a", "other:b", dead="a"), name, job_id)
 
@@ -74,7 +74,7 @@ def test_without_an_answer_the_outcome_is_not_known(tmp_path: Path) -> None:
         command(Target(Address("127.0.0.1", 1), "said here", Keys(tmp_path / "keys").operator), kill, 0.05)
 
 
-def test_a_key_is_asked_for_before_anything_else() -> None:
+def test_kill_requires_an_operator_key_before_it_connects() -> None:
     shown = CliRunner().invoke(main, ["kill", "a"])
     assert shown.exit_code == 2
     assert "procguard keys add DIR NAME --operator" in shown.stderr

@@ -1,4 +1,4 @@
-"""``procguard status``: what it prints of a lighthouse, and what it says when there is none."""
+"""``procguard status`` for a lighthouse: its output, and the errors when none responds."""
 
 from __future__ import annotations
 
@@ -80,15 +80,15 @@ def says_hello(lighthouse: Lighthouse, name: str) -> None:
     lighthouse.answer(Hello("train", name, token, process, 0, 1, "", None, b"", "", 0, 0, 0.0))
 
 
-# --- what it prints
+# --- output
 
 
-def test_a_job_that_is_over_points_to_what_happened() -> None:
+def test_a_job_without_members_is_shown_as_having_no_replicas() -> None:
     over = SNAPSHOT._replace(jobs=(JOB._replace(members=()),))
     assert "Job train: no replicas remain" in as_text(over, ADDRESS)
 
 
-def test_people_see_members_quorum_and_notices() -> None:
+def test_text_output_shows_members_quorum_and_notices() -> None:
     assert as_text(SNAPSHOT, ADDRESS).splitlines() == [
         "Lighthouse localhost:29510: up for 2 d 7 h, epoch 7, heartbeat every 100 ms, timeout 1.0 s",
         "",
@@ -125,14 +125,14 @@ def test_a_group_shows_each_of_its_ranks() -> None:
     ]
 
 
-def test_a_quorum_that_stands_is_said_to() -> None:
+def test_a_standing_quorum_is_shown_as_cached() -> None:
     assert JOB.quorum is not None
     job = JOB._replace(quorum=JOB.quorum._replace(stands=True))
     assert "  Quorum 7.3, 1 h 1 min old, cached: a, b" in as_text(SNAPSHOT._replace(jobs=(job,)), ADDRESS)
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_each_reason_to_wait_has_words(reason: Reason) -> None:
+def test_each_wait_reason_has_a_description(reason: Reason) -> None:
     job = JOB._replace(waiting=QuorumWaiting(reason, 0, 2, ()))
     (line,) = [
         each for each in as_text(SNAPSHOT._replace(jobs=(job,)), ADDRESS).splitlines() if "Waiting" in each
@@ -140,19 +140,19 @@ def test_each_reason_to_wait_has_words(reason: Reason) -> None:
     assert len(line) > len("  Waiting: , 0 of 2") + 10
 
 
-def test_an_empty_lighthouse_says_how_to_fill_it() -> None:
+def test_an_empty_lighthouse_shows_how_to_connect_trainers() -> None:
     text = as_text(SNAPSHOT._replace(jobs=(), counters=()), ADDRESS)
     assert text.splitlines()[2:] == [
         "No replicas. In each trainer: export PROCGUARD_LIGHTHOUSE=localhost:29510"
     ]
 
 
-def test_a_job_that_is_not_there_is_named() -> None:
+def test_an_unknown_job_is_named() -> None:
     text = as_text(SNAPSHOT._replace(jobs=(), counters=()), ADDRESS, "other")
     assert text.splitlines()[2:] == ["No job 'other' here; run `procguard status` without --job to list jobs"]
 
 
-def test_a_picture_of_many_replicas_fits_the_terminal_and_begins_with_the_troubled_ones() -> None:
+def test_a_large_job_fits_the_terminal_and_lists_failed_replicas_first() -> None:
     names = [f"r{n:03}" for n in range(200)]
     members = tuple(MEMBERS[n == 150]._replace(replica_id=name) for n, name in enumerate(names))
     assert JOB.quorum is not None
@@ -170,7 +170,7 @@ def test_a_picture_of_many_replicas_fits_the_terminal_and_begins_with_the_troubl
     assert as_text(SNAPSHOT, ADDRESS, size=large) == as_text(SNAPSHOT, ADDRESS)
 
 
-def test_in_a_small_terminal_who_may_be_failing_stands_first_and_who_is_missing_is_named() -> None:
+def test_a_small_terminal_lists_suspects_first_and_names_missing_replicas() -> None:
     states = [MemberState.LEFT, MemberState.ALIVE, MemberState.FAILED, MemberState.SUSPECT] * 20
     members = tuple([MEMBERS[0]._replace(replica_id=state.name, state=state) for state in states])
     missing = tuple([f"trainer-{n:03}" for n in range(8)])
@@ -182,7 +182,7 @@ def test_in_a_small_terminal_who_may_be_failing_stands_first_and_who_is_missing_
     assert rows[1:41] == ["SUSPECT"] * 20 + ["FAILED"] * 20
 
 
-def test_a_name_cannot_steer_the_terminal() -> None:
+def test_control_characters_in_names_are_escaped() -> None:
     member = MEMBERS[0]._replace(replica_id="\x1b[31mred\n")
     text = as_text(SNAPSHOT._replace(jobs=(JOB._replace(members=(member,)),)), ADDRESS)
     assert r"\x1b[31mred\n " in text
@@ -190,14 +190,14 @@ def test_a_name_cannot_steer_the_terminal() -> None:
 
 
 @pytest.mark.parametrize("reason", Reason)
-def test_every_reason_to_wait_is_words(reason: Reason) -> None:
+def test_no_wait_reason_is_shown_as_its_enum_name(reason: Reason) -> None:
     job = JOB._replace(waiting=QuorumWaiting(reason, 0, 1, ()), quorum=None)
     text = as_text(SNAPSHOT._replace(jobs=(job,)), ADDRESS)
     assert "  No quorum yet\n  Waiting: " in text
     assert reason.name not in text
 
 
-def test_scripts_see_names_and_plain_values() -> None:
+def test_json_output_uses_names_and_plain_values() -> None:
     snapshot = json.loads(json.dumps(as_json(SNAPSHOT)))
     assert snapshot["epoch"] == 7
     assert snapshot["settings"]["heartbeat_interval_s"] == 0.1
@@ -240,10 +240,10 @@ def test_scripts_see_names_and_plain_values() -> None:
     assert job["notices"][0]["notice"]["cause"] == cause
 
 
-# --- whom it asks
+# --- choosing the lighthouse
 
 
-def test_it_asks_the_lighthouse_of_the_variable() -> None:
+def test_status_queries_the_lighthouse_in_the_environment_variable() -> None:
     with Lighthouse("--port=0").listening() as lighthouse:
         says_hello(lighthouse, "a")
         shown = procguard("status", PROCGUARD_LIGHTHOUSE=f"http://127.0.0.1:{lighthouse.port}")
@@ -253,7 +253,7 @@ def test_it_asks_the_lighthouse_of_the_variable() -> None:
         assert "node1:4242" in shown.stdout
 
 
-def test_the_flag_goes_over_the_variable() -> None:
+def test_the_lighthouse_flag_overrides_the_environment_variable() -> None:
     with Lighthouse("--port=0").listening() as lighthouse:
         says_hello(lighthouse, "a")
         flags = ("status", "--json", f"--lighthouse=localhost:{lighthouse.port}")
@@ -262,7 +262,7 @@ def test_the_flag_goes_over_the_variable() -> None:
         assert json.loads(procguard(*flags, "--job=another").stdout)["jobs"] == []
 
 
-def test_the_other_address_of_a_name_is_tried_too() -> None:
+def test_the_ipv6_address_of_a_host_name_is_also_tried() -> None:
     if not socket.has_ipv6:
         pytest.skip("no IPv6 here")
     try:
@@ -275,7 +275,7 @@ def test_the_other_address_of_a_name_is_tried_too() -> None:
         assert shown.exit_code == 0
 
 
-def test_nobody_there() -> None:
+def test_a_closed_port_gives_an_error_with_a_hint() -> None:
     with closed_port() as port:
         shown = procguard("status", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
     assert shown.exit_code == 1
@@ -286,7 +286,7 @@ def test_nobody_there() -> None:
     assert "--lighthouse" in shown.stderr
 
 
-def test_somebody_else_there() -> None:
+def test_a_server_that_is_not_a_lighthouse_is_an_error() -> None:
     with socket.create_server(("127.0.0.1", 0)) as stranger:
         port = stranger.getsockname()[1]
         shown = procguard("status", "--timeout=0.05", f"--lighthouse=127.0.0.1:{port}")
@@ -303,7 +303,9 @@ def test_somebody_else_there() -> None:
         (["--job=" + "j" * 256], {}, "--job: 'jjj"),
     ],
 )
-def test_what_cannot_be_asked(arguments: list[str], environ: dict[str, str], said: str) -> None:
+def test_an_invalid_option_value_exits_with_2(
+    arguments: list[str], environ: dict[str, str], said: str
+) -> None:
     shown = procguard("status", *arguments, **environ)
     assert shown.exit_code == 2
     assert said in shown.stderr
@@ -328,7 +330,7 @@ def test_watching_outlives_the_lighthouse(tmp_path: Path, monkeypatch: pytest.Mo
         assert "Traceback" not in watch.rest_of_errors()
 
 
-# --- the command around it
+# --- the top-level command
 
 
 def test_help_names_each_subcommand() -> None:
@@ -338,7 +340,7 @@ def test_help_names_each_subcommand() -> None:
 
 
 @pytest.mark.parametrize("name", DOORS)
-def test_each_subcommand_is_behind_its_door(name: str) -> None:
+def test_each_subcommand_loads_and_shows_its_help(name: str) -> None:
     shown = procguard(name, "--help")
     assert shown.exit_code == 0
     assert f" {name} [OPTIONS]" in shown.output
@@ -351,7 +353,7 @@ def test_an_unknown_subcommand_is_one_message() -> None:
 
 
 @pytest.mark.parametrize("arguments", [["--help"], ["status", "--help"]])
-def test_status_needs_nothing_of_the_demo(arguments: list[str]) -> None:
+def test_status_does_not_import_the_demo_dependencies(arguments: list[str]) -> None:
     program = (
         "import sys; from procguard.main import main; main(sys.argv[1:], standalone_mode=False);"
         "print(sorted({'numpy', 'sklearn', 'rich'} & set(sys.modules)))"

@@ -1,4 +1,4 @@
-"""The page that somebody can hand on."""
+"""The Markdown output of ``procguard report``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def page(*incidents: Any, guard: FakeCommands | None = None, **changes: Any) -> 
     return report_page((job(*incidents, **changes),), failures, reports, NOW)
 
 
-def test_causes_by_class_and_who_failed_most() -> None:
+def test_the_report_counts_failures_by_cause_replica_and_machine() -> None:
     error = Cause(CauseKind.PROCESS_EXIT, exit_code=1, text="ValueError: nan")
     text = page(
         incident(1, "b"),
@@ -53,21 +53,21 @@ def test_a_job_without_failures_needs_no_tables() -> None:
     assert "## Definitions" not in text
 
 
-def test_earlier_failures_than_are_remembered_are_counted() -> None:
+def test_failures_beyond_the_incident_history_are_counted() -> None:
     view = job(incident(1, "b"))
     assert view.cost is not None
     text = page(incident(1, "b"), cost=view.cost._replace(failures=12))
     assert "11 earlier failures" in text
 
 
-def test_what_strangers_chose_is_neither_markdown_nor_html() -> None:
+def test_markdown_and_html_from_replicas_are_escaped() -> None:
     cause = Cause(CauseKind.PROCESS_EXIT, exit_code=1, text="<script>|*x*`y`")
     text = page(incident(1, "[b](http://x)", cause=cause))
     assert r"\[b\](http://x)" in text
     assert r"exited with code 1 (\<script\>\|\*x\*\`y\`)" in text
 
 
-def test_the_last_words_of_a_guards_workers() -> None:
+def test_the_report_includes_the_stderr_and_stacks_of_failed_workers() -> None:
     guard = FakeCommands()
     run = {"pid": 3999, "started_at": NOW - 30, "ended_at": NOW - 20, "text": "exited with code 3"}
     exit = {"kind": "signal", "text": "killed by SIGKILL"}
@@ -85,7 +85,7 @@ def test_the_last_words_of_a_guards_workers() -> None:
     assert "`````text\n````\n`````" in text, "the fence is longer than what it holds"
 
 
-def test_a_guard_alone() -> None:
+def test_a_report_without_a_lighthouse_has_no_job_section() -> None:
     text = report_page(None, [], [], NOW)
     assert "No worker has failed." in text
     assert "Job" not in text

@@ -1,4 +1,4 @@
-"""``procguard status`` and ``procguard kill``: whom they ask, guard or lighthouse."""
+"""Whether ``procguard status`` and ``procguard kill`` address a guard or a lighthouse."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def procguard(*arguments: str, **environ: str) -> Result:
     return CliRunner().invoke(main, arguments, env=environ)
 
 
-def test_the_guard_that_runs_here_is_asked(folder: Path) -> None:
+def test_status_queries_the_local_guard_by_default(folder: Path) -> None:
     with fake_guard(folder, folders=guard_folders()):
         shown = procguard("status")
         assert (shown.exit_code, shown.stderr) == (0, "")
@@ -37,7 +37,7 @@ def test_the_guard_that_runs_here_is_asked(folder: Path) -> None:
         assert json.loads(procguard("status", "--json").stdout)["guard"]["pid"] == 4242
 
 
-def test_a_lighthouse_that_is_named_goes_before_it(folder: Path) -> None:
+def test_an_explicit_lighthouse_takes_precedence_over_the_local_guard(folder: Path) -> None:
     with (
         Lighthouse("--port=0").listening() as lighthouse,
         fake_guard(folder, folders=guard_folders()) as (server, _),
@@ -54,7 +54,7 @@ def test_a_lighthouse_that_is_named_goes_before_it(folder: Path) -> None:
             assert procguard("status", flag, PROCGUARD_LIGHTHOUSE=address).stdout.startswith("Guard 4242")
 
 
-def test_where_neither_is_both_are_explained(folder: Path) -> None:
+def test_the_error_mentions_both_guard_and_lighthouse_if_neither_is_running(folder: Path) -> None:
     shown = procguard("status", "--timeout=0.05")
     assert shown.exit_code == 1
     assert "procguard --config" in shown.stderr
@@ -65,7 +65,7 @@ def test_where_neither_is_both_are_explained(folder: Path) -> None:
     assert "requires an operator key" in killed.stderr
 
 
-def test_a_named_lighthouse_that_is_away_is_no_reason_to_ask_the_guard(folder: Path) -> None:
+def test_an_unreachable_explicit_lighthouse_does_not_fall_back_to_the_guard(folder: Path) -> None:
     with fake_guard(folder, folders=guard_folders()), closed_port() as port:
         shown = procguard("status", "--timeout=0.05", PROCGUARD_LIGHTHOUSE=f"localhost:{port}")
         assert shown.exit_code == 1
@@ -99,7 +99,7 @@ def test_a_named_lighthouse_that_is_away_is_no_reason_to_ask_the_guard(folder: P
         ),
     ],
 )
-def test_what_does_not_go_together(folder: Path, arguments: list[str], said: str) -> None:
+def test_conflicting_or_invalid_arguments_are_errors(folder: Path, arguments: list[str], said: str) -> None:
     shown = procguard(*arguments)
     assert shown.exit_code in (1, 2)
     assert said in shown.stderr
@@ -119,7 +119,7 @@ def test_what_does_not_go_together(folder: Path, arguments: list[str], said: str
         ["drain", "w0", "--job="],
     ],
 )
-def test_an_empty_flag_means_nobody(folder: Path, arguments: list[str]) -> None:
+def test_an_empty_flag_value_is_a_usage_error(folder: Path, arguments: list[str]) -> None:
     with fake_guard(folder, folders=guard_folders()) as (_, commands):
         shown = procguard(*arguments)
         assert (shown.exit_code, shown.stdout, commands.told) == (2, "", [])
@@ -138,7 +138,7 @@ def test_kill_signals_workers(folder: Path) -> None:
         assert "--signal: 'X'" in procguard("kill", "w0", "--signal=X").stderr
 
 
-def test_a_replica_that_is_no_worker_is_a_hint_at_the_lighthouse(folder: Path) -> None:
+def test_killing_an_unknown_worker_suggests_the_lighthouse_option(folder: Path) -> None:
     with fake_guard(folder, folders=guard_folders()) as (_, commands):
         shown = procguard("kill", "replica-7")
         assert shown.exit_code == 2

@@ -1,4 +1,4 @@
-"""Deadlines and timeouts: cheap to move, on time, renewed after a stall; compared with a naive model."""
+"""Deadlines and timeouts: expiry, renewal, stalls and heap size, and comparison with a naive model."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ def due(deadlines: Deadlines[str], now: float) -> list[str]:
     return list(deadlines.due(now))
 
 
-def test_nothing_runs_at_first() -> None:
+def test_a_new_collection_has_no_deadlines() -> None:
     deadlines: Timeouts[str] = Timeouts()
     assert deadlines.next() == inf
     assert due(deadlines, 1e9) == []
     assert "a" not in deadlines
 
 
-def test_a_deadline_passes_once_and_no_sooner() -> None:
+def test_a_deadline_expires_once_and_not_early() -> None:
     deadlines: Timeouts[str] = Timeouts()
     deadlines.start("a", 10.0, 1.0)
     assert "a" in deadlines
@@ -34,7 +34,7 @@ def test_a_deadline_passes_once_and_no_sooner() -> None:
     assert due(deadlines, 99.0) == []
 
 
-def test_several_pass_in_the_order_of_their_ends() -> None:
+def test_deadlines_expire_in_chronological_order() -> None:
     deadlines: Timeouts[str] = Timeouts()
     for key, length_s in (("c", 3.0), ("a", 1.0), ("b", 2.0), ("d", 4.0)):
         deadlines.start(key, 0.0, length_s)
@@ -50,7 +50,7 @@ def test_a_renewed_deadline_runs_its_full_length_from_then() -> None:
     assert due(deadlines, 1.7) == ["a"]
 
 
-def test_starting_anew_may_make_it_earlier_or_later() -> None:
+def test_restarting_a_timeout_can_move_it_earlier_or_later() -> None:
     deadlines: Timeouts[str] = Timeouts()
     deadlines.start("a", 0.0, 5.0)
     deadlines.start("a", 1.0, 1.0)
@@ -81,7 +81,7 @@ def test_after_a_long_stall_every_deadline_has_its_full_length_again() -> None:
     assert due(deadlines, 52.0) == ["b"]
 
 
-def test_after_a_short_stall_a_long_deadline_comes_only_that_much_later() -> None:
+def test_a_short_stall_delays_a_long_timeout_by_twice_the_stall() -> None:
     deadlines: Timeouts[str] = Timeouts()
     deadlines.start("a", 0.0, 60.0)
     deadlines.prolong_all(30.0, 0.25)
@@ -90,7 +90,7 @@ def test_after_a_short_stall_a_long_deadline_comes_only_that_much_later() -> Non
     assert due(deadlines, 61.0) == ["a"]
 
 
-def test_what_the_caller_removes_on_the_way_does_not_come_up() -> None:
+def test_a_deadline_removed_during_iteration_is_not_yielded() -> None:
     deadlines: Timeouts[str] = Timeouts()
     for key in "abc":
         deadlines.start(key, 0.0, 1.0)
@@ -101,7 +101,7 @@ def test_what_the_caller_removes_on_the_way_does_not_come_up() -> None:
     assert passed == ["a", "c"]
 
 
-def test_starting_and_renewing_cost_one_heap_entry_however_often() -> None:
+def test_repeated_starts_and_renewals_use_one_heap_entry() -> None:
     deadlines: Timeouts[str] = Timeouts()
     for number in range(100):
         deadlines.start("a", number / 100, 2.0)
@@ -109,7 +109,7 @@ def test_starting_and_renewing_cost_one_heap_entry_however_often() -> None:
     assert len(deadlines._heap) == 1
 
 
-def test_the_heap_does_not_keep_what_is_removed_all_at_once() -> None:
+def test_the_heap_shrinks_after_a_bulk_removal() -> None:
     deadlines: Timeouts[int] = Timeouts()
     for number in range(5_000):
         deadlines.start(number, 0.0, 5.0)

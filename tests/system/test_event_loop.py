@@ -1,4 +1,4 @@
-"""The loop: the order of things within a turn, deadlines, and its end."""
+"""``EventLoop``: the order of callbacks within a turn, deadlines and shutdown."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def loop() -> Iterator[EventLoop]:
 
 
 def on(loop: EventLoop, call: object = None) -> None:
-    """Have a call made on the loop, and wait for that."""
+    """Run ``call`` on the loop's thread and wait for it to finish."""
 
     def run(future: Future[bool]) -> None:
         assert call is None or callable(call)
@@ -35,7 +35,7 @@ def on(loop: EventLoop, call: object = None) -> None:
     loop.submit(run).result(TURN_TIMEOUT_S)
 
 
-def test_what_has_happened_goes_before_what_is_asked(loop: EventLoop) -> None:
+def test_ready_descriptors_are_handled_before_queued_calls(loop: EventLoop) -> None:
     order: list[str] = []
     read, write = os.pipe()
 
@@ -51,13 +51,13 @@ def test_what_has_happened_goes_before_what_is_asked(loop: EventLoop) -> None:
 
     loop.call_soon(both)
     until(lambda: len(order) == 3, "all three")
-    # The deadline was there in the turn in which it was set; of the rest, the descriptor comes first.
+    # The deadline fires in the turn that set it. In the next turn, the descriptor precedes the call.
     assert order == ["due", "happened", "asked"]
     os.close(read)
     os.close(write)
 
 
-def test_a_deadline_is_moved_and_taken_back(loop: EventLoop) -> None:
+def test_a_deadline_can_be_moved_and_canceled(loop: EventLoop) -> None:
     called: list[str] = []
 
     def set_deadlines() -> None:
@@ -72,7 +72,7 @@ def test_a_deadline_is_moved_and_taken_back(loop: EventLoop) -> None:
     assert called == ["late"]
 
 
-def test_a_call_that_fails_is_told_and_the_loop_goes_on(
+def test_an_exception_in_a_call_is_logged_and_the_loop_continues(
     loop: EventLoop, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(future: Future[bool]) -> None:
@@ -84,7 +84,7 @@ def test_a_call_that_fails_is_told_and_the_loop_goes_on(
     assert "please report" in caplog.text
 
 
-def test_what_was_asked_before_the_end_is_done() -> None:
+def test_calls_queued_before_close_still_run() -> None:
     loop = EventLoop("a loop", lambda: None)
     done: list[int] = []
     for number in range(100):
@@ -96,14 +96,14 @@ def test_what_was_asked_before_the_end_is_done() -> None:
     assert loop.submit(lambda future: future.set_result(True)).result(TURN_TIMEOUT_S) is False
 
 
-def test_it_knows_its_own_thread(loop: EventLoop) -> None:
+def test_is_current_thread_is_true_only_on_the_loop_thread(loop: EventLoop) -> None:
     seen: list[bool] = []
     on(loop, lambda: seen.append(loop.is_current_thread))
     assert seen == [True]
     assert not loop.is_current_thread
 
 
-def test_nothing_of_it_is_left() -> None:
+def test_close_leaks_no_threads_or_descriptors() -> None:
     threads, descriptors = threading.active_count(), len(os.listdir("/proc/self/fd"))
     EventLoop("a loop", lambda: None).close()
     assert threading.active_count() == threads

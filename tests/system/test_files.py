@@ -1,4 +1,4 @@
-"""Files that are replaced as a whole, and locks that end with the process that holds them."""
+"""Atomic file replacement, and locks that are released when their process exits."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DEADLINE_S = 30.0
 
 
 @pytest.mark.parametrize("synced", [False, True])
-def test_the_old_content_or_the_new(tmp_path: Path, synced: bool) -> None:
+def test_replace_file_is_atomic_for_readers(tmp_path: Path, synced: bool) -> None:
     path = tmp_path / "state"
     replace_file(path, b"old", sync=synced, sync_folder=synced)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
@@ -39,14 +39,14 @@ def test_a_full_disk_leaves_the_old_content_and_nothing_else(tmp_path: Path) -> 
     assert os.listdir(tmp_path) == ["state"]
 
 
-def test_what_cannot_be_replaced_stays(tmp_path: Path) -> None:
+def test_a_failed_replace_leaves_the_target_and_no_temporary_file(tmp_path: Path) -> None:
     (tmp_path / "folder").mkdir()
     with pytest.raises(IsADirectoryError):
         replace_file(tmp_path / "folder", b"new")
     assert os.listdir(tmp_path) == ["folder"]
 
 
-def test_a_lock_names_its_holder_and_ends_with_it(tmp_path: Path) -> None:
+def test_a_lock_names_its_holder_and_is_released_when_the_holder_exits(tmp_path: Path) -> None:
     program = (
         "import sys; from pathlib import Path; from procguard.system.files import lock_file;"
         "lock_file(Path(sys.argv[1])); print('locked', flush=True); sys.stdin.read()"
@@ -64,7 +64,7 @@ def test_a_lock_names_its_holder_and_ends_with_it(tmp_path: Path) -> None:
     os.close(lock)
 
 
-def test_a_lock_that_is_a_link_leaves_the_file_that_it_names(tmp_path: Path) -> None:
+def test_a_symlinked_lock_is_rejected_and_its_target_is_untouched(tmp_path: Path) -> None:
     (tmp_path / "thesis").write_text("all of it")
     (tmp_path / "lock").symlink_to(tmp_path / "thesis")
     with pytest.raises(OSError, match="symbolic links"):
@@ -72,7 +72,7 @@ def test_a_lock_that_is_a_link_leaves_the_file_that_it_names(tmp_path: Path) -> 
     assert (tmp_path / "thesis").read_text() == "all of it"
 
 
-def test_those_who_lock_a_folder_take_turns(tmp_path: Path) -> None:
+def test_a_directory_lock_blocks_until_release_or_timeout(tmp_path: Path) -> None:
     inside, go_on = threading.Event(), threading.Event()
 
     def hold() -> None:

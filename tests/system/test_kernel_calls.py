@@ -1,4 +1,4 @@
-"""What libc does where this Python has no call of its own."""
+"""The system call wrappers, with and without the fallback to libc for Python builds that lack them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def build(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
         monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
 
 
-def test_memory_to_share() -> None:
+def test_memfd_create_returns_a_noninheritable_memory_file() -> None:
     memory = memfd_create("test")
     try:
         assert not os.get_inheritable(memory)
@@ -31,7 +31,7 @@ def test_memory_to_share() -> None:
         os.close(memory)
 
 
-def test_a_process_is_watched_and_ended() -> None:
+def test_a_pidfd_can_poll_signal_and_wait_for_a_process() -> None:
     with subprocess.Popen(["sleep", "1000"]) as child:
         pidfd = pidfd_open(child.pid)
         try:
@@ -48,6 +48,6 @@ def test_a_process_is_watched_and_ended() -> None:
             os.close(pidfd)
 
 
-def test_what_the_kernel_refuses_is_an_error_with_its_number() -> None:
+def test_a_failed_system_call_raises_os_error_with_its_errno() -> None:
     with pytest.raises(OSError, match=r"\[Errno 22\] Invalid argument"):
         pidfd_open(-1)

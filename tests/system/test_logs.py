@@ -1,4 +1,4 @@
-"""The log: lines that are safe to print and to parse, and a writer that never makes the loop wait."""
+"""Log lines are safe to print and parse, and the log writer never blocks the event loop."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LOGGER = logging.getLogger("procguard.lighthouse.test")
 
 
 class Pipe:
-    """What is written into it is read when the test says so."""
+    """A pipe that is read only when the test chooses to."""
 
     def __init__(self) -> None:
         self.reading, self.writing = os.pipe()
@@ -39,7 +39,7 @@ class Pipe:
         return os.read(self.reading, 1 << 20)
 
     def text(self) -> str:
-        """All that was written, which nobody can add to any more."""
+        """Close the write end and return all unread text."""
         os.close(self.writing)
         with open(self.reading, encoding="utf-8", closefd=False) as file:
             return file.read()
@@ -85,11 +85,12 @@ def test_a_traceback_follows_its_line(pipe: Pipe) -> None:
     assert lines[-1] == "ValueError: three"
 
 
-def test_a_name_neither_ends_a_line_nor_steers_a_terminal(pipe: Pipe) -> None:
+def test_newlines_and_control_characters_in_a_message_are_escaped(pipe: Pipe) -> None:
     writer = LineWriter(pipe.writing)
     writer.setFormatter(TextLines())
     said = {"levelname": "INFO", "msg": "Replica %s joined", "args": ("a\n\x1b[2J\ud800é",)}
-    writer.handle(logging.makeLogRecord(said))  # not through a logger: a test's report takes no such name
+    # Bypass the loggers, because pytest's report cannot encode this name.
+    writer.handle(logging.makeLogRecord(said))
     writer.close()
     (line,) = pipe.text().splitlines()
     assert line.endswith(r"Replica a\n\x1b[2J\ud800é joined")
@@ -119,14 +120,14 @@ def test_a_blocked_log_drops_lines_and_reports_how_many(pipe: Pipe, monkeypatch:
     os.close(pipe.writing)
 
 
-def test_a_reader_that_is_gone_does_not_matter(pipe: Pipe) -> None:
+def test_logging_to_a_closed_pipe_does_not_raise(pipe: Pipe) -> None:
     pipe.end_reading()
     with written_log("text", "info", pipe.writing):
         LOGGER.info("nobody hears this")
     os.close(pipe.writing)
 
 
-def test_a_descriptor_that_somebody_made_non_blocking(pipe: Pipe) -> None:
+def test_a_nonblocking_descriptor_receives_all_lines(pipe: Pipe) -> None:
     os.set_blocking(pipe.writing, False)
     seen, deadline = b"", time.monotonic() + DEADLINE_S
     with written_log("text", "info", pipe.writing):
@@ -137,7 +138,7 @@ def test_a_descriptor_that_somebody_made_non_blocking(pipe: Pipe) -> None:
     assert len(pipe.text()) == 0
 
 
-def test_a_log_that_may_hold_a_token_is_made_for_its_user_alone(tmp_path: Path) -> None:
+def test_a_log_file_is_readable_only_by_its_owner(tmp_path: Path) -> None:
     with log_file(str(tmp_path / "logs" / "guard.log")):
         assert stat.S_IMODE((tmp_path / "logs" / "guard.log").stat().st_mode) == 0o600
 

@@ -1,4 +1,4 @@
-"""A server's limit of open files, and what its children get."""
+"""A server raises its open file limit and restores the original limit for its children."""
 
 from __future__ import annotations
 
@@ -23,6 +23,6 @@ restore_limit(child.pid)
 """
 
 
-def test_a_server_has_more_and_its_children_have_what_it_had() -> None:
+def test_the_raised_limit_is_not_passed_on_to_children() -> None:
     said = subprocess.check_output([sys.executable, "-c", PROGRAM], cwd=REPOSITORY, text=True)
     assert said == "300 400 400\n200 400\n"

@@ -33,7 +33,7 @@ def stat_line(
     start_code: int = 4194304,
     status: int = 0,
 ) -> bytes:
-    """A line of 52 fields, as the kernel writes it."""
+    """Return a ``/proc/PID/stat`` line with all 52 fields."""
     fields = ["0"] * 49
     fields[3 - 3], fields[9 - 3], fields[22 - 3] = letter, str(flags), "109673"
     fields[26 - 3], fields[51 - 3] = str(start_code), "17"
@@ -56,12 +56,12 @@ def pidfd(child: subprocess.Popen[bytes]) -> Iterator[int]:
 
 
 def await_end(child: subprocess.Popen[bytes]) -> None:
-    """Kill it and wait until it is a zombie, without reaping it."""
+    """Kill the child and wait until it is a zombie, without reaping it."""
     child.kill()
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
 
 
-def test_a_living_process() -> None:
+def test_parse_stat_reads_a_running_process() -> None:
     stat = parse_stat(stat_line())
     assert (stat.letter, stat.start_ticks, stat.exit_status, stat.exiting) == ("S", 109673, 0, False)
 
@@ -74,13 +74,13 @@ def test_a_command_name_cannot_shift_the_fields(command: str) -> None:
 @pytest.mark.parametrize(
     ("letter", "flags"), [("R", 0x400000 | PF_EXITING), ("Z", 0x400000), ("X", 0x400000), ("D", PF_EXITING)]
 )
-def test_an_exiting_process(letter: str, flags: int) -> None:
+def test_parse_stat_detects_an_exiting_process(letter: str, flags: int) -> None:
     stat = parse_stat(stat_line(letter=letter, flags=flags, status=9))
     assert stat.exiting
     assert stat.exit_status == 9
 
 
-def test_a_hidden_exit_status_is_told_from_zero() -> None:
+def test_a_hidden_exit_status_is_distinguished_from_zero() -> None:
     assert parse_stat(stat_line(start_code=1)).exit_status is None
     assert parse_stat(stat_line(start_code=0)).exit_status == 0
 
@@ -93,11 +93,11 @@ def test_a_hidden_exit_status_is_told_from_zero() -> None:
         ("Name:\tCoreDumping:\\t1\nThreads:\t1\n", False),
     ],
 )
-def test_core_dumping(lines: str, dumping: bool) -> None:
+def test_the_core_dumping_flag_is_parsed_from_the_status_file(lines: str, dumping: bool) -> None:
     assert parse_core_dumping(lines.encode()) is dumping
 
 
-def test_the_entry_of_a_process_through_its_pidfd(child: subprocess.Popen[bytes], pidfd: int) -> None:
+def test_a_proc_entry_can_be_opened_from_a_pidfd(child: subprocess.Popen[bytes], pidfd: int) -> None:
     entry = ProcEntry(pidfd)
     assert entry.pid == pid_of(pidfd) == child.pid
     assert not entry.stat().exiting
@@ -105,7 +105,7 @@ def test_the_entry_of_a_process_through_its_pidfd(child: subprocess.Popen[bytes]
     assert entry.stat().start_ticks == read_stat(child.pid).start_ticks
 
 
-def test_a_zombie_is_exiting_and_tells_its_status(child: subprocess.Popen[bytes], pidfd: int) -> None:
+def test_a_zombie_is_exiting_and_has_an_exit_status(child: subprocess.Popen[bytes], pidfd: int) -> None:
     entry = ProcEntry(pidfd)
     await_end(child)
     assert entry.stat().letter == "Z"
@@ -114,7 +114,7 @@ def test_a_zombie_is_exiting_and_tells_its_status(child: subprocess.Popen[bytes]
     assert reaped_exit_status(pidfd) is None
 
 
-def test_an_entry_outlives_nobody(child: subprocess.Popen[bytes], pidfd: int) -> None:
+def test_a_proc_entry_raises_after_its_process_is_reaped(child: subprocess.Popen[bytes], pidfd: int) -> None:
     entry = ProcEntry(pidfd)
     child.kill()
     child.wait()
@@ -127,29 +127,29 @@ def test_an_entry_outlives_nobody(child: subprocess.Popen[bytes], pidfd: int) ->
     assert reaped_exit_status(pidfd) in (signal.SIGKILL, None)  # None before Linux 6.15
 
 
-def test_a_descriptor_that_is_no_pidfd() -> None:
+def test_a_descriptor_that_is_not_a_pidfd_is_rejected() -> None:
     with open(os.devnull) as file, pytest.raises(OSError, match="not a pidfd"):
         ProcEntry(file.fileno())
 
 
-def test_reading_what_is_not_there_is_an_os_error() -> None:
+def test_reading_a_nonexistent_process_raises_os_error() -> None:
     with pytest.raises(OSError):
         read_stat(0)
 
 
-def test_the_boot_id_is_a_uuid_and_stays() -> None:
+def test_the_boot_id_is_a_stable_uuid() -> None:
     assert len(boot_id()) == 36
     assert boot_id() == boot_id()
 
 
-def test_this_process() -> None:
+def test_find_stat_describes_the_current_process() -> None:
     stat = proc.find_stat(os.getpid())
     assert stat is not None
     assert (stat.parent, stat.session, stat.ended) == (os.getppid(), os.getsid(0), False)
     assert os.getpid() in proc.all_pids()
 
 
-def test_a_name_full_of_brackets_and_a_zombie() -> None:
+def test_a_zombie_with_parentheses_in_its_name_is_parsed() -> None:
     script = "import ctypes, os; ctypes.CDLL(None).prctl(15, b'a) Z 1 (b', 0, 0, 0); os._exit(3)"
     with process(python(script)) as child:
         stat = until(lambda: ended(child.pid), "its end")
@@ -160,13 +160,13 @@ def test_a_name_full_of_brackets_and_a_zombie() -> None:
 
 
 EXIT_OF_A_THREAD = {"x86_64": 60, "aarch64": 93}
-"""The number of the system call that ends one thread alone, which libc keeps for itself."""
+"""The number of the ``exit`` system call, which ends only one thread and has no libc wrapper."""
 
 
 @pytest.mark.skipif(
     platform.machine() not in EXIT_OF_A_THREAD, reason="no system call number for this machine"
 )
-def test_a_leader_that_has_ended_before_its_threads_has_not_ended() -> None:
+def test_a_process_with_a_zombie_leader_and_live_threads_has_not_exited() -> None:
     script = (
         "import threading, time, ctypes; threading.Thread(target=time.sleep, args=[1000]).start(); "
         f"ctypes.CDLL(None).syscall({EXIT_OF_A_THREAD[platform.machine()]}, 0)"
@@ -183,14 +183,14 @@ def test_a_leader_that_has_ended_before_its_threads_has_not_ended() -> None:
         os.close(pidfd)
 
 
-def test_children() -> None:
+def test_children_of_lists_child_processes() -> None:
     with process(FOR_EVER) as child:
         assert child.pid in (proc.children_of(os.getpid()) or [])
         assert proc.children_of(child.pid) == []
     assert proc.children_of(child.pid) == []
 
 
-def test_out_of_descriptors_is_not_gone() -> None:
+def test_running_out_of_descriptors_is_not_mistaken_for_an_exited_process() -> None:
     with no_descriptor_left():
         for read in (proc.find_stat, proc.threads_of, proc.children_of):
             with pytest.raises(OSError, match="Too many open files"):
@@ -217,7 +217,7 @@ def zombie(pid: int) -> proc.ProcStat | None:
     return stat if stat and stat.letter == "Z" else None
 
 
-def test_a_name_is_unique_also_where_pids_begin_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_process_name_is_unique_across_pid_namespaces(monkeypatch: pytest.MonkeyPatch) -> None:
     host = os.uname().nodename
     monkeypatch.setattr(proc, "pid_namespace", lambda: 0xEFFFFFFC)
     assert proc.process_name(12) == f"{host}-12"

@@ -1,5 +1,4 @@
-"""Prompt threads: asking changes the slice and nothing else, and never raises. Memory that stays: what the
-kernel says is kept, and that it may say no."""
+"""``run_promptly`` only shortens the time slice and never raises. ``stay_in_memory`` may be denied."""
 
 from __future__ import annotations
 
@@ -17,7 +16,7 @@ from procguard.system.promptness import SLICE_NS, run_promptly
 
 
 def in_a_thread(call: object) -> list[object]:
-    """What ``call`` returns in a thread of its own, whose scheduling nobody else shares."""
+    """Run ``call`` in a new thread, to isolate its scheduling changes, and return its result in a list."""
     results: list[object] = []
     thread = threading.Thread(target=lambda: results.append(call()))  # type: ignore[operator]
     thread.start()
@@ -32,7 +31,7 @@ def slice_ns() -> int:
     return 0
 
 
-def test_the_slice_becomes_short_and_priority_stays() -> None:
+def test_the_time_slice_is_shortened_and_the_priority_is_unchanged() -> None:
     def ask() -> tuple[bool, int, int, int]:
         agreed = run_promptly()
         return agreed, slice_ns(), os.getpriority(os.PRIO_PROCESS, 0), os.sched_getscheduler(0)
@@ -40,16 +39,16 @@ def test_the_slice_becomes_short_and_priority_stays() -> None:
     ((agreed, slice_now, nice, policy),) = in_a_thread(ask)
     if not agreed:
         pytest.skip("this kernel grants no short slices")
-    assert slice_now in (0, SLICE_NS)  # 0: it does not show them
+    assert slice_now in (0, SLICE_NS)  # 0 means that the kernel does not report slices.
     assert (nice, policy) == (os.getpriority(os.PRIO_PROCESS, 0), os.SCHED_OTHER)
 
 
-def test_on_another_machine_nothing_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_promptly_returns_false_on_an_unsupported_architecture(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(promptness.platform, "machine", lambda: "riscv64")
     assert in_a_thread(run_promptly) == [False]
 
 
-def test_where_it_is_forbidden_nothing_happens(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_promptly_returns_false_without_permission(monkeypatch: pytest.MonkeyPatch) -> None:
     def forbidden(*_: object) -> int:
         raise PermissionError
 
@@ -76,21 +75,21 @@ print(json.dumps([agreed, int(lines["VmLck"].split()[0])]))
 
 
 def asked(how: str) -> tuple[bool, int]:
-    """What a process of its own was told, and how many KiB the kernel keeps of it."""
+    """Call ``stay_in_memory`` in a subprocess, and return its result and the locked memory in KiB."""
     told = subprocess.run([sys.executable, "-c", ASK, how], capture_output=True, text=True, check=True)
     agreed, kept_kib = json.loads(told.stdout)
     return agreed, kept_kib
 
 
-def test_what_is_mapped_is_kept_where_the_kernel_agrees() -> None:
+def test_memory_is_locked_exactly_if_stay_in_memory_succeeds() -> None:
     agreed, kept_kib = asked("with what we have")
     assert agreed == (kept_kib > 0)
 
 
-def test_without_permission_nothing_is_kept_and_later_memory_can_be_had() -> None:
+def test_without_permission_no_memory_is_locked_and_allocation_still_works() -> None:
     assert asked("without permission") == (False, 0)
 
 
-def test_on_another_system_nothing_is_asked(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stay_in_memory_returns_false_outside_linux(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(promptness.platform, "system", lambda: "Darwin")
     assert not promptness.stay_in_memory()

@@ -1,4 +1,4 @@
-"""The thread that does jobs in order."""
+"""``JobThread`` runs jobs in order on a single thread."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def test_jobs_are_done_in_order_on_one_thread(thread: JobThread) -> None:
     thread.close(DEADLINE_S)
 
 
-def test_what_a_job_raises_belongs_to_the_one_who_waits(thread: JobThread) -> None:
+def test_an_exception_in_a_job_is_raised_by_its_future(thread: JobThread) -> None:
     def broken() -> None:
         raise KeyError("mine")
 
@@ -39,7 +39,7 @@ def test_what_a_job_raises_belongs_to_the_one_who_waits(thread: JobThread) -> No
     thread.close(DEADLINE_S)
 
 
-def test_it_ends_after_what_was_submitted(thread: JobThread) -> None:
+def test_jobs_submitted_before_close_still_run(thread: JobThread) -> None:
     begun, go, done = threading.Event(), threading.Event(), threading.Event()
 
     def wait() -> None:
@@ -49,7 +49,7 @@ def test_it_ends_after_what_was_submitted(thread: JobThread) -> None:
     thread.submit(wait)
     last = thread.submit(done.set)
     assert begun.wait(DEADLINE_S)
-    thread.close(0)  # it does not wait for longer than it was told
+    thread.close(0)  # Returns at the timeout, although jobs are pending.
     assert not last.done()
     go.set()
     last.result(DEADLINE_S)
@@ -57,7 +57,7 @@ def test_it_ends_after_what_was_submitted(thread: JobThread) -> None:
     assert done.is_set()
 
 
-def test_a_job_without_end_does_not_keep_the_process_from_ending() -> None:
+def test_a_blocked_job_does_not_prevent_process_exit() -> None:
     program = (
         "import threading; from procguard.system.threads import JobThread;"
         "begun = threading.Event(); thread = JobThread('test');"
@@ -67,7 +67,7 @@ def test_a_job_without_end_does_not_keep_the_process_from_ending() -> None:
     assert ended.returncode == 0
 
 
-def test_what_a_call_raises_is_logged_and_the_next_one_runs(
+def test_an_exception_in_a_call_is_logged_and_the_next_call_runs(
     thread: JobThread, caplog: pytest.LogCaptureFixture
 ) -> None:
     done = threading.Event()
@@ -78,13 +78,13 @@ def test_what_a_call_raises_is_logged_and_the_next_one_runs(
     thread.close(DEADLINE_S)
 
 
-def test_a_cancelled_thread_ends_after_the_job_that_runs(thread: JobThread) -> None:
+def test_close_with_cancel_finishes_the_running_job_and_skips_the_rest(thread: JobThread) -> None:
     begun, go, done = threading.Event(), threading.Event(), threading.Event()
 
     def close_within() -> None:
         begun.set()
         assert go.wait(DEADLINE_S)
-        thread.close(DEADLINE_S, cancel=True)  # from its own thread: it does not wait for itself
+        thread.close(DEADLINE_S, cancel=True)  # On its own thread, close() does not join.
 
     running = thread.submit(close_within)
     waiting = thread.submit(done.set)

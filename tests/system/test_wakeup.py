@@ -1,4 +1,4 @@
-"""A wait that another thread ends."""
+"""``Wakeup`` lets another thread interrupt a wait."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def test_another_thread_ends_the_wait() -> None:
     wakeup.close()
 
 
-def test_whoever_wakes_never_waits() -> None:
+def test_wake_never_blocks() -> None:
     wakeup = Wakeup()
-    for _ in range(100_000):  # more than a socket holds
+    for _ in range(100_000):  # More than the socket buffer holds.
         wakeup.wake()
     assert is_readable(wakeup)
     wakeup.close()

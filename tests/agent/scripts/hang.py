@@ -1,4 +1,4 @@
-"""One worker hangs past the time that it has set itself with torch's own client."""
+"""A script whose rank 0 hangs past a deadline set with PyTorch's ``FileTimerClient``."""
 
 from __future__ import annotations
 

@@ -117,7 +117,7 @@ def test_warm_workers_equal_cold_ones_and_an_unusable_standby_starts_cold(job, t
     assert is_gone(second)
 
 
-def test_killed_agent_takes_the_standby_and_warm_workers_with_it(job, tmp_path):
+def test_killing_the_agent_also_kills_the_standby_and_warm_workers(job, tmp_path):
     pid = standby(tmp_path)
     os.kill(states(tmp_path, 0)[0]["pid"], signal.SIGKILL)
     warm = states(tmp_path, 1)
