@@ -1,7 +1,7 @@
-"""Stand-ins for what a trainer's parts talk to, and messages made with only what a test cares about.
+"""Fakes for the trainer's collaborators, and message builders with defaults.
 
-Each fake keeps the promises of the interface it stands in for, and records what was asked of it. None of them
-waits: what a test wants to happen, it says.
+Each fake honors the contract of the interface that it replaces and records its calls. The test decides when
+each operation completes.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from procguard.wire.messages import (
 )
 
 DEADLINE_S = 30.0
-"""For what another thread does at once."""
+"""The timeout for something that another thread should do immediately."""
 EPOCH = 1_000
 JOB = "train"
 TOKEN = b"token of trainer"
@@ -107,7 +107,7 @@ class Clock:
 
 
 class FakeWork:
-    """A collective that ends when the test says so."""
+    """A collective that the test completes or fails."""
 
     def __init__(self, group: FakeGroup, quorum_id: int, buffers: Sequence[Any], op: str) -> None:
         self.buffers = buffers
@@ -129,7 +129,7 @@ class FakeWork:
             self.future.set_exception(error)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
-        """Who waits for what the test has not ended, waits in vain: there is no other thread to end it."""
+        """Wait for the result. Unless ``others_are_at_work`` is set, pending work times out immediately."""
         limit_s = DEADLINE_S if timeout is None else timeout.total_seconds()
         if not self._group.others_are_at_work and not self.future.done():
             limit_s = 0.0
@@ -146,12 +146,11 @@ class FakeWork:
 
 
 class FakeGroup:
-    """A process group: an abort is sticky, and touches its own quorum only.
+    """A process group whose aborts are sticky and affect only the given quorum.
 
     Attributes:
-        refusals: what the next calls of ``configure`` raise.
-        at_configure: called by ``configure`` with its quorum id, before it looks at aborts.
-        sums: what a collective adds to a buffer, times the number of peers.
+        refusals: The errors that the next calls of ``configure`` raise.
+        at_configure: Called by ``configure`` with the quorum ID, before it checks for an abort.
     """
 
     def __init__(self) -> None:
@@ -193,7 +192,7 @@ class FakeGroup:
         return work
 
     def complete(self, add: float = 0.0) -> None:
-        """The peers come: what is in flight is done, with ``add`` from them."""
+        """Complete all pending collectives, with ``add`` as the peers' contribution."""
         for work in tuple(self.works):
             work.succeed(add)
 
@@ -212,12 +211,12 @@ class FakeGroup:
 
 
 class FakeCheckpoints:
-    """A checkpoint transport: ``states`` is what can be fetched, by the source's metadata.
+    """A checkpoint transport that fetches from ``states``, which is keyed by the source's metadata.
 
     Attributes:
-        sent: the state dict, the ranks and the step of each ``send_checkpoint``.
-        silences: for how long the other side might have been silent, of each transfer.
-        at_fetch: called by ``recv_checkpoint`` before it looks whether it was aborted.
+        sent: The state dict, ranks and step of each ``send_checkpoint``.
+        silences: The inactivity timeout of each transfer.
+        at_fetch: Called by ``recv_checkpoint`` before it checks for an abort.
     """
 
     def __init__(self) -> None:
@@ -267,9 +266,9 @@ class FakeCheckpoints:
 
 
 class FakeMembership:
-    """Gives the quorums that the test has prepared, each to one request; then waits for the next.
+    """A membership that returns one prepared answer per quorum request, and blocks if there is none.
 
-    An answer is a quorum, an error to raise, or something to call with what was asked.
+    An answer is a quorum, an error to raise, or a callable that receives the request.
     """
 
     def __init__(self, replica_id: str = "a", group_rank: int = 0, group_world_size: int = 1) -> None:
@@ -278,18 +277,18 @@ class FakeMembership:
         self.votes: list[tuple[int, bool]] = []
         self.vote_timeout_s = 0.0
         self.outvoted = False
-        """Another rank of the group says no."""
+        """Whether another rank of the group votes against the commit."""
         self.group_error: Exception | None = None
         self.incarnation = life(1)
         self.listening_pids: list[int] = []
         self.asked: list[Participant] = []
         self.went_on: list[bool] = []
-        """Of each request: whether the last quorum would do."""
+        """For each request, whether the previous quorum could be reused."""
         self.timeouts_s: list[float] = []
         self.later: list[tuple[float, Callable[[], None]]] = []
         self.can_stand = False
         self.hears_lighthouse = True
-        """Within the standing lease."""
+        """Whether the lease of the standing quorum is still valid."""
         self.lighthouse_is_away = False
         self.status: dict[str, Any] = {}
         self.phases: list[Phase] = []
@@ -371,11 +370,12 @@ class FakeMembership:
 
 
 class FakeWire:
-    """A member's transport whose lighthouse is a function of the test, in virtual time.
+    """A member transport that uses virtual time and a function in place of the lighthouse.
 
     Attributes:
-        answers: called with each message sent; the messages it returns arrive.
-        is_patient: wait for ``fds`` in real time, as for another thread; virtual time stands still.
+        answers: Called with each sent message. Returns the messages to deliver in response.
+        is_patient: Whether to wait for ``fds`` in real time, without advancing the virtual clock. Set it when
+            another thread is involved.
     """
 
     def __init__(self, clock: Clock, decode: Callable[[bytes], Any], encode: Callable[[Any], bytes]) -> None:

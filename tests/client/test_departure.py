@@ -1,4 +1,4 @@
-"""What a call of ``shutdown()`` says about the job."""
+"""The leave reason that ``shutdown()`` reports."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_the_reason_for_an_agents_signal_takes_precedence(tmp_path, signaled, st
     assert statement.state(stated, 5) is read_departure(path).reason is expected
 
 
-def test_a_stop_that_began_before_the_agents_signal_remains_one(tmp_path):
+def test_a_stop_recorded_before_the_agents_signal_keeps_its_reason(tmp_path):
     statement = DepartureFile(tmp_path / "0.departure", Provenance("launch", "0"))
     statement.state(LeaveReason.STOPPED, 5)
     SupervisorLink(tmp_path / "0.json").interrupt(LeaveReason.FAILED)

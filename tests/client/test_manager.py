@@ -1,6 +1,6 @@
-"""The Manager as a user makes it: its arguments, what goes wrong at the start, and one on a real lighthouse.
+"""The Manager's arguments and startup errors, and one run against a real lighthouse.
 
-The rules of its steps are in test_replica.
+test_replica covers the rules of a step.
 """
 
 from __future__ import annotations
@@ -90,12 +90,12 @@ def manager(**arguments: Any) -> Manager:
     return Manager(**(plain | arguments))
 
 
-def test_a_process_group_of_another_make_is_refused() -> None:
+def test_an_unsupported_process_group_is_rejected() -> None:
     with pytest.raises(UsageError, match=r"pg is a builtins\.dict.*ProcessGroupGloo"):
         manager(pg={})
 
 
-def test_its_arguments_are_torchfts_in_order_and_default_and_ours_are_named() -> None:
+def test_positional_arguments_match_torchft_and_additions_are_keyword_only() -> None:
     parameters = list(inspect.signature(Manager).parameters.values())
     positional = {p.name: p.default for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD}
     assert positional.pop("quorum_timeout") > TORCHFT["quorum_timeout"], "others may evaluate meanwhile"
@@ -114,7 +114,7 @@ def test_its_arguments_are_torchfts_in_order_and_default_and_ours_are_named() ->
     }
 
 
-def test_the_folder_gives_it_out_and_nothing_else() -> None:
+def test_an_unknown_attribute_of_the_client_package_raises() -> None:
     with pytest.raises(AttributeError, match="has no attribute 'Manger'"):
         _ = procguard.client.Manger
 
@@ -127,14 +127,14 @@ def test_the_folder_gives_it_out_and_nothing_else() -> None:
         ({"lighthouse_addr": None}, "no lighthouse address"),
     ],
 )
-def test_what_cannot_work_is_said_before_anything_is_begun(arguments: dict[str, Any], said: str) -> None:
+def test_invalid_arguments_are_rejected_before_any_setup(arguments: dict[str, Any], said: str) -> None:
     group = FakeGroup()
     with pytest.raises(UsageError, match=said):
         manager(pg=group, **arguments)
     assert group.host == ""
 
 
-def test_without_a_lighthouse_it_says_so_in_time_and_leaves_nothing_open() -> None:
+def test_an_unreachable_lighthouse_raises_and_shuts_down_the_transport() -> None:
     transport = FakeCheckpoints()
     with closed_port() as port, pytest.raises(LighthouseUnreachable) as caught:
         manager(
@@ -150,7 +150,7 @@ def test_without_a_lighthouse_it_says_so_in_time_and_leaves_nothing_open() -> No
     assert transport.is_shut_down
 
 
-def test_on_a_real_lighthouse_it_steps_survives_a_fork_and_says_why_it_dies() -> None:
+def test_a_real_manager_commits_survives_a_fork_and_reports_its_crash() -> None:
     with Lighthouse("--port=0") as lighthouse:
         lighthouse.listening()
         trainer = subprocess.Popen(

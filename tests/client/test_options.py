@@ -1,4 +1,4 @@
-"""Arguments and variables together: which of them wins, and what cannot work."""
+"""The precedence and validation of Manager arguments and environment variables."""
 
 from __future__ import annotations
 
@@ -59,26 +59,26 @@ def test_defaults() -> None:
         ("PROCGUARD_PROGRESS_TIMEOUT_SEC", "auto", "progress_timeout", "progress_timeout", "auto"),
     ],
 )
-def test_of_timeouts_the_variable_wins(
+def test_timeout_environment_variables_override_arguments(
     variable: str, text: str, argument: str, field: str, value: timedelta
 ) -> None:
     assert getattr(resolve({variable: text}, **{argument: MINUTE}), field) == value
     assert getattr(resolve(**{argument: MINUTE}), field) == MINUTE
 
 
-def test_of_retries_the_variable_wins_also_with_0() -> None:
+def test_the_retries_environment_variable_overrides_the_argument_even_with_0() -> None:
     assert resolve({"PROCGUARD_QUORUM_RETRIES": "0"}, quorum_retries=3).quorum_retries == 0
     assert resolve(quorum_retries=3).quorum_retries == 3
 
 
-def test_so_it_does_for_checks_of_the_state() -> None:
+def test_the_state_check_environment_variable_overrides_the_argument() -> None:
     assert resolve({"PROCGUARD_CHECK_STATE_EVERY": "0"}, check_state_every=100).check_state_every == 0
     assert resolve(check_state_every=100).check_state_every == 100
     with pytest.raises(UsageError, match="check_state_every is -1"):
         resolve(check_state_every=-1)
 
 
-def test_what_is_said_of_divergence_is_one_of_two_words_and_keys() -> None:
+def test_on_divergence_and_may_differ_are_validated() -> None:
     assert (heals_divergence("heal"), heals_divergence("report")) == (True, False)
     with pytest.raises(UsageError, match=r"manager\.on_divergence"):
         heals_divergence(print)
@@ -96,13 +96,13 @@ def test_what_is_said_of_divergence_is_one_of_two_words_and_keys() -> None:
         ("PROCGUARD_PROACTIVE_RECOVERY", "1", "proactive_recovery", False, "proactive", False),
     ],
 )
-def test_of_names_and_the_address_the_argument_wins(
+def test_name_address_and_recovery_arguments_override_environment_variables(
     variable: str, text: str, argument: str, given: Any, field: str, expected: Any
 ) -> None:
     assert getattr(resolve({variable: text}, **{argument: given}), field) == expected
 
 
-def test_without_an_argument_the_variable_counts() -> None:
+def test_environment_variables_apply_without_arguments() -> None:
     options = resolve(
         {
             "PROCGUARD_LIGHTHOUSE": "tcp://other:2",
@@ -119,7 +119,7 @@ def test_without_an_argument_the_variable_counts() -> None:
     assert not options.proactive
 
 
-def test_the_variable_in_which_it_stood_is_named() -> None:
+def test_the_address_description_names_its_environment_variable() -> None:
     options = resolve({"TORCHFT_LIGHTHOUSE": "other:2"}, lighthouse_addr=None)
     assert options.where == "other:2 (from TORCHFT_LIGHTHOUSE)"
 
@@ -177,7 +177,7 @@ TORCHRUN = {
 }
 
 
-def test_torchruns_variables_say_which_rank_of_which_run() -> None:
+def test_torchruns_environment_sets_the_rank_and_the_run() -> None:
     found = resolve(TORCHRUN, replica_id="a")
     assert (found.group_rank, found.group_world_size) == (1, 4)
     assert found.group_run == "none#2 node1:29600"
@@ -190,7 +190,7 @@ def test_arguments_come_before_torchruns_variables() -> None:
     assert (alone.group_rank, alone.group_world_size, alone.group_run) == (0, 1, "")
 
 
-def test_by_hand_the_master_address_names_the_run() -> None:
+def test_without_torchrun_the_master_address_identifies_the_run() -> None:
     by_hand = {name: value for name, value in TORCHRUN.items() if "ELASTIC" not in name}
     assert resolve(by_hand, replica_id="a").group_run == "node1:29600"
 
@@ -202,12 +202,12 @@ def test_a_group_of_several_ranks_needs_a_name() -> None:
         resolve(TORCHRUN, replica_id=None)
 
 
-def test_a_variable_that_cannot_be_read_is_named() -> None:
+def test_an_invalid_environment_variable_is_named_in_the_error() -> None:
     with pytest.raises(UsageError, match="PROCGUARD_PROACTIVE_RECOVERY: 'maybe'"):
         resolve({"PROCGUARD_PROACTIVE_RECOVERY": "maybe"})
 
 
-def test_the_key_is_the_replicas_own(tmp_path: Path) -> None:
+def test_the_replicas_key_is_loaded_from_a_file_or_a_key_directory(tmp_path: Path) -> None:
     keys = Keys(tmp_path / "keys")
     assert resolve().keys is None
     for path, name in ((keys.path("b"), "a"), (keys.directory, "b")):

@@ -1,4 +1,4 @@
-"""The one line by which a worker lets its guard see where it hangs."""
+"""``write_stacks_when_asked`` lets a guard request the stacks of a hung worker."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ ONE_LINE = (
 REPOSITORY = str(Path(__file__).parent.parent.parent)
 
 
-def test_the_guard_is_told_and_the_signal_is_caught(tmp_path: Path) -> None:
+def test_the_stack_signal_is_handled_and_announced_to_the_guard(tmp_path: Path) -> None:
     notify = NotifySocket(tmp_path / "notify.sock")
     environment = {"NOTIFY_SOCKET": str(notify.path), "PYTHONPATH": REPOSITORY}
     with process(ONE_LINE, env=environment, output=tmp_path / "log") as worker:
@@ -28,7 +28,7 @@ def test_the_guard_is_told_and_the_signal_is_caught(tmp_path: Path) -> None:
     notify.close()
 
 
-def test_a_guard_that_is_away_hurts_nobody(tmp_path: Path) -> None:
+def test_an_unreachable_guard_returns_false_without_an_error(tmp_path: Path) -> None:
     environment = {"NOTIFY_SOCKET": str(tmp_path / "gone.sock"), "PYTHONPATH": REPOSITORY}
     with process(ONE_LINE, env=environment, output=tmp_path / "log"):
         until(lambda: (tmp_path / "log").read_text() == "False\n")

@@ -1,4 +1,4 @@
-"""Signals that ask for a stop: who is called, and what they do in forked children."""
+"""Stop signals: their callbacks, and their behavior in forked children."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from procguard.errors import UsageError
 
 @pytest.fixture
 def stops() -> Iterator[list[str]]:
-    """Filled by SIGTERM and SIGUSR1."""
+    """Yield a list that records each SIGTERM and SIGUSR1."""
     calls: list[str] = []
     signals = StopSignals(["SIGTERM", "usr1"])
     signals.install(calls.append)
@@ -27,23 +27,23 @@ def stops() -> Iterator[list[str]]:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGUSR1])
-def test_it_asks_for_a_stop(stops: list[str], number: int) -> None:
+def test_a_stop_signal_calls_the_callback_with_its_name(stops: list[str], number: int) -> None:
     signal.raise_signal(number)
     assert stops == [signal.Signals(number).name]
 
 
-def test_a_forked_child_outlives_what_is_sent_to_all_processes(stops: list[str]) -> None:
+def test_a_forked_child_survives_sigusr1_but_not_sigterm(stops: list[str]) -> None:
     child = os.fork()
     if child == 0:
         signal.raise_signal(signal.SIGUSR1)
-        signal.raise_signal(signal.SIGTERM)  # as its parent ends it
+        signal.raise_signal(signal.SIGTERM)  # as when its parent terminates it
         os._exit(1)
     _, status = os.waitpid(child, 0)
     assert os.WTERMSIG(status) == signal.SIGTERM
     assert stops == []
 
 
-def test_of_two_managers_each_is_told_until_it_is_closed_whichever_is_closed_first() -> None:
+def test_each_of_two_handlers_is_called_until_it_is_closed() -> None:
     calls: list[str] = []
     first, second = StopSignals(["SIGTERM", "USR2"]), StopSignals(["SIGTERM"])
     first.install(lambda name: calls.append(f"first {name}"))
@@ -57,7 +57,7 @@ def test_of_two_managers_each_is_told_until_it_is_closed_whichever_is_closed_fir
     assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
 
 
-def test_a_signal_after_another_thread_has_closed_does_what_it_did_before() -> None:
+def test_closing_from_another_thread_restores_the_previous_behavior() -> None:
     calls: list[object] = []
     signal.signal(signal.SIGUSR2, lambda number, frame: calls.append("as before"))
     try:
@@ -76,12 +76,12 @@ def test_a_signal_after_another_thread_has_closed_does_what_it_did_before() -> N
     ("names", "words"),
     [(["SIGNAL"], "stop_signals: 'SIGNAL'"), ([9], "SIGKILL cannot be caught")],
 )
-def test_a_wrong_one_is_named(names: list[str | int], words: str) -> None:
+def test_an_invalid_stop_signal_is_named_in_the_error(names: list[str | int], words: str) -> None:
     with pytest.raises(UsageError, match=words):
         StopSignals(names)
 
 
-def test_another_thread_cannot_have_them() -> None:
+def test_stop_signals_require_the_main_thread() -> None:
     errors: list[UsageError] = []
 
     def make() -> None:

@@ -1,4 +1,4 @@
-"""A stop at a time that is known beforehand."""
+"""The timer that requests a stop at a given wall-clock time."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import time
 from procguard.client.stop_timer import stop_timer
 
 
-def test_it_calls_at_that_time_or_at_once_where_that_is_over() -> None:
+def test_stop_timer_fires_immediately_only_if_its_time_has_passed() -> None:
     called = threading.Event()
     assert not stop_timer(None, called.set).is_alive()
     later = stop_timer(time.time() + 3600, called.set)
@@ -19,7 +19,7 @@ def test_it_calls_at_that_time_or_at_once_where_that_is_over() -> None:
     assert called.is_set()
 
 
-def test_a_time_beyond_what_a_thread_can_wait_is_no_error() -> None:
+def test_stop_timer_accepts_a_time_beyond_the_maximum_thread_timeout() -> None:
     far = stop_timer(1e300, lambda: None)
     far.cancel()
     far.join()

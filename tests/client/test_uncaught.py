@@ -1,4 +1,4 @@
-"""The exit status of a trainer that an error ends."""
+"""The exit status of a trainer after an uncaught error."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def join():
         ),
     ],
 )
-def test_it_says_whether_to_start_it_again(program: str, status: int, said: str) -> None:
+def test_the_exit_status_reflects_the_kind_of_error(program: str, status: int, said: str) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", f"import os{PROGRAM}{program}"],
         cwd=REPOSITORY,

@@ -1,9 +1,9 @@
-"""The wire within one thread: what is sent has arrived, and nothing ever waits.
+"""A single-threaded in-memory transport that delivers immediately and never blocks.
 
-For tests of lighthouse and members together in virtual time, and for simulation: no socket, no clock, no
-chance, so the same calls give the same order. Passes the contract suite of the real adapter. A network is
-one lighthouse and its members; the line to a member can be cut and mended. The classes of this module
-are one thing in three parts and use each other's underscored names; nobody else does.
+It serves simulations and virtual-time tests of a lighthouse with its members. It has no sockets, clock or
+randomness, so the same calls produce the same order, and it passes the contract tests of the real adapter. A
+network has one lighthouse, and each member's connection can be cut and restored. The three classes use each
+other's private attributes; other code must not.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from procguard.transport.base import Frame, Inbound, OneWayFrame, Subscribed, Un
 from procguard.wire.messages import ANSWER_BYTES_MAX, DEFAULT_PORT, FRAME_BYTES_MAX
 
 QUEUE_COUNT_MAX = 1000
-"""Of each member: frames to it, frames from it, and notices, that nobody has taken yet."""
+"""The limit for each of a member's queues: incoming frames, outgoing frames and notifications."""
 
 T = TypeVar("T")
 
 
 class MemoryNetwork:
-    """Joins one lighthouse at a time and any number of members, which connect as soon as they can."""
+    """A network of one lighthouse at a time and any number of members, which connect as soon as they can."""
 
     def __init__(self) -> None:
         self._lighthouse: MemoryLighthouse | None = None
@@ -32,7 +32,7 @@ class MemoryNetwork:
         self._peer_numbers = itertools.count(1)
 
     def lighthouse(self) -> MemoryLighthouse:
-        """A lighthouse's end; after its ``close`` one can have another, as after a restart."""
+        """Return a lighthouse transport. After it is closed, another call simulates a restart."""
         assert self._lighthouse is None, "a network has one lighthouse: close it first"
         self._lighthouse = MemoryLighthouse(self)
         for member in self._members:
@@ -40,15 +40,17 @@ class MemoryNetwork:
         return self._lighthouse
 
     def member(self) -> MemoryMember:
-        """A member's end."""
+        """Return a new member transport."""
         member = MemoryMember(self)
         self._members.append(member)
         member._connect()
         return member
 
     def cut(self, member: MemoryMember) -> None:
-        """Take the line down until ``mend``. What was under way, in either direction, is lost; what the
-        member sends from now on waits in its queue."""
+        """Disconnect the member until ``mend``.
+
+        Frames in transit are lost in both directions. Frames that the member sends later are queued.
+        """
         member._line_up = False
         if member._lighthouse is not None:
             member._lighthouse._lose_frames(member._peer)
@@ -57,13 +59,13 @@ class MemoryNetwork:
         member._disconnect()
 
     def mend(self, member: MemoryMember) -> None:
-        """Put the line up again: a new connection, thus a new peer, on which arrives what has waited."""
+        """Reconnect the member as a new peer and deliver its queued frames."""
         member._line_up = True
         member._connect()
 
 
 class MemoryLighthouse:
-    """The lighthouse's end."""
+    """The lighthouse's transport."""
 
     def __init__(self, network: MemoryNetwork) -> None:
         self._network = network
@@ -80,7 +82,7 @@ class MemoryLighthouse:
         return DEFAULT_PORT + 1
 
     def wait(self, timeout_s: float) -> None:
-        """Returns at once: time stands still here."""
+        """Return immediately, because this transport never blocks."""
 
     def drain(self, count_max: int) -> list[Inbound]:
         taken = _take(self._arrived, count_max)
@@ -99,7 +101,7 @@ class MemoryLighthouse:
                 _put(member._notices, frame)
 
     def wake(self) -> None:
-        """Nothing to do: no wait is ever under way."""
+        """Do nothing, because ``wait`` never blocks."""
 
     def close(self) -> None:
         for member in list(self._members.values()):
@@ -126,7 +128,7 @@ class MemoryLighthouse:
 
 
 class MemoryMember:
-    """A member's end."""
+    """A member's transport."""
 
     def __init__(self, network: MemoryNetwork) -> None:
         self._network = network
@@ -173,7 +175,7 @@ class MemoryMember:
         self._connect()
 
     def wait(self, timeout_s: float, fds: Iterable[int] = ()) -> list[int]:
-        """Which of ``fds`` are readable now; returns at once."""
+        """Return the ``fds`` that are readable now, without blocking."""
         poller = select.poll()
         for fd in fds:
             poller.register(fd, select.POLLIN)
@@ -186,7 +188,7 @@ class MemoryMember:
         return _take(self._notices, count_max)
 
     def explain(self) -> str:
-        """There are no keys here."""
+        """Return no explanation, because this transport has no keys."""
         return ""
 
     def close(self) -> None:
@@ -194,7 +196,7 @@ class MemoryMember:
         self._disconnect()
 
     def _heard_topics(self) -> tuple[bytes, ...]:
-        """The topics that arrive here: none before connecting, or at another port."""
+        """Return the active topics: none while disconnected or listening on another port."""
         reached = self._lighthouse is not None and self._lighthouse.notice_port == self._notice_port
         return self._topics if reached else ()
 

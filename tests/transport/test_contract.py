@@ -1,4 +1,4 @@
-"""What every transport promises (procguard/transport/base.py), held against both adapters."""
+"""The transport contract of procguard/transport/base.py, checked for both adapters."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class MemoryWire:
 
 
 class ZmqWire:
-    """Keeps one port, so that a lighthouse opened after another one closed is its restart."""
+    """A ZeroMQ network that reuses one port, so that reopening the lighthouse acts as a restart."""
 
     server_keys: ServerKeys | None = None
     member_keys: MemberKeys | None = None
@@ -68,11 +68,11 @@ class ZmqWire:
         return member
 
     def close(self) -> None:
-        for transport in reversed(self._opened):  # a member first: without a lighthouse it would linger
+        for transport in reversed(self._opened):  # members first, or they would linger
             transport.close()
 
     def _bind(self) -> ZmqLighthouseTransport:
-        """Below the ports that systems give to connections, so that nobody gets these before a restart."""
+        """Bind below the ephemeral port range, so that no connection takes the ports before a restart."""
         for port in range(20_000 + os.getpid() % 5000, 32_000, 2):
             with suppress(UsageError):
                 return ZmqLighthouseTransport("127.0.0.1", port, self.server_keys)
@@ -88,7 +88,7 @@ class ZmqWire:
 
 
 class CurveWire(ZmqWire):
-    """With keys. Each is asked for as its member connects, for these tests have one thread."""
+    """A ZeroMQ network with keys. Members authenticate on creation, because the tests have one thread."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -128,7 +128,7 @@ def lighthouse(wire: Wire) -> LighthouseTransport:
 
 
 def poll(look, enough):
-    """What ``look`` returns, once it is enough; at the latest when the deadline is over."""
+    """Call ``look`` until its result satisfies ``enough`` or the deadline passes, and return the result."""
     deadline = time.monotonic() + DEADLINE_S
     while not enough(found := look()) and time.monotonic() < deadline:
         pass
@@ -136,7 +136,7 @@ def poll(look, enough):
 
 
 def collect(wait: Callable[[float], object], take: Callable[[int], list], count: int) -> list:
-    """The next ``count`` of what ``take`` gives; fewer when the deadline is over."""
+    """Return the next ``count`` items from ``take``, or fewer if the deadline passes."""
     found: list = []
 
     def look() -> list:
@@ -148,7 +148,7 @@ def collect(wait: Callable[[float], object], take: Callable[[int], list], count:
 
 
 def arrived(lighthouse: LighthouseTransport, count: int = 1) -> list[Inbound]:
-    """What comes next. A connection closed while it connects may count as a failed handshake: not that."""
+    """Return the next events, without failed handshakes, which closing during a connect can cause."""
 
     def take(count_max: int) -> list[Inbound]:
         return [at for at in lighthouse.drain(count_max) if not isinstance(at, HandshakeFailed)]
@@ -169,7 +169,7 @@ def payloads(inbound: list[Inbound]) -> list[bytes]:
 
 
 def introduce(lighthouse: LighthouseTransport, member: MemberTransport) -> bytes:
-    """The peer that ``member`` is, learned from a frame of it."""
+    """Send a frame from ``member`` and return its peer ID."""
     assert member.send(b"it is me")
     [frame] = arrived(lighthouse)
     assert isinstance(frame, Frame)
@@ -178,7 +178,7 @@ def introduce(lighthouse: LighthouseTransport, member: MemberTransport) -> bytes
 
 
 def listening(wire: Wire, lighthouse: LighthouseTransport, *topics: bytes) -> MemberTransport:
-    """A member whose subscriptions the lighthouse has seen."""
+    """Return a member whose subscriptions have reached the lighthouse."""
     member = wire.member()
     member.listen(lighthouse.notice_port, topics)
     assert sorted(arrived(lighthouse, len(topics))) == [Subscribed(topic) for topic in sorted(topics)]
@@ -244,7 +244,7 @@ def test_a_member_finds_the_lighthouse_after_its_restart_as_a_new_peer(wire):
     second = wire.lighthouse()
 
     def again() -> set[Inbound]:
-        """A member that works: it keeps waiting, and says again what may have been lost on the way."""
+        """Act like a real member, which keeps polling and repeats what may have been lost."""
         member.wait(0.01)
         member.send(b"hello")
         seen.update(second.drain(10))
@@ -259,29 +259,29 @@ def test_a_member_finds_the_lighthouse_after_its_restart_as_a_new_peer(wire):
     assert noticed(member) == [b"train\0back"]
 
 
-def test_last_words_arrive_when_the_member_closes_at_once(wire, lighthouse):
+def test_a_frame_sent_just_before_the_member_closes_arrives(wire, lighthouse):
     member = wire.member()
     member.send(b"obituary")
     member.close()
     assert payloads(arrived(lighthouse)) == [b"obituary"]
 
 
-def test_last_words_arrive_when_the_lighthouse_closes_at_once(wire, lighthouse):
+def test_a_frame_sent_just_before_the_lighthouse_closes_arrives(wire, lighthouse):
     member = wire.member()
     lighthouse.send(introduce(lighthouse, member), b"bye")
     lighthouse.close()
     assert received(member) == [b"bye"]
 
 
-# --- peers that are not there
+# --- unknown and reconnected peers
 
 
-def test_send_to_a_peer_that_never_was_says_so(lighthouse):
+def test_send_to_an_unknown_peer_returns_false(lighthouse):
     assert not lighthouse.send(b"\0nope", b"x")
     assert not lighthouse.send(b"", b"x")
 
 
-def test_send_to_a_peer_that_has_gone_says_so(wire, lighthouse):
+def test_send_to_a_closed_peer_returns_false(wire, lighthouse):
     member = wire.member()
     peer = introduce(lighthouse, member)
     member.close()
@@ -352,7 +352,7 @@ def test_a_notice_arrives_once_though_several_topics_match(wire, lighthouse):
     assert noticed(member, 2) == [b"abc", b"a end"]
 
 
-def test_what_is_said_aside_comes_by_the_connection_of_the_notices(wire, lighthouse):
+def test_one_way_frames_use_the_notice_connection(wire, lighthouse):
     member = wire.member()
     member.listen(lighthouse.notice_port, [b"topic"])
     assert arrived(lighthouse) == [Subscribed(b"topic")]
@@ -361,7 +361,7 @@ def test_what_is_said_aside_comes_by_the_connection_of_the_notices(wire, lightho
     assert arrived(lighthouse, 2) == [OneWayFrame(b"one"), OneWayFrame(b"two")]
 
 
-def test_what_is_said_aside_by_one_who_does_not_listen_comes_by_the_only_way(wire, lighthouse):
+def test_one_way_frames_use_the_main_connection_without_a_subscription(wire, lighthouse):
     member = wire.member()
     assert member.send_one_way(b"hello")
     (frame,) = arrived(lighthouse)
@@ -375,7 +375,7 @@ def test_a_closed_listener_is_unsubscribed(wire, lighthouse):
     assert arrived(lighthouse) == [Unsubscribed(b"mine")]
 
 
-def test_only_the_first_and_the_last_holder_of_a_topic_are_told(wire, lighthouse):
+def test_only_the_first_subscribe_and_last_unsubscribe_of_a_topic_are_reported(wire, lighthouse):
     first = listening(wire, lighthouse, b"shared\0", b"first")
     second = wire.member()
     second.listen(lighthouse.notice_port, [b"shared\0", b"second"])
@@ -397,14 +397,14 @@ def test_listen_again_changes_to_exactly_the_new_topics(wire, lighthouse):
     assert noticed(member, 2) == [b"kept", b"new"]
 
 
-def test_listen_again_to_the_same_topics_tells_nobody(wire, lighthouse):
+def test_repeating_a_subscription_causes_no_event(wire, lighthouse):
     member = listening(wire, lighthouse, b"same")
     member.listen(lighthouse.notice_port, [b"same"])
     member.listen(lighthouse.notice_port, [b"same", b"more"])
     assert arrived(lighthouse) == [Subscribed(b"more")]
 
 
-def test_listen_elsewhere_leaves_the_port(wire, lighthouse):
+def test_listening_on_another_port_unsubscribes_from_the_old_one(wire, lighthouse):
     member = listening(wire, lighthouse, b"mine")
     member.listen(1, [b"mine"])
     assert arrived(lighthouse) == [Unsubscribed(b"mine")]
@@ -449,14 +449,14 @@ def test_drain_receive_and_notices_keep_to_their_count(wire, lighthouse):
         assert take(0) == []
 
 
-def test_nothing_there_is_an_empty_list_at_once(wire, lighthouse):
+def test_reading_without_input_returns_an_empty_list(wire, lighthouse):
     member = wire.member()
     assert lighthouse.drain(10) == []
     assert member.receive(10) == []
     assert member.notices(10) == []
 
 
-def test_a_member_that_outruns_the_lighthouse_is_told(wire, lighthouse):
+def test_send_returns_false_when_the_members_queue_is_full(wire, lighthouse):
     member = wire.member()
     introduce(lighthouse, member)
     frame = bytes(1 << 14)
@@ -464,7 +464,7 @@ def test_a_member_that_outruns_the_lighthouse_is_told(wire, lighthouse):
     taken = arrived(lighthouse, 100)
     assert payloads(taken) == [frame] * 100
     assert poll(lambda: arrived(lighthouse, 50) and member.send(b"again"), bool)
-    member.reconnect()  # what is still queued need not hold up the close
+    member.reconnect()  # drop the queue so that close does not linger
 
 
 def test_a_peer_that_does_not_read_costs_only_its_own_answers(wire, lighthouse):
@@ -478,7 +478,7 @@ def test_a_peer_that_does_not_read_costs_only_its_own_answers(wire, lighthouse):
     assert poll(lambda: received(deaf, 50) and lighthouse.send(deaf_peer, b"again"), bool)
 
 
-def test_a_listener_that_does_not_read_holds_up_nobody(wire, lighthouse):
+def test_a_listener_that_does_not_read_blocks_no_other_listener(wire, lighthouse):
     deaf = listening(wire, lighthouse, b"", b"deaf")
     reader = listening(wire, lighthouse, b"train\0")
     for _ in range(20_000):
@@ -512,7 +512,7 @@ def test_a_wake_from_another_thread_ends_the_wait(lighthouse):
     assert time.monotonic() - began < DEADLINE_S / 2
 
 
-def test_many_wakes_are_no_more_than_one(lighthouse):
+def test_repeated_wakes_do_not_block_or_produce_events(lighthouse):
     for _ in range(10_000):
         lighthouse.wake()
     lighthouse.wait(0)
@@ -546,7 +546,7 @@ def test_wait_names_the_fds_that_are_readable(wire, lighthouse):
 # --- closing
 
 
-def test_close_can_be_said_again(wire, lighthouse):
+def test_close_is_idempotent(wire, lighthouse):
     member = listening(wire, lighthouse, b"topic")
     introduce(lighthouse, member)
     for _ in range(3):

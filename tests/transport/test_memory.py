@@ -1,4 +1,4 @@
-"""What only the memory adapter can do: exact order, and a line that is cut and mended."""
+"""Features specific to the memory adapter: exact ordering, and cutting and restoring connections."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_frames_of_several_members_arrive_in_the_order_sent(network, lighthouse)
     assert payloads(lighthouse.drain(ALL)) == [b"0", b"1", b"2", b"3", b"4", b"5"]
 
 
-def test_a_cut_line_loses_what_is_under_way_either_way(network, lighthouse, member):
+def test_cut_loses_frames_in_transit_in_both_directions(network, lighthouse, member):
     member.listen(lighthouse.notice_port, [b"t"])
     member.send(b"seen")
     [_, (peer, _)] = lighthouse.drain(ALL)
@@ -50,7 +50,7 @@ def test_a_cut_line_loses_what_is_under_way_either_way(network, lighthouse, memb
     assert (member.receive(ALL), member.notices(ALL)) == ([], [])
 
 
-def test_a_cut_line_spares_the_others(network, lighthouse, member):
+def test_cut_does_not_affect_other_members(network, lighthouse, member):
     other = network.member()
     other.send(b"from the other")
     member.send(b"lost")
@@ -58,7 +58,7 @@ def test_a_cut_line_spares_the_others(network, lighthouse, member):
     assert payloads(lighthouse.drain(ALL)) == [b"from the other"]
 
 
-def test_a_mended_line_is_a_new_peer_and_brings_what_waited(network, lighthouse, member):
+def test_mend_connects_a_new_peer_and_delivers_queued_frames(network, lighthouse, member):
     member.listen(lighthouse.notice_port, [b"t"])
     member.send(b"before")
     [_, (before, _)] = lighthouse.drain(ALL)
@@ -75,7 +75,7 @@ def test_a_mended_line_is_a_new_peer_and_brings_what_waited(network, lighthouse,
     assert member.notices(ALL) == [b"u again"]
 
 
-def test_reconnect_on_a_cut_line_drops_the_queue_and_stays_away(network, lighthouse, member):
+def test_reconnect_while_cut_drops_the_queue_and_stays_disconnected(network, lighthouse, member):
     network.cut(member)
     member.send(b"stale")
     member.reconnect()
@@ -85,7 +85,7 @@ def test_reconnect_on_a_cut_line_drops_the_queue_and_stays_away(network, lightho
     assert payloads(lighthouse.drain(ALL)) == [b"fresh"]
 
 
-def test_cutting_twice_and_mending_twice_are_one(network, lighthouse, member):
+def test_cut_and_mend_are_idempotent(network, lighthouse, member):
     network.cut(member)
     network.cut(member)
     member.send(b"once")

@@ -1,4 +1,4 @@
-"""Every message survives the way over the wire; nothing else gets in, and only ``ProtocolError`` gets out."""
+"""Every message round-trips, and any other input raises only ``ProtocolError``."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ HEARTBEAT = Heartbeat(bytes(range(16)), Incarnation(1, 2), True, False, Phase.CO
 
 
 def built(kind: Any) -> st.SearchStrategy[Any]:
-    """Values that an annotation of ``messages`` allows."""
+    """Return a strategy for the values that an annotation in ``messages`` allows."""
     bounds = Meta()
     if get_origin(kind) is Annotated:
         kind, bounds = get_args(kind)
@@ -109,7 +109,7 @@ def only_protocol_error(frame: bytes) -> None:
         decode(frame)
 
 
-# --- what is right
+# --- valid messages
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
@@ -124,14 +124,14 @@ def test_every_message_survives_the_wire(kind):
 
 
 def same_types(one: Any, other: Any) -> bool:
-    """Equal tuples of different classes are equal, and so are True and 1: here they are not."""
+    """Return whether the types match recursively. Equality alone ignores tuple classes and True versus 1."""
     if type(one) is not type(other):
         return False
     return not isinstance(one, tuple) or all(same_types(a, b) for a, b in zip(one, other, strict=True))
 
 
 @given(MESSAGES)
-def test_one_message_has_one_frame(message):
+def test_encoding_is_stable_across_a_round_trip(message):
     assert encode(decode(encode(message))) == encode(message)
 
 
@@ -155,7 +155,7 @@ def test_limits_are_inclusive():
             codec.decode(packed(1, 1, *bad))
 
 
-def test_a_whole_number_is_a_float_where_one_is_wanted():
+def test_an_int_is_decoded_as_a_float_in_a_float_field():
     class Timed(NamedTuple):
         seconds: Seconds
 
@@ -163,7 +163,7 @@ def test_a_whole_number_is_a_float_where_one_is_wanted():
     assert type(codec.decode(packed(1, 1, 3)).seconds) is float
 
 
-# --- what is wrong with the frame
+# --- malformed frames -----------
 
 
 @given(st.binary(max_size=200))
@@ -171,20 +171,20 @@ def test_a_whole_number_is_a_float_where_one_is_wanted():
 @example(b"\xc1")
 @example(b"\x90")
 @example(b"\x91\x01")
-def test_garbage(frame):
+def test_garbage_raises_only_protocol_error(frame):
     only_protocol_error(frame)
 
 
 @given(MESSAGES, st.data())
-def test_every_frame_cut_short_or_with_a_tail(message, data):
+def test_truncated_frames_and_trailing_bytes_are_rejected(message, data):
     frame = encode(message)
     refused(frame[: data.draw(st.integers(0, len(frame) - 1))])
     refused(frame + data.draw(st.binary(min_size=1, max_size=20)))
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
-def test_every_mutation_of_one_byte(kind, seed=7):
-    """All 255 other values of every byte of a real frame."""
+def test_single_byte_mutations_raise_only_protocol_error(kind, seed=7):
+    """Try all 255 other values for every byte of a valid frame."""
     frame = bytearray(encode(sample(kind, random.Random(seed))))
     for at in range(len(frame)):
         right = frame[at]
@@ -196,7 +196,7 @@ def test_every_mutation_of_one_byte(kind, seed=7):
 
 
 def sample(kind: Any, rng: random.Random) -> Any:
-    """A message with every optional part there and one of each item, the same for the same seed."""
+    """Return a deterministic message with every optional field set and one item in each sequence."""
     if get_origin(kind) is Annotated:
         kind, bounds = get_args(kind)
         if kind in (str, bytes):
@@ -217,7 +217,7 @@ def sample(kind: Any, rng: random.Random) -> Any:
 
 
 @given(MESSAGES, st.data())
-def test_mutations_of_several_bytes(message, data):
+def test_multi_byte_mutations_raise_only_protocol_error(message, data):
     frame = bytearray(encode(message))
     for _ in range(data.draw(st.integers(1, 5))):
         frame[data.draw(st.integers(0, len(frame) - 1))] = data.draw(st.integers(0, 255))
@@ -244,7 +244,7 @@ def test_mutations_of_several_bytes(message, data):
     ],
     ids=lambda frame: frame[:4].hex(),
 )
-def test_a_mebibyte_of_garbage(frame):
+def test_a_mebibyte_of_garbage_is_rejected(frame):
     refused(frame)
 
 
@@ -252,7 +252,7 @@ def test_a_mebibyte_of_garbage(frame):
 @pytest.mark.parametrize(
     "opening", [b"\x91", b"\x81\x01", b"\x92\xc0"], ids=["arrays", "maps", "right arrays"]
 )
-def test_deep_nesting(depth, opening):
+def test_deeply_nested_frames_are_rejected(depth, opening):
     nested = opening * depth + b"\xc0"
     refused(nested)
     refused(b"\x93\x01\x02" + nested)
@@ -260,7 +260,7 @@ def test_deep_nesting(depth, opening):
     refused(b"\x92" + nested + b"\x02")
 
 
-# --- what is wrong with the message
+# --- invalid messages -------------
 
 
 @pytest.mark.parametrize("version", [0, 2, -1, 1 << 63])
@@ -270,37 +270,37 @@ def test_another_version(version):
 
 
 @pytest.mark.parametrize("kind", [0, 31, 63, -2, 1 << 63])
-def test_an_unknown_kind(kind):
+def test_an_unknown_message_kind_is_rejected(kind):
     assert refused(packed(PROTOCOL_VERSION, kind, *HEARTBEAT)) == f"unknown message kind {kind}"
 
 
 @pytest.mark.parametrize("value", [True, 1.0, 2.0, "1", None, b"\1", [1], {}, {"a": 1}])
-def test_a_version_or_a_kind_that_is_no_int(value):
+def test_a_non_integer_version_or_kind_is_rejected(value):
     assert refused(packed(value, 2, *HEARTBEAT)).startswith("not a message")
     assert refused(packed(PROTOCOL_VERSION, value, *HEARTBEAT)).startswith("not a message")
 
 
 @pytest.mark.parametrize("array", [None, 1, "text", b"bytes", {}, {"a": 2}, [], [1]])
-def test_no_array_of_version_and_kind(array):
+def test_a_frame_without_a_version_and_kind_is_rejected(array):
     assert refused(msgpack.packb(array)).startswith("not a message")
 
 
 @pytest.mark.parametrize("count", [0, 1, 6])
-def test_too_few_fields(count):
+def test_a_message_with_too_few_fields_is_rejected(count):
     fields = [*HEARTBEAT][:count]
     said = f"Heartbeat: Expected `array` of length 9 to 10, got {count + 2}"
     assert refused(packed(PROTOCOL_VERSION, 2, *fields)) == said
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
-def test_what_a_later_version_has_added_is_left_out(kind):
+def test_fields_added_by_a_later_version_are_ignored(kind):
     message = sample(kind, random.Random(7))
     frame = packed(PROTOCOL_VERSION, KIND_OF[kind], *with_later_fields(message))
     assert decode(frame) == WIRE.try_decode(frame) == message
 
 
 def with_later_fields(value: Any) -> Any:
-    """The same with one more field in each record."""
+    """Return the value with one extra field in each record."""
     if not isinstance(value, tuple):
         return value
     fields = [with_later_fields(each) for each in value]
@@ -308,7 +308,7 @@ def with_later_fields(value: Any) -> Any:
 
 
 def test_a_field_that_came_later_may_be_missing():
-    """As in a frame of a member that does not know of it."""
+    """An older member that does not know the field omits it."""
     process = Process("host", "boot", 7, 8)
     hello = Hello("job", "a", bytes(16), process, claim=None)
     whole = msgpack.unpackb(encode(hello))
@@ -325,17 +325,17 @@ NOT_INTS = [True, False, -1, 1 << 63, (1 << 64) - 1, -(1 << 63), 1.0, float("nan
 
 
 @pytest.mark.parametrize("value", NOT_INTS)
-def test_what_is_no_int(value):
+def test_an_invalid_int_field_is_rejected(value):
     assert refused(heartbeat_with(step=value)).startswith("Heartbeat.step: Expected `int`")
 
 
 @pytest.mark.parametrize("value", [0, 1, "true", b"", None, [], 1.0])
-def test_what_is_no_bool(value):
+def test_an_invalid_bool_field_is_rejected(value):
     assert refused(heartbeat_with(stopped=value)).startswith("Heartbeat.stopped: Expected `bool`")
 
 
 @pytest.mark.parametrize("value", [6, -1, True, 1.0, "COMPUTE", None, 1 << 63, [1]])
-def test_what_is_no_member_of_an_enum(value):
+def test_an_invalid_enum_field_is_rejected(value):
     assert refused(heartbeat_with(phase=value)).startswith("Heartbeat.phase: ")
 
 
@@ -348,19 +348,19 @@ def test_a_wrong_length_is_named_with_its_bound(value):
 @pytest.mark.parametrize(
     "value", ["x" * 16, 1, None, [b"x" * 16], msgpack.ExtType(5, b"x" * 16), msgpack.Timestamp(1)]
 )
-def test_what_is_no_bytes(value):
+def test_an_invalid_bytes_field_is_rejected(value):
     assert refused(heartbeat_with(token=value)).startswith("Heartbeat.token: Expected `bytes`, got ")
 
 
 @pytest.mark.parametrize(
     "value", [float("nan"), float("inf"), -float("inf"), -1, -0.5, -5e-324, True, "1", b"1", None, [], {}]
 )
-def test_what_is_no_finite_positive_number(value):
+def test_a_negative_non_finite_or_non_numeric_float_field_is_rejected(value):
     frame = packed(PROTOCOL_VERSION, 3, b"t" * 16, value, None)
     assert refused(frame).startswith("QuorumRequest.ttl_s: Expected `float`")
 
 
-def test_text_that_is_not_utf8():
+def test_text_that_is_not_utf8_is_rejected():
     frame = packed(PROTOCOL_VERSION, 7, "job").replace(b"job", b"\xff" * 3)
     assert refused(frame).startswith("SnapshotRequest: ")
 
@@ -369,7 +369,7 @@ def test_text_that_is_not_utf8():
     "a_map",
     [b"\x81\x01\x01", b"\x82\x01\x01\x01\x02", b"\x82\xa1a\x01\xa1a\x02", b"\x81\x90\x01", b"\x81\x80\x01"],
 )
-def test_a_map_is_nothing_we_know_with_or_without_duplicate_keys(a_map):
+def test_maps_are_rejected_with_or_without_duplicate_keys(a_map):
     refused(a_map)
     refused(b"\x92\x01" + a_map)
     refused(b"\x99\x01\x02" + a_map + b"\0" * 6)
@@ -378,13 +378,13 @@ def test_a_map_is_nothing_we_know_with_or_without_duplicate_keys(a_map):
 @pytest.mark.parametrize(
     "timestamp", [b"\xd6\xff" + bytes(4), b"\xc7\x0c\xff" + b"\xff" * 12, b"\xc7\x00\xff"]
 )
-def test_extension_types_are_nothing_we_know(timestamp):
+def test_extension_types_are_rejected(timestamp):
     refused(timestamp)
     refused(b"\x92\x01" + timestamp)
     refused(b"\x99\x01\x02" + timestamp + b"\0" * 6)
 
 
-def test_the_text_names_the_field_and_the_place_in_it():
+def test_the_error_names_the_field_and_the_position_in_it():
     participant = ["r0", [1, 1], 0, 0, 0, 1, "a", False, 0, b"", [["handle", 7]]]
     assert refused(packed(PROTOCOL_VERSION, 36, 1, [[1, 1], "job", [participant]])) == (
         "QuorumFormed.quorum[2][0][10][0][1]: Expected `str`, got `int`"
@@ -395,12 +395,12 @@ def test_the_text_names_the_field_and_the_place_in_it():
     )
 
 
-def test_subclasses_of_built_in_types_are_sent_as_these():
+def test_subclasses_of_built_in_types_are_encoded_as_their_base_type():
     class Text(str):
-        """As numpy has one."""
+        """A subclass like ``numpy.str_``."""
 
     class Number(float):
-        """The same."""
+        """A subclass like ``numpy.float64``."""
 
     class Timed(NamedTuple):
         text: Annotated[str, Meta(max_length=5)]
@@ -412,7 +412,7 @@ def test_subclasses_of_built_in_types_are_sent_as_these():
         codec.encode(Timed("a", object()))
 
 
-# --- the schema, read twice
+# --- comparison with an independent schema check
 
 
 ODD_VALUES = st.one_of(
@@ -429,7 +429,7 @@ ODD_VALUES = st.one_of(
 
 
 def with_an_odd_value(array: Any, data: st.DataObject) -> Any:
-    """The same with one thing in it, at whatever depth, put in the place of another, added or left out."""
+    """Return the array with one element, at any depth, replaced, added or removed."""
     if not isinstance(array, tuple) or not array or data.draw(st.integers(0, 3)) == 0:
         return data.draw(ODD_VALUES)
     at = data.draw(st.integers(0, len(array) - 1))
@@ -442,7 +442,7 @@ def with_an_odd_value(array: Any, data: st.DataObject) -> Any:
 
 
 @pytest.mark.parametrize("kind", KINDS.values(), ids=lambda kind: kind.__name__)
-def test_the_codec_takes_what_plain_python_finds_right_and_nothing_else(kind):
+def test_the_codec_accepts_exactly_what_the_reference_check_accepts(kind):
     @given(built(kind), st.data())
     def check(message, data):
         fields = with_an_odd_value(msgpack.unpackb(encode(message), use_list=False)[2:], data)
@@ -456,7 +456,7 @@ def test_the_codec_takes_what_plain_python_finds_right_and_nothing_else(kind):
 
 
 def test_every_field_has_its_bounds():
-    """A plain ``int`` would let a negative number in. All codecs, and what their messages are made of."""
+    """Check all codecs and their nested types. A plain ``int`` would accept a negative number."""
     seen: set[Any] = set()
     for codec in (WIRE, GUARD, GROUP, LINK, MANAGER):
         for kind in codec.kinds.values():
@@ -482,7 +482,7 @@ def test_every_field_has_its_bounds():
             "health": None,
             "outcome": None,
             "saved": None,
-        },  # all that may be missing in a frame
+        },  # all fields that a frame may omit
         Vitals: {"saved": None},
         Heartbeat: {"stops": StopScope.NONE},
         MemberView: {"stop_reason": "", "compute_s": None, "straggler": None, "quarantine": None},
@@ -497,7 +497,7 @@ def test_every_field_has_its_bounds():
 
 
 def look_at(kind: Any, seen: set[Any]) -> None:
-    """Add an annotation and all inside it."""
+    """Add the annotation and all annotations nested in it to ``seen``."""
     seen.add(kind)
     if get_origin(kind) is Annotated:
         return

@@ -1,4 +1,4 @@
-"""Who differs from whom: what is said, what a quorum makes of it, and the same with real processes."""
+"""Divergence detection: checksum encoding, majority decisions, and a run with real trainers."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def found(*participants: Participant) -> Divergence | None:
 
 
 @given(st.binary(max_size=99), st.booleans(), st.lists(st.integers(0, (1 << 64) - 1), min_size=1))
-def test_what_is_put_into_data_comes_out_again(text: bytes, heals: bool, sums: list[int]) -> None:
+def test_a_checksum_round_trips_through_participant_data(text: bytes, heals: bool, sums: list[int]) -> None:
     state = StateSum(heals, tuple(sums))
     assert parted(with_sum(text, state)) == (text, state)
 
@@ -32,11 +32,11 @@ def test_what_is_put_into_data_comes_out_again(text: bytes, heals: bool, sums: l
 @pytest.mark.parametrize(
     "data", [b"", b"a model\nanother", MARK, MARK + b"heal", MARK + b"heal 12", MARK + b"tell " + b"G" * 16]
 )
-def test_anything_else_is_text(data: bytes) -> None:
+def test_data_without_a_valid_checksum_is_left_unchanged(data: bytes) -> None:
     assert parted(data) == (data, None)
 
 
-def test_the_odd_one_is_named_and_heals() -> None:
+def test_the_minority_replica_is_named_and_heals_if_enabled() -> None:
     divergence = found(said("a", 1), said("b", 2), said("c", 1))
     assert divergence == Divergence(100, ("b",), ("a", "c"), ("b",))
     assert str(divergence) == "the state of b differs from that of a and c after step 100; b will heal"
@@ -45,7 +45,7 @@ def test_the_odd_one_is_named_and_heals() -> None:
     )
 
 
-def test_of_two_nobody_is_the_odd_one() -> None:
+def test_no_replica_heals_without_a_majority() -> None:
     divergence = found(said("a", 1), said("b", 2))
     assert divergence == Divergence(100, ("a", "b"), (), ())
     assert str(divergence) == (
@@ -56,19 +56,19 @@ def test_of_two_nobody_is_the_odd_one() -> None:
     )
 
 
-def test_of_many_a_sentence_names_some() -> None:
+def test_the_divergence_message_abbreviates_long_replica_lists() -> None:
     divergence = found(said("odd", 2), *[said(f"r{number:02d}", 1) for number in range(40)])
     assert "that of r00, r01, r02, r03, r04 and 35 more after" in str(divergence)
 
 
-def test_only_those_are_compared_who_are_equally_far_and_say_something() -> None:
+def test_only_replicas_with_equal_progress_and_a_checksum_are_compared() -> None:
     assert found(said("a", 1), said("b", 1), said("c")) is None
     assert found(said("a", 1), said("b")) is None
     assert found(said("a", 1), said("b", 2, step=90)) is None
     assert found(said("a", 1), said("b", 2, committed_in=6)) is None
 
 
-def test_a_group_speaks_for_all_its_ranks_or_not_at_all() -> None:
+def test_a_group_has_a_checksum_only_if_all_its_ranks_do() -> None:
     ranks = [said("a", 1), said("a", 2, heals=False)]
     assert of_group(ranks) == StateSum(False, (1, 2))
     assert of_group([*ranks, said("a")]) is None
@@ -80,7 +80,7 @@ def test_a_group_speaks_for_all_its_ranks_or_not_at_all() -> None:
 def test_real_trainers_find_one_wrong_bit_and_heal_it(tmp_path: Path) -> None:
     with Job(tmp_path) as job:
         trio = job.fill("a", "b", "c", PROCGUARD_CHECK_STATE_EVERY="5", ON_DIVERGENCE="heal")
-        job.trains(*trio)  # one that still heals would overwrite the bit
+        job.trains(*trio)  # a replica that is still healing would overwrite the bit
         trio[1].do("trainer.weights.view('i8')[3] ^= 1 << 40")  # the lowest bit may be rounded away
         job.until(lambda: all(trainer.said("diverged") for trainer in trio), "all know of it")
         job.trains(*trio)

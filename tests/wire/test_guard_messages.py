@@ -1,4 +1,4 @@
-"""The wire between guard and workers: the lighthouse's words under their numbers, and two of its own."""
+"""The guard protocol reuses lighthouse messages with their kind numbers and adds two of its own."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from procguard.wire.protocol import KIND_OF, KINDS
 from procguard.wire.snapshot_messages import SnapshotRequest
 
 
-def test_what_both_speak_is_one_language() -> None:
+def test_shared_messages_are_encoded_identically_in_both_protocols() -> None:
     beat = Heartbeat(b"t" * 16, Incarnation(7, 1), False, False, Phase.COMPUTE, 3, 0)
     assert GUARD.encode(beat) == codec.encode(beat)
     for number, kind in GUARD_KINDS.items():
@@ -26,7 +26,7 @@ def test_commands_have_numbers_of_their_own() -> None:
 
 
 @pytest.mark.parametrize("message", [Command(1 << 62, "save", b"{}"), Answer(b"t" * 16, 0, True, b"", "")])
-def test_there_and_back(message: Command | Answer) -> None:
+def test_commands_and_answers_round_trip_only_in_the_guard_protocol(message: Command | Answer) -> None:
     assert GUARD.decode(GUARD.encode(message)) == message
     with pytest.raises(ProtocolError, match="unknown message kind"):
         codec.decode(GUARD.encode(message))
@@ -48,6 +48,6 @@ def test_each_field_is_checked(message: Command | Answer) -> None:
         GUARD.decode(GUARD.encode(message))
 
 
-def test_what_is_the_lighthouses_alone_is_not_understood() -> None:
+def test_the_guard_protocol_rejects_lighthouse_only_messages() -> None:
     with pytest.raises(ProtocolError, match="unknown message kind"):
         GUARD.decode(codec.encode(SnapshotRequest("")))

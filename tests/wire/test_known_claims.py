@@ -1,4 +1,4 @@
-"""A quorum that thousands claim is decoded once."""
+"""A quorum that thousands of members claim is decoded only once."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ def test_members_of_one_quorum_have_it_decoded_once() -> None:
     assert first.claim.quorum is second.claim.quorum
 
 
-def test_another_quorum_and_none_are_told_apart() -> None:
+def test_the_claim_cache_distinguishes_different_and_absent_quorums() -> None:
     for quorum in (QUORUM, QUORUM._replace(formation=2), None, QUORUM):
         assert decode(encode(hello("a", 1, quorum))) == hello("a", 1, quorum)
 
 
-def test_what_is_wrong_in_a_claimed_quorum_is_named() -> None:
+def test_an_invalid_field_in_a_claimed_quorum_is_named() -> None:
     with pytest.raises(ProtocolError, match=r"Hello\.claim\[1\]\[2\]"):
         decode(encode(hello("a", 1, QUORUM._replace(formation=-1))))

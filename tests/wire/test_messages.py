@@ -1,4 +1,4 @@
-"""The nouns: numbers on the wire, order of ids, words for causes, topics that do not overlap."""
+"""Message types: kind numbers, ID ordering, descriptions of causes, and disjoint topics."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_every_message_has_one_number_and_one_sender():
     assert not set(get_args(FromMember)) & set(get_args(FromLighthouse))
 
 
-def test_numbers_on_the_wire_are_never_given_away():
+def test_message_kind_numbers_are_never_reassigned():
     """A number keeps its meaning within protocol version 1. Add to this list; change nothing in it."""
     names = {number: message.__name__ for number, message in KINDS.items()}
     assert names == {
@@ -104,12 +104,12 @@ def test_incarnations_are_ordered_by_epoch_first():
         ),
     ],
 )
-def test_a_cause_says_what_is_known(cause, words):
+def test_a_cause_is_described_with_its_known_details(cause, words):
     assert str(cause) == words
 
 
 @pytest.mark.parametrize("kind", CauseKind)
-def test_every_cause_has_words(kind):
+def test_every_cause_kind_has_a_printable_description(kind):
     assert str(Cause(kind)).isprintable()
 
 
@@ -118,7 +118,7 @@ def test_a_notice_reads_as_a_sentence():
     assert str(notice) == "b: killed by SIGKILL, step 59"
 
 
-def test_only_who_left_has_left():
+def test_notice_left_distinguishes_a_departure_from_a_failure():
     notice = Notice("r0", Incarnation(1, 1), Cause(CauseKind.LEFT), step=3)
     assert notice.left
     assert not notice._replace(cause=Cause(CauseKind.STALLED)).left

@@ -1,4 +1,4 @@
-"""Memory that is mapped ahead: it holds what it held, and counts as this process's."""
+"""Prefaulting makes pages resident in this process without changing their contents."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def fresh(size_bytes: int) -> mmap.mmap:
     return mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 
 
-def test_pages_are_there_before_they_are_filled() -> None:
+def test_prefault_makes_pages_resident_before_they_are_written() -> None:
     memory = fresh(32 * MEBIBYTE)
     before = resident_pages()
     with closing(PagePrefault()) as prepare:
@@ -36,25 +36,25 @@ def test_pages_are_there_before_they_are_filled() -> None:
             threading.Event().wait(0.001)
 
 
-def test_what_is_filled_already_stays_as_it_is() -> None:
+def test_prefault_preserves_existing_contents() -> None:
     contents = bytes(range(256)) * 4096
     memory = fresh(len(contents))
     memory[:] = contents
     with closing(PagePrefault()) as prepare:
-        for start in range(0, len(contents), 100_003):  # of no alignment
+        for start in range(0, len(contents), 100_003):  # unaligned
             prepare(memoryview(memory)[start : start + 100_003])
         prepare(memoryview(memory)[5:17])
     assert memory[:] == contents
 
 
-def test_closed_it_holds_no_memory() -> None:
+def test_close_releases_the_buffer() -> None:
     memory = bytearray(MEBIBYTE)
     with closing(PagePrefault()) as prepare:
         prepare(memoryview(memory))
-    memory.clear()  # a BufferError, were it held
+    memory.clear()  # raises BufferError if a view is still held
 
 
-def test_where_the_kernel_cannot_it_does_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prefault_does_nothing_without_kernel_support(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fetch, "_MADV_POPULATE_WRITE", 9999)
     memory = fresh(32 * MEBIBYTE)
     before = resident_pages()

@@ -1,4 +1,4 @@
-"""The sum of a state: blind for the order of dicts, and for nothing else."""
+"""The state checksum ignores dict order and detects every other difference."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from procguard.client.checkpoint.state_checksum import ROW_BYTES, state_sum
 from procguard.errors import UnsupportedState
 
 FLOATS = ROW_BYTES // 4
-"""In one row."""
+"""The number of floats in one row."""
 
 
 def no_device(tensors: Any, row_bytes: int) -> Any:
@@ -29,7 +29,7 @@ def total(state: Any, *left_out: str) -> int:
 
 
 def weights(rows: float = 5.3) -> Any:
-    """Powers of two and their like, whose lower bits are all alike: bad food for many a sum."""
+    """Return powers of two. Their low bits are identical, which defeats many weak checksums."""
     return (2.0 ** (np.arange(int(rows * FLOATS)) % 7)).astype("f4")
 
 
@@ -42,7 +42,7 @@ def test_the_order_of_dicts_does_not_count_but_their_keys_do() -> None:
     assert whole != total({"a": one, "b": {"c": two}})
 
 
-def test_it_is_the_same_in_every_process() -> None:
+def test_checksum_is_the_same_in_every_process() -> None:
     state = {
         "w": np.arange(3000, dtype="<f4"),
         "lr": 0.1,
@@ -54,14 +54,14 @@ def test_it_is_the_same_in_every_process() -> None:
 
 
 @given(st.integers(0, int(5.3 * FLOATS) - 1), st.integers(0, 31))
-def test_it_sees_every_flipped_bit(where: int, bit: int) -> None:
+def test_checksum_detects_every_flipped_bit(where: int, bit: int) -> None:
     changed = weights()
     changed.view("u4")[where] ^= np.uint32(1 << bit)
     assert total(changed) != total(weights())
 
 
 @given(st.data())
-def test_it_sees_any_two_elements_that_are_swapped(data: st.DataObject) -> None:
+def test_checksum_detects_any_two_swapped_elements(data: st.DataObject) -> None:
     kind = data.draw(st.sampled_from(["f2", "f4", "f8"]))
     changed = weights().astype(kind)
     before = total(changed)
@@ -71,7 +71,7 @@ def test_it_sees_any_two_elements_that_are_swapped(data: st.DataObject) -> None:
     assert (total(changed) != before) == different
 
 
-def test_it_sees_the_bits_of_a_nan() -> None:
+def test_checksum_distinguishes_nan_payloads_and_signed_zeros() -> None:
     (other,) = struct.unpack("<d", struct.pack("<Q", 0x7FF8000000000001))
     assert math.isnan(other)
     assert len({total({"x": math.nan}), total({"x": other}), total({"x": -math.nan})}) == 3
@@ -91,17 +91,17 @@ def test_it_sees_the_bits_of_a_nan() -> None:
         lambda w: np.concatenate([w[FLOATS : 2 * FLOATS], w[:FLOATS], w[2 * FLOATS :]]),
     ],
 )
-def test_it_sees_what_is_moved_cut_or_taken_for_something_else(change: Callable[[Any], Any]) -> None:
+def test_checksum_detects_reordering_truncation_and_reinterpretation(change: Callable[[Any], Any]) -> None:
     before = weights(6) + np.arange(6 * FLOATS, dtype="f4")
     assert total(change(before)) != total(before)
 
 
-def test_how_an_array_lies_in_memory_does_not_count() -> None:
+def test_checksum_ignores_memory_layout() -> None:
     wide = np.arange(4 * FLOATS, dtype="f4").reshape(4, -1)
     assert total(wide[:, ::2]) == total(wide[:, ::2].copy())
 
 
-def test_what_may_differ_is_left_out_by_its_keys() -> None:
+def test_checksum_skips_excluded_keys() -> None:
     state = {"model": {"1.running_mean": weights(), "1.weight": 1}, "loader": {"position": 3}, "loaders": 4}
     other = {"model": {"1.running_mean": weights() + 1, "1.weight": 1}, "loader": {"place": 4}, "loaders": 4}
     assert total(state) != total(other)
@@ -110,7 +110,7 @@ def test_what_may_differ_is_left_out_by_its_keys() -> None:
     assert total(state, "loader") != total({**state, "loaders": 5}, "loader"), "whole keys, not parts of them"
 
 
-def test_what_cannot_be_sent_cannot_be_compared() -> None:
+def test_checksum_rejects_unsupported_state() -> None:
     with pytest.raises(UnsupportedState, match=r"state\['a'\]\[1\]: object of type builtins.set"):
         total({"a": [1, {2}]})
     assert total({"a": {2}, "b": 1}, "a") == total({"b": 1})

@@ -1,4 +1,4 @@
-"""A state survives the stream exactly, what cannot is named, and no broken stream is ever believed."""
+"""The state stream round-trips states exactly, names unsupported values, and rejects corrupt input."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ def state_of(stream: bytes, length_bytes: int | None = None, limit_bytes: int = 
 
 
 def forged(structure: Any, lengths: Any = (), buffers: bytes = b"") -> bytes:
-    """A stream whose checksums are right, whatever it says."""
+    """Return a stream with arbitrary contents and a valid header checksum."""
     return sealed(msgpack.packb([structure, lengths])) + buffers
 
 
@@ -60,7 +60,7 @@ def buffer(contents: bytes) -> bytes:
 
 
 def identical(left: Any, right: Any) -> bool:
-    """Equal, of the same types all the way down, to the bit."""
+    """Return whether both values have the same types and bits, recursively."""
     if type(left) is not type(right):
         return False
     if isinstance(left, dict):
@@ -77,7 +77,7 @@ def identical(left: Any, right: Any) -> bool:
     return bool(left == right)
 
 
-# --- what survives ---
+# --- round trips ---
 
 
 @pytest.mark.parametrize(
@@ -177,8 +177,8 @@ def test_numpy_scalars_stay_scalars(scalar: Any) -> None:
     assert identical(state_of(stream_of([scalar])), [scalar])
 
 
-def test_an_array_that_is_there_twice_is_sent_once_and_arrives_as_one() -> None:
-    """Or a step that changes it in place would do so twice at the source, and once at who healed from it."""
+def test_a_shared_array_is_sent_once_and_stays_shared() -> None:
+    """Otherwise an in-place update would apply twice on the source but once on the healed replica."""
     large = np.arange(10_000.0)
     state = [large, {"again": large, "seen anew": large[:]}, large[1:], large.reshape(100, 100), large * 1]
     arrived = state_of(stream := stream_of(state))
@@ -249,10 +249,10 @@ def flat(state: Any) -> list[Any]:
     return [leaf for part in parts for leaf in (flat(part) if isinstance(part, (dict, list)) else [part])]
 
 
-# --- how it gets there ---
+# --- copies, chunks and imports ---
 
 
-def test_arrays_are_sent_from_where_they_stand() -> None:
+def test_arrays_are_sent_without_a_copy() -> None:
     array = np.zeros(1000)
     encoded = encode({"w": array})
     assert any(np.shares_memory(np.frombuffer(part, np.uint8), array) for part in encoded.parts())
@@ -260,7 +260,7 @@ def test_arrays_are_sent_from_where_they_stand() -> None:
     assert identical(state_of(b"".join(encoded.parts())), {"w": array})
 
 
-def test_a_state_is_sent_as_often_as_it_is_asked_for() -> None:
+def test_an_encoded_state_can_be_sent_repeatedly() -> None:
     encoded = encode({"w": NUMBERS, "step": 3})
     assert b"".join(encoded.parts()) == b"".join(encoded.parts())
 
@@ -311,14 +311,14 @@ assert not {"numpy", "torch", "pickle"} & set(sys.modules), sys.modules.keys()
     assert answer.returncode == 0, answer.stderr
 
 
-def test_a_missing_numpy_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_numpy_raises_an_error_with_an_install_hint(monkeypatch: pytest.MonkeyPatch) -> None:
     stream = stream_of(NUMBERS)
     monkeypatch.setitem(sys.modules, "numpy", None)
     with pytest.raises(CheckpointError, match="install numpy"):
         state_of(stream)
 
 
-# --- what cannot be sent ---
+# --- unsupported states ---
 
 
 class Pair(NamedTuple):
@@ -354,13 +354,13 @@ class OwnDict(dict[str, int]): ...
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_cannot_be_sent_is_named(state: Any, said: str) -> None:
+def test_unsupported_value_error_names_its_path_and_type(state: Any, said: str) -> None:
     with pytest.raises(UnsupportedState) as caught:
         encode(state)
     assert said in str(caught.value).replace(f"{__name__}.", "")
 
 
-def test_torch_tensors_that_are_not_dense_are_named() -> None:
+def test_non_dense_tensors_and_torch_size_are_rejected() -> None:
     torch = pytest.importorskip("torch")
     with pytest.raises(UnsupportedState, match=r"state\['w'\]: torch tensor that is not dense"):
         encode({"w": torch.eye(2).to_sparse()})
@@ -370,7 +370,7 @@ def test_torch_tensors_that_are_not_dense_are_named() -> None:
         encode([torch.Size([1])])
 
 
-def test_a_cycle_is_named() -> None:
+def test_a_reference_cycle_is_rejected_with_its_path() -> None:
     state: dict[str, Any] = {"inner": {}}
     state["inner"]["outer"] = state
     with pytest.raises(UnsupportedState, match=r"state\['inner'\]\['outer'\].*\.\.\..*contains itself"):
@@ -384,7 +384,7 @@ def test_a_structure_that_is_too_large_is_refused_before_it_is_sent(monkeypatch:
         encode(list(range(10_000)))
 
 
-# --- what is not believed ---
+# --- corrupt streams ---
 
 STATE = {"step": 3, "w": np.arange(6, dtype=np.int16), "raw": b"abc", "empty": np.zeros(0), "at": (1.5, None)}
 
@@ -399,7 +399,7 @@ def test_every_flipped_byte_is_found() -> None:
                 state_of(bytes(broken))
 
 
-def test_a_stream_that_ends_early_or_late_is_no_state() -> None:
+def test_a_truncated_or_overlong_stream_is_rejected() -> None:
     stream = stream_of(STATE)
     for length in range(len(stream)):
         with pytest.raises(CheckpointError, match="ended early"):
@@ -418,7 +418,7 @@ def test_swapped_buffers_are_found() -> None:
         state_of(head + first[:4] + second[4:] + second[:4] + first[4:])
 
 
-def test_the_checksum_of_an_array_is_that_of_the_sums_of_its_pages() -> None:
+def test_array_checksum_is_the_crc_of_its_page_sums() -> None:
     contents = random.Random(7).randbytes(2 * PAGE_BYTES + 1001)
     words = [struct.unpack("<512Q", contents[at : at + PAGE_BYTES]) for at in (0, PAGE_BYTES)]
     sums = b"".join(struct.pack("<Q", sum(page) % 2**64) for page in words)
@@ -460,7 +460,7 @@ def test_damage_to_an_array_of_several_pieces_is_found(damage: Callable[[bytearr
             state_of(stream[:head] + contents + stream[-4:])
 
 
-def test_memory_is_prepared_before_it_is_filled_and_all_of_it() -> None:
+def test_large_arrays_are_fully_prefaulted_before_they_are_filled() -> None:
     array = np.ones(AHEAD_BYTES + 3 * TAKEN_BYTES + 1, "u1")
     stream = io.BytesIO(stream_of([array, b"x" * (2 * TAKEN_BYTES), array[:TAKEN_BYTES]]))
     prepared: list[tuple[int, int]] = []
@@ -485,7 +485,7 @@ def test_memory_is_prepared_before_it_is_filled_and_all_of_it() -> None:
 
 
 def merged(places: list[tuple[int, int]]) -> list[tuple[int, int]]:
-    """The same, where one begins at another's end as one."""
+    """Merge adjacent address ranges."""
     whole: list[tuple[int, int]] = []
     for start, end in places:
         follows = whole and whole[-1][1] == start
@@ -554,20 +554,20 @@ def test_malformed_structures_are_refused(structure: Any) -> None:
     ],
     ids=repr,
 )
-def test_arrays_that_are_not_what_they_say_are_refused(node: Any) -> None:
+def test_arrays_with_an_invalid_dtype_or_shape_are_rejected(node: Any) -> None:
     for length in (8, 0):
         with pytest.raises(CheckpointError):
             state_of(forged(node, [length], buffer(bytes(length))))
 
 
-def test_a_shape_without_end_is_not_multiplied_out() -> None:
-    """The product of so many would have 18 million bits, and takes minutes."""
+def test_a_shape_with_too_many_dimensions_is_rejected_quickly() -> None:
+    """The product of these dimensions has 18 million bits and would take minutes to compute."""
     shape = [1 << 62] * 300_000
     with pytest.raises(CheckpointError, match="numpy array of dtype"):
         state_of(forged(["ndarray", "<f4", shape, False], [0], buffer(b"")))
 
 
-def test_a_buffer_that_nobody_names_is_refused() -> None:
+def test_an_unreferenced_buffer_is_rejected() -> None:
     with pytest.raises(CheckpointError, match="1 buffers that the structure does not name"):
         state_of(forged(["list"], [4], buffer(b"abcd")))
 
@@ -575,13 +575,13 @@ def test_a_buffer_that_nobody_names_is_refused() -> None:
 @pytest.mark.parametrize(
     "header", [b"", b"\xc1", b"\x91", msgpack.packb([1]), msgpack.packb([1, 2]), b"\x91" * 5000]
 )
-def test_headers_that_are_none_are_refused(header: bytes) -> None:
+def test_malformed_headers_are_rejected(header: bytes) -> None:
     with pytest.raises(CheckpointError, match="malformed"):
         state_of(sealed(header))
 
 
 @pytest.mark.parametrize("lengths", [[-1], [1.0], [True], ["1"], [None]], ids=repr)
-def test_lengths_that_are_no_counts_are_refused(lengths: Any) -> None:
+def test_invalid_buffer_lengths_are_rejected(lengths: Any) -> None:
     with pytest.raises(CheckpointError, match="malformed"):
         state_of(forged(["bytes"], lengths, buffer(b"x")))
 
@@ -618,7 +618,7 @@ NODES = st.recursive(
 
 
 @given(NODES, st.lists(st.integers(0, 16), max_size=3))
-def test_no_structure_raises_anything_else(structure: Any, lengths: list[int]) -> None:
+def test_arbitrary_structures_raise_only_checkpoint_error(structure: Any, lengths: list[int]) -> None:
     buffers = b"".join(buffer(bytes(length)) for length in lengths)
     try:
         header = msgpack.packb([structure, lengths], unicode_errors="surrogatepass")
@@ -629,6 +629,6 @@ def test_no_structure_raises_anything_else(structure: Any, lengths: list[int]) -
 
 
 @given(st.binary(max_size=100))
-def test_no_header_raises_anything_else(header: bytes) -> None:
+def test_arbitrary_headers_raise_only_checkpoint_error(header: bytes) -> None:
     with pytest.raises(CheckpointError):
         state_of(sealed(header))

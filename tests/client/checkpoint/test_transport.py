@@ -1,4 +1,4 @@
-"""Healing over real sockets: the state of one step or an error that says why; nobody waits for the dead."""
+"""Healing over real sockets yields one step's state or a clear error, and never hangs on a dead peer."""
 
 from __future__ import annotations
 
@@ -29,19 +29,19 @@ from procguard.client.checkpoint.transport import CheckpointTransport, HTTPTrans
 from procguard.errors import CheckpointError, UnsupportedState, UsageError
 from tests.lighthouse.running import closed_port
 
-LONG = timedelta(seconds=60)  # is never waited for, unless something is broken
-SHORT = timedelta(seconds=0.3)  # is waited for, where running out of time is what is tested
+LONG = timedelta(seconds=60)  # expires only if something is broken
+SHORT = timedelta(seconds=0.3)  # for tests of timeouts
 DEADLINE_S = 60.0
 
 STATE = {"w": np.arange(1000, dtype=np.float32), "step": 7, "lr": 0.5}
-# More than the kernel buffers between two sockets: its sender waits for a receiver that does not read.
 BODY = b"".join(encode(STATE).parts())
+# Exceeds the kernel's socket buffers, so the sender blocks if the receiver does not read.
 LARGE = {"w": np.zeros(48 << 20, np.uint8)}
 
 
 @pytest.fixture
 def transport() -> Iterator[Callable[..., HTTPTransport]]:
-    """Makes transports that are shut down after the test."""
+    """Yield a factory for transports that are shut down after the test."""
     with contextlib.ExitStack() as stack:
 
         def make(timeout: timedelta = LONG, host: str | None = "127.0.0.1", port: int = 0) -> HTTPTransport:
@@ -64,7 +64,7 @@ def healing(transport: Callable[..., HTTPTransport]) -> HTTPTransport:
 
 @pytest.fixture
 def beside() -> Iterator[Callable[..., Future[Any]]]:
-    """Runs something in another thread."""
+    """Yield a function that runs a callable in another thread."""
     with ThreadPoolExecutor(max_workers=16) as pool:
         yield pool.submit
 
@@ -92,7 +92,7 @@ def connected(url: str) -> socket.socket:
 
 
 class SlowReceiver:
-    """Asks for a checkpoint and reads it only when told to."""
+    """A client that requests a checkpoint and reads it only when the test does."""
 
     def __init__(self, url: str, step: int, wait_s: float = DEADLINE_S) -> None:
         self.socket = connected(url)
@@ -103,7 +103,7 @@ class SlowReceiver:
         self.socket.sendall(request.encode())
 
     def begin(self) -> http.client.HTTPResponse:
-        """Wait for the answer to begin, and with it the transfer."""
+        """Wait for the response headers, which mark the start of the transfer."""
         response = http.client.HTTPResponse(self.socket)
         response.begin()
         return response
@@ -117,7 +117,7 @@ class SlowReceiver:
 
 @dataclass
 class FakeSource:
-    """A source that answers every request with the same bytes, then keeps silent."""
+    """A source that answers one request with fixed bytes, then stays silent or closes the connection."""
 
     answer: bytes
     closes: bool = False
@@ -157,7 +157,7 @@ def assert_equal(received: Any, sent: dict[str, Any]) -> None:
         assert np.array_equal(received[key], value)
 
 
-# --- the ordinary way ---
+# --- successful transfers ---
 
 
 def test_a_state_is_fetched(source: CheckpointTransport, healing: CheckpointTransport) -> None:
@@ -165,7 +165,7 @@ def test_a_state_is_fetched(source: CheckpointTransport, healing: CheckpointTran
     source.send_checkpoint([1], 7, STATE, LONG)
     received = healing.recv_checkpoint(0, url, 7, LONG)
     assert_equal(received, STATE)
-    received["w"][:] = 0  # one's own memory
+    received["w"][:] = 0  # changes only the receiver's copy
     assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
@@ -181,7 +181,7 @@ def test_a_large_state_is_fetched_by_several_at_once(
         assert np.array_equal(fetch.result(DEADLINE_S)["w"], state["w"])
 
 
-def test_who_asks_too_early_is_held_until_the_source_is_ready(
+def test_an_early_request_waits_until_the_source_is_ready(
     source: HTTPTransport, beside: Callable[..., Future[Any]], healing: HTTPTransport
 ) -> None:
     url = source.metadata()
@@ -212,7 +212,9 @@ def test_the_newest_state_is_the_one_that_is_served(source: HTTPTransport, heali
     assert healing.recv_checkpoint(0, url, 8, LONG) == {"new": 1}
 
 
-def test_where_a_source_can_be_reached(transport: Callable[..., HTTPTransport]) -> None:
+def test_metadata_prefers_the_explicit_host_then_the_advertised_one(
+    transport: Callable[..., HTTPTransport],
+) -> None:
     unknown = transport(host=None)
     assert urllib.parse.urlsplit(unknown.metadata()).hostname == socket.gethostname().lower()
     unknown.advertise("10.1.2.3")
@@ -242,10 +244,10 @@ def test_a_state_is_fetched_over_ipv6(
     assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
-# --- what is refused ---
+# --- rejected requests ---
 
 
-def test_no_token_no_state(source: HTTPTransport, healing: HTTPTransport) -> None:
+def test_a_request_with_a_wrong_token_is_rejected(source: HTTPTransport, healing: HTTPTransport) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, STATE, LONG)
     place = url.removesuffix(token_of(url))
@@ -261,19 +263,19 @@ def test_a_wrong_step_is_refused_naming_both(source: HTTPTransport, healing: HTT
         healing.recv_checkpoint(0, url, 6, LONG)
 
 
-def test_a_source_with_nothing_to_serve_says_so_in_time(source: HTTPTransport) -> None:
+def test_a_source_without_a_state_returns_503_after_the_wait(source: HTTPTransport) -> None:
     said = "the source had no state to serve within 0.05 s"
     assert refusal(source.metadata(), 7, wait_s=0.05) == (503, said)
 
 
-def test_the_source_is_told_to_answer_before_the_receiver_gives_up(healing: HTTPTransport) -> None:
+def test_the_requested_wait_is_shorter_than_the_receivers_timeout(healing: HTTPTransport) -> None:
     with FakeSource(b"", closes=True) as fake:
         with pytest.raises(CheckpointError):
             healing.recv_checkpoint(0, fake.url, 7, LONG)
         assert b"ProcGuard-Step: 7\r\nProcGuard-Wait: 54.000\r\n" in fake.request
 
 
-def test_an_error_says_who_where_what_and_keeps_the_secret(
+def test_a_fetch_error_names_the_step_rank_and_address_but_not_the_token(
     source: HTTPTransport, healing: HTTPTransport
 ) -> None:
     url = source.metadata()
@@ -303,19 +305,21 @@ def test_a_state_that_cannot_be_sent_is_the_senders_error(source: HTTPTransport)
         "http://h:x/checkpoint/secret",
     ],
 )
-def test_metadata_of_another_kind_is_named(healing: HTTPTransport, metadata: str) -> None:
+def test_malformed_metadata_is_rejected_without_leaking_the_token(
+    healing: HTTPTransport, metadata: str
+) -> None:
     with pytest.raises(CheckpointError, match="metadata is no") as caught:
         healing.recv_checkpoint(0, metadata, 7, LONG)
     assert "secret" not in str(caught.value)
 
 
 @pytest.mark.parametrize("host", ["a" * 70, "ż" * 70])
-def test_a_host_that_is_none_is_named(healing: HTTPTransport, host: str) -> None:
+def test_an_invalid_host_name_raises_checkpoint_error(healing: HTTPTransport, host: str) -> None:
     with pytest.raises(CheckpointError, match="tried no address"):
         healing.recv_checkpoint(0, f"http://{host}:1/checkpoint/t", 7, LONG)
 
 
-def test_what_the_caller_did_wrong_is_said(transport: Callable[..., HTTPTransport]) -> None:
+def test_an_unusable_port_or_timeout_raises_usage_error(transport: Callable[..., HTTPTransport]) -> None:
     source = transport()
     taken = urllib.parse.urlsplit(source.metadata()).port
     with pytest.raises(UsageError, match=f"port {taken}"):
@@ -392,7 +396,9 @@ def test_connections_are_bounded(
     assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
-def test_who_asks_a_byte_at_a_time_is_cut_off(source: HTTPTransport, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_client_that_sends_its_request_too_slowly_is_disconnected(
+    source: HTTPTransport, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(checkpoint_source._Exchange, "timeout", 0.1)
     with connected(source.metadata()) as slow:
 
@@ -406,7 +412,7 @@ def test_who_asks_a_byte_at_a_time_is_cut_off(source: HTTPTransport, monkeypatch
         until(is_cut)
 
 
-# --- the arrays change ---
+# --- consistency while the arrays change ---
 
 
 def test_disallow_waits_for_the_transfer_that_runs(
@@ -448,7 +454,7 @@ def test_a_transfer_of_many_chunks_takes_the_memory_of_one_state(
     assert state_bytes <= peak_bytes < state_bytes + SENT_BYTES / 2
 
 
-def test_a_receiver_that_takes_too_long_is_cut_and_cannot_mistake_it(
+def test_a_slow_receiver_is_disconnected_with_an_incomplete_read(
     transport: Callable[..., HTTPTransport],
 ) -> None:
     source = transport(timeout=SHORT)
@@ -466,7 +472,7 @@ def test_a_receiver_that_stalls_is_cut(source: HTTPTransport) -> None:
     source.send_checkpoint([1], 7, LARGE, SHORT)
     with SlowReceiver(url, 7) as receiver:
         response = receiver.begin()
-        source.disallow_checkpoint()  # returns although nobody reads
+        source.disallow_checkpoint()  # returns although the receiver does not read
         with pytest.raises((http.client.IncompleteRead, ConnectionError)):
             response.read()
 
@@ -512,7 +518,7 @@ def test_a_corrupted_state_is_not_handed_over(healing: HTTPTransport) -> None:
 # --- sources that fail ---
 
 
-def test_a_dead_source_is_an_error_at_once(healing: HTTPTransport) -> None:
+def test_fetching_from_a_dead_source_fails_immediately(healing: HTTPTransport) -> None:
     refused = pytest.raises(CheckpointError, match=r"refused.*tried 127.0.0.1; received 0 bytes")
     with closed_port() as port, refused:
         healing.recv_checkpoint(0, f"http://127.0.0.1:{port}/checkpoint/t", 7, LONG)
@@ -560,7 +566,7 @@ def test_abort_ends_a_fetch(healing: HTTPTransport, beside: Callable[..., Future
 def test_abort_ends_a_connection_attempt(healing: HTTPTransport, beside: Callable[..., Future[Any]]) -> None:
     with contextlib.ExitStack() as stack:
         deaf = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=0))
-        for _ in range(4):  # its queue is full then, and further attempts hang
+        for _ in range(4):  # fill the backlog, so that further attempts hang
             filler = stack.enter_context(socket.socket())
             filler.setblocking(False)
             filler.connect_ex(deaf.getsockname())
@@ -588,7 +594,7 @@ def test_abort_holds_until_the_next_round(source: HTTPTransport, healing: HTTPTr
     assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
-def test_abort_cuts_what_is_being_sent_and_withdraws_it(source: HTTPTransport) -> None:
+def test_abort_interrupts_a_transfer_and_withdraws_the_state(source: HTTPTransport) -> None:
     url = source.metadata()
     source.send_checkpoint([1], 7, LARGE, LONG)
     with SlowReceiver(url, 7) as receiver:
@@ -599,7 +605,7 @@ def test_abort_cuts_what_is_being_sent_and_withdraws_it(source: HTTPTransport) -
     assert refusal(url, 7, wait_s=0.05)[0] == 503
 
 
-def test_abort_answers_who_is_held(source: HTTPTransport) -> None:
+def test_abort_answers_waiting_requests_with_503(source: HTTPTransport) -> None:
     url = source.metadata()
     with SlowReceiver(url, 7) as receiver:
         until(lambda: source._source._server.connections)
@@ -608,7 +614,7 @@ def test_abort_answers_who_is_held(source: HTTPTransport) -> None:
         assert (response.status, response.read()) == (503, b"the source aborted")
 
 
-def test_who_asks_after_an_abort_does_not_wait_for_what_will_not_come(source: HTTPTransport) -> None:
+def test_a_request_after_an_abort_is_rejected_immediately(source: HTTPTransport) -> None:
     url = source.metadata()
     source.abort()
     assert refusal(url, 7, wait_s=DEADLINE_S) == (503, "the source aborted")
@@ -633,7 +639,7 @@ def test_the_next_round_heals_after_an_abort(
     assert_equal(healing.recv_checkpoint(0, url, 7, LONG), STATE)
 
 
-# --- the end ---
+# --- shutdown ---
 
 
 def test_shutdown_frees_the_port_and_ends_everything(transport: Callable[..., HTTPTransport]) -> None:
@@ -681,8 +687,8 @@ def test_shutdown_without_waiting_cuts_both_directions(
             fetch.result(DEADLINE_S)
 
 
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # the very thing that is tested
-def test_a_forked_child_has_no_part_in_it(
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")  # the fork is what is tested
+def test_a_forked_child_does_not_affect_the_parents_transport(
     transport: Callable[..., HTTPTransport], healing: HTTPTransport
 ) -> None:
     source = transport()
@@ -703,7 +709,7 @@ def test_a_forked_child_has_no_part_in_it(
             assert os.read(answered, 5) == b"inert"
             assert len(response.read()) == encode(LARGE).length_bytes
             healing.recv_checkpoint(0, url, 7, LONG)
-            source.shutdown()  # and the child, which lives, keeps the port from nobody
+            source.shutdown()  # the child is still running but must not hold the port
             transport(port=urllib.parse.urlsplit(url).port)
             with pytest.raises(CheckpointError):
                 healing.recv_checkpoint(0, url, 7, LONG)

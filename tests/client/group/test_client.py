@@ -1,4 +1,4 @@
-"""A rank's calls to its group's server, over a wire and a clock of the test's; the server is a real one."""
+"""A rank's calls to a real ``GroupCore``, over a fake transport and a virtual clock."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ LIFE = life(1)
 
 
 class Stage:
-    """Rank 1 of 2, a server that it must look up, and a rank 0 that does as the test says.
+    """Rank 1 of 2, the group server that it must look up, and a scripted rank 0.
 
     Attributes:
-        where: what the lighthouse answers to a lookup.
-        silent: the server at this address has gone.
-        rank_0: what rank 0 has said to a server when rank 1 speaks to it.
+        where: The address that the lighthouse returns for a lookup.
+        silent: The addresses whose servers no longer respond.
+        rank_0: Sends rank 0's messages to the server whenever rank 1 sends one.
     """
 
     def __init__(self) -> None:
@@ -92,14 +92,14 @@ def stage() -> Iterator[Stage]:
     stage.client.close()
 
 
-def test_it_finds_the_server_and_gets_the_quorum(stage: Stage) -> None:
+def test_the_client_looks_up_the_server_and_gets_the_quorum(stage: Stage) -> None:
     quorum = Quorum(QuorumId(EPOCH, 7), "train", (participant("g", round=1, world_size=2),))
     stage.lighthouse = QuorumFormed(EPOCH, quorum)
     assert stage.ask() == quorum
     assert stage.connected == [("node0", 1)]
 
 
-def test_a_quorum_that_stands_is_named_and_not_sent_again(stage: Stage) -> None:
+def test_a_standing_quorum_is_reused_without_being_resent(stage: Stage) -> None:
     quorum = Quorum(QuorumId(EPOCH, 7), "train", (participant("g", round=1, world_size=2),), 3)
     stage.lighthouse = QuorumFormed(EPOCH, quorum)
     stage.ask()
@@ -112,13 +112,13 @@ def test_a_quorum_that_stands_is_named_and_not_sent_again(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("commits", [True, False])
-def test_the_verdict_is_the_groups(stage: Stage, commits: bool) -> None:
+def test_vote_returns_the_groups_commit_decision(stage: Stage, commits: bool) -> None:
     stage.rank_0 = rank_0_votes(commits)
     assert stage.client.vote(LIFE, 1, True, 10.0) is commits
     assert stage.client.vote(LIFE, 1, True, 10.0) is commits, "asked again, it says the same"
 
 
-def test_a_verdict_heard_is_told_with_the_next_request(stage: Stage) -> None:
+def test_the_last_commit_decision_is_sent_with_the_next_request(stage: Stage) -> None:
     stage.rank_0 = rank_0_votes(True)
     stage.client.vote(LIFE, 1, True, 10.0)
     with pytest.raises(QuorumTimeout):
@@ -140,7 +140,7 @@ def test_a_server_that_has_moved_is_found(stage: Stage) -> None:
     assert (old.reconnects, old.is_closed) == (1, True), "closing must not wait for the undelivered vote"
 
 
-def test_a_server_that_stays_where_it_is_is_connected_to_afresh(stage: Stage) -> None:
+def test_the_client_reconnects_to_a_silent_server_at_the_same_address(stage: Stage) -> None:
     stage.silent.add(("node0", 1))
     with pytest.raises(ReplicaGroupLost, match=r"ranks of replica g did not all vote .* within 2 s"):
         stage.client.vote(LIFE, 1, True, 2.0)
@@ -148,7 +148,7 @@ def test_a_server_that_stays_where_it_is_is_connected_to_afresh(stage: Stage) ->
     assert len(stage.connected) == 1
 
 
-def test_what_was_missing_is_said(stage: Stage) -> None:
+def test_a_quorum_timeout_names_what_was_missing(stage: Stage) -> None:
     with pytest.raises(QuorumTimeout, match="no quorum within 1 s: rank 0 of replica g did not answer"):
         stage.ask(1.0)
     stage.rank_0 = lambda group: group.time_passed(stage.clock.now)
@@ -163,7 +163,7 @@ def test_what_was_missing_is_said(stage: Stage) -> None:
         stage.ask(1.0)
 
 
-def test_a_rank_with_another_key_than_its_group_is_told_so(stage: Stage) -> None:
+def test_a_quorum_timeout_explains_a_key_mismatch_within_the_group(stage: Stage) -> None:
     stage.silent.add(("node0", 1))
     with pytest.raises(QuorumTimeout):
         stage.ask(1.0)
@@ -174,7 +174,7 @@ def test_a_rank_with_another_key_than_its_group_is_told_so(stage: Stage) -> None
         stage.ask(1.0)
 
 
-def test_a_lighthouse_that_does_not_know_yet_is_asked_again(stage: Stage) -> None:
+def test_the_lookup_is_retried_until_the_timeout(stage: Stage) -> None:
     stage.where = None
     with pytest.raises(QuorumTimeout, match="rank 0 of replica g did not answer"):
         stage.ask(5.0)
@@ -214,7 +214,7 @@ def test_the_loss_of_the_group_ends_a_call_in_progress_and_all_later_ones(stage:
         stage.client.vote(LIFE, 1, True, 10.0)
 
 
-def test_after_another_rank_has_left_the_last_verdict_is_still_heard(stage: Stage) -> None:
+def test_the_last_commit_decision_still_arrives_after_another_rank_has_left(stage: Stage) -> None:
     stage.client.left(ReplicaGroupLost("left"))
     with pytest.raises(ReplicaGroupLost):
         stage.client.quorum(asks(1), EPOCH, 10.0)
@@ -227,7 +227,7 @@ def test_after_another_rank_has_left_the_last_verdict_is_still_heard(stage: Stag
     assert stage.clock.now < began_at + 2 * VERDICT_GRACE_S
 
 
-def test_after_close_nothing_is_asked(stage: Stage) -> None:
+def test_a_vote_after_close_raises_usage_error(stage: Stage) -> None:
     stage.rank_0 = rank_0_votes(True)
     stage.client.vote(LIFE, 1, True, 10.0)
     stage.client.close()

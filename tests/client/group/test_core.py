@@ -1,4 +1,4 @@
-"""A replica group's server: many ask, one asks; many vote, one verdict; and what a change of server loses."""
+"""The group server's merging of quorum requests and commit votes, and its replacement after a failure."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ STANDS = Stands(QuorumId(EPOCH, 7), 1)
 
 
 class Ranks:
-    """The ranks of a group, their server, and what it does.
+    """The ranks of a group and their server.
 
     Attributes:
-        heard: what each rank was answered, by rank.
-        requests: what was asked of the lighthouse.
+        heard: The responses that each rank received.
+        requests: The requests sent to the lighthouse.
     """
 
     def __init__(self, size: int = 2) -> None:
@@ -58,7 +58,7 @@ class Ranks:
         self.server_dies()
 
     def server_dies(self) -> None:
-        """Another takes over."""
+        """Replace the server with a new one that has no state."""
         self.group = GroupCore(TOKEN, LIFE, self.size)
 
     def ask(
@@ -125,7 +125,7 @@ def ranks() -> Ranks:
 
 class TestQuorum:
     @pytest.mark.parametrize("order", list(permutations(range(3))))
-    def test_once_all_have_asked_one_request_speaks_for_them(self, order: tuple[int, ...]) -> None:
+    def test_one_request_is_sent_once_all_ranks_have_requested_a_quorum(self, order: tuple[int, ...]) -> None:
         ranks = Ranks(3)
         for rank in order[:2]:
             ranks.ask(rank)
@@ -135,7 +135,7 @@ class TestQuorum:
         assert [rank.handle for rank in whole.ranks] == ["handle 0", "handle 1", "handle 2"]
         assert (whole.world_size, whole.round, whole.incarnation) == (3, 1, LIFE)
 
-    def test_all_get_the_answer_and_get_it_again(self, ranks: Ranks) -> None:
+    def test_all_ranks_get_the_quorum_and_a_retry_gets_it_again(self, ranks: Ranks) -> None:
         ranks.ask(0)
         ranks.ask(1)
         quorum = ranks.form()
@@ -145,7 +145,7 @@ class TestQuorum:
         assert ranks.answers(1, GroupFormed) == [formed, formed]
         assert len(ranks.asked_for_all()) == 1
 
-    def test_what_the_lighthouse_does_not_answer_is_repeated(self, ranks: Ranks) -> None:
+    def test_an_unanswered_lighthouse_request_is_repeated(self, ranks: Ranks) -> None:
         ranks.ask(0)
         ranks.ask(1)
         ranks.advance(1.0)
@@ -153,38 +153,38 @@ class TestQuorum:
         assert len(repeated) >= 4
         assert all(request == repeated[0] for request in repeated)
 
-    def test_the_group_is_as_far_as_the_rank_that_is_behind(self, ranks: Ranks) -> None:
+    def test_the_group_reports_the_step_of_its_slowest_rank(self, ranks: Ranks) -> None:
         ranks.ask(0, step=7, committed_in=5, commit_failures=0)
         ranks.ask(1, step=6, committed_in=9, commit_failures=2, shrink_only=True)
         (whole,) = ranks.asked_for_all()
         assert (whole.step, whole.committed_in) == (6, 9)
         assert (whole.commit_failures, whole.shrink_only) == (2, True)
 
-    def test_the_sums_of_all_ranks_states_go_together(self, ranks: Ranks) -> None:
+    def test_the_state_checksums_of_all_ranks_are_combined(self, ranks: Ranks) -> None:
         for rank in range(2):
             ranks.ask(rank, data=with_sum(b"a model", StateSum(True, (rank,))))
         assert ranks.asked_for_all()[0].data == with_sum(b"a model", StateSum(True, (0, 1)))
 
-    def test_who_waits_is_told_for_which_ranks(self, ranks: Ranks) -> None:
+    def test_a_waiting_rank_learns_which_ranks_are_missing(self, ranks: Ranks) -> None:
         ranks.ask(1)
         ranks.advance(0.2)
         assert ranks.answers(1, GroupWaiting)[-1] == GroupWaiting(1, (0,), None)
 
-    def test_or_for_what_the_lighthouse_waits(self, ranks: Ranks) -> None:
+    def test_waiting_ranks_learn_why_the_lighthouse_is_waiting(self, ranks: Ranks) -> None:
         ranks.ask(0)
         ranks.ask(1)
         why = QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())
         ranks.lighthouse_says(why)
         assert [ranks.answers(rank, GroupWaiting)[-1] for rank in (0, 1)] == [GroupWaiting(1, (), why)] * 2
 
-    def test_a_request_ends_with_its_time(self, ranks: Ranks) -> None:
+    def test_a_request_expires_after_its_ttl(self, ranks: Ranks) -> None:
         ranks.ask(0, ttl_s=0.3)
         ranks.advance(1.0)
         ranks.ask(1)
         ranks.advance(1.0)
         assert not ranks.asked_for_all()
 
-    def test_an_answer_to_another_round_or_of_an_older_lighthouse_is_none(self, ranks: Ranks) -> None:
+    def test_a_quorum_of_another_round_or_an_older_epoch_is_ignored(self, ranks: Ranks) -> None:
         ranks.ask(0, round=2)
         ranks.ask(1, round=2)
         ranks.form(round=1)
@@ -226,13 +226,15 @@ class TestCommit:
         ("votes", "commits"),
         [((True, True), True), ((True, False), False), ((False, True), False), ((False, False), False)],
     )
-    def test_it_counts_when_all_say_so(self, ranks: Ranks, votes: tuple[bool, ...], commits: bool) -> None:
+    def test_a_step_commits_only_if_all_ranks_vote_yes(
+        self, ranks: Ranks, votes: tuple[bool, ...], commits: bool
+    ) -> None:
         ranks.vote(0, votes[0])
         assert not ranks.heard[0]
         ranks.vote(1, votes[1])
         assert ranks.heard == {0: [Verdict(LIFE, 1, commits)], 1: [Verdict(LIFE, 1, commits)]}
 
-    def test_a_vote_repeated_counts_once_and_gets_the_verdict_again(self, ranks: Ranks) -> None:
+    def test_a_repeated_vote_counts_once_and_gets_the_decision_again(self, ranks: Ranks) -> None:
         ranks.vote(0)
         ranks.vote(0)
         assert not ranks.heard[0]
@@ -240,7 +242,7 @@ class TestCommit:
         ranks.vote(0)
         assert len(ranks.answers(0, Verdict)) == 2
 
-    def test_a_rank_that_goes_on_without_a_vote_votes_no(self, ranks: Ranks) -> None:
+    def test_a_rank_that_skips_the_vote_counts_as_voting_no(self, ranks: Ranks) -> None:
         ranks.vote(0)
         ranks.ask(1, round=2)
         assert ranks.answers(0, Verdict) == [Verdict(LIFE, 1, False)]
@@ -254,7 +256,7 @@ class TestCommit:
 
 
 class TestAnotherServerTakesOver:
-    def test_while_all_wait(self, ranks: Ranks) -> None:
+    def test_a_new_server_forms_the_quorum_for_waiting_ranks(self, ranks: Ranks) -> None:
         ranks.ask(0)
         ranks.ask(1)
         ranks.server_dies()
@@ -265,7 +267,7 @@ class TestAnotherServerTakesOver:
         ranks.form()
         assert ranks.answers(0, GroupFormed) == ranks.answers(1, GroupFormed) != []
 
-    def test_when_one_has_the_quorum_already_the_lighthouse_gives_it_again(self, ranks: Ranks) -> None:
+    def test_a_new_server_refetches_a_quorum_that_one_rank_already_has(self, ranks: Ranks) -> None:
         ranks.ask(0)
         ranks.ask(1)
         ranks.server_dies()
@@ -273,7 +275,7 @@ class TestAnotherServerTakesOver:
         ranks.form()
         assert len(ranks.answers(1, GroupFormed)) == 1
 
-    def test_when_one_has_gone_on_to_the_next_round_the_other_still_gets_the_last(self, ranks: Ranks) -> None:
+    def test_a_lagging_rank_gets_its_quorum_after_another_starts_the_next_round(self, ranks: Ranks) -> None:
         ranks.server_dies()
         ranks.ask(0, round=2)
         ranks.ask(1, round=1)
@@ -286,7 +288,7 @@ class TestAnotherServerTakesOver:
         ranks.form(2)
         assert [formed.round for formed in ranks.answers(0, GroupFormed)] == [2]
 
-    def test_when_some_have_voted_they_vote_again(self, ranks: Ranks) -> None:
+    def test_a_new_server_decides_once_all_ranks_have_voted_again(self, ranks: Ranks) -> None:
         ranks.vote(0)
         ranks.server_dies()
         ranks.vote(1)
@@ -295,10 +297,12 @@ class TestAnotherServerTakesOver:
         assert ranks.heard[0] == ranks.heard[1] == [Verdict(LIFE, 1, True)]
 
     @pytest.mark.parametrize("commits", [True, False])
-    def test_when_one_has_the_verdict_all_get_the_same(self, ranks: Ranks, commits: bool) -> None:
+    def test_a_new_server_repeats_the_decision_that_one_rank_received(
+        self, ranks: Ranks, commits: bool
+    ) -> None:
         ranks.vote(0, commits)
         ranks.vote(1)
-        ranks.heard[1].clear()  # died on its way
+        ranks.heard[1].clear()  # the decision was lost in transit
         ranks.server_dies()
         ranks.vote(1)
         ranks.ask(0, round=2)
@@ -306,7 +310,7 @@ class TestAnotherServerTakesOver:
         ranks.ask(1, round=2)
         assert [whole.round for whole in ranks.asked_for_all()] == [2]
 
-    def test_in_whatever_order_they_come(self, ranks: Ranks) -> None:
+    def test_a_new_server_learns_the_decision_before_the_repeated_vote(self, ranks: Ranks) -> None:
         ranks.vote(0)
         ranks.vote(1)
         ranks.heard[1].clear()
@@ -332,7 +336,7 @@ def trained() -> Ranks:
     return ranks
 
 
-def test_ranks_that_all_may_go_on_do(trained: Ranks) -> None:
+def test_a_standing_quorum_is_reused_if_all_ranks_may_reuse_it(trained: Ranks) -> None:
     for round in (2, 3):
         for rank in range(2):
             trained.ask(rank, round, goes_on=STANDS)
@@ -344,7 +348,7 @@ def test_ranks_that_all_may_go_on_do(trained: Ranks) -> None:
 
 @pytest.mark.parametrize("other", [None, STANDS._replace(formation=2)])
 @pytest.mark.parametrize("who", [0, 1])
-def test_if_one_may_not_the_lighthouse_is_asked_for_all(
+def test_a_new_quorum_is_requested_if_one_rank_may_not_reuse_the_last(
     trained: Ranks, who: int, other: Stands | None
 ) -> None:
     for rank in range(2):
@@ -352,14 +356,14 @@ def test_if_one_may_not_the_lighthouse_is_asked_for_all(
     assert [type(request) for request in trained.requests] == [QuorumRequest]
 
 
-def test_a_server_that_has_just_taken_over_lets_them_go_on_too(trained: Ranks) -> None:
+def test_a_new_server_also_reuses_the_standing_quorum(trained: Ranks) -> None:
     trained.server_dies()
     for rank in range(2):
         trained.ask(rank, 2, goes_on=STANDS)
     assert [trained.heard[rank][-1] for rank in range(2)] == [GroupGoesOn(2)] * 2
 
 
-def test_a_group_can_stand_if_all_its_ranks_can() -> None:
+def test_a_group_supports_standing_quorums_only_if_all_its_ranks_do() -> None:
     for second in (True, False):
         ranks = Ranks()
         ranks.ask(0, can_stand=True)
@@ -369,7 +373,7 @@ def test_a_group_can_stand_if_all_its_ranks_can() -> None:
         assert request.participant.can_stand is second
 
 
-def test_one_ranks_wish_to_stop_is_the_groups(trained: Ranks) -> None:
+def test_a_stop_request_of_one_rank_applies_to_the_group(trained: Ranks) -> None:
     trained.ask(0, 2)
     trained.ask(1, 2, stops=StopScope.GROUP)
     (request,) = trained.requests

@@ -1,8 +1,8 @@
-"""A replica group's server among ranks that behave, on lines that do not; and among ranks that do not either.
+"""Randomized tests of the group server, with correct ranks on lossy connections and with arbitrary ranks.
 
-Ranks repeat what is not answered, as ``GroupClient`` does; the lines lose, and the place that serves ends at
-any moment and is followed by one that knows nothing. All that counts is then said twice or by several
-servers, and still: one round has one verdict, and it counts only if all voted for it.
+Ranks repeat unanswered requests, as ``GroupClient`` does. The server can be replaced at any moment by one
+without state, so messages may be sent twice or by several servers. Each round must still have exactly one
+commit decision, and may commit only if all ranks voted yes.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ TTL_S = 60.0
 STANDS = Stands(QuorumId(EPOCH, 1), 1)
 EFFECTS_MAX = 8
 ROUNDS_TO_END = 10
-"""Of repeating, in which the last verdict is given: one for each thing that can have been lost."""
+"""The retries allowed for the final commit decision: one for each message that may have been lost."""
 
 
 class OneRank:
-    """What a rank knows: its round, whether that was formed, its own vote, and the last verdict."""
+    """The state of a rank: its round, that round's quorum, its vote, and the last commit decision."""
 
     def __init__(self, number: int) -> None:
         self.number = number
@@ -55,11 +55,11 @@ class OneRank:
 
     @property
     def is_idle(self) -> bool:
-        """Has all that it asked for."""
+        """Whether the rank has no round in progress."""
         return self.round == 0 or (self.last is not None and self.last.round == self.round)
 
     def says(self) -> RankAsks | Vote | None:
-        """What it repeats until it is answered."""
+        """Return the message that the rank repeats until it is answered."""
         if self.is_idle:
             return None
         if self.formed is None:
@@ -85,7 +85,7 @@ class OneRank:
 
 
 class Honest(RuleBasedStateMachine):
-    """Messages are delivered at once or lost: a rank's connection keeps their order."""
+    """Correct ranks. Messages are delivered immediately or lost, because a connection preserves order."""
 
     @initialize(size=st.integers(2, SIZE_MAX))
     def begin(self, size: int) -> None:
@@ -104,12 +104,12 @@ class Honest(RuleBasedStateMachine):
 
     @rule(deaf=st.sets(st.integers(0, SIZE_MAX - 1), max_size=SIZE_MAX))
     def lines(self, deaf: set[int]) -> None:
-        """From now on what the server says to these is lost."""
+        """Drop the server's messages to these ranks from now on."""
         self.deaf = deaf
 
     @rule(number=st.integers(0, SIZE_MAX - 1))
     def begins_a_round(self, number: int) -> None:
-        """The next one, unless the others are still in the one before; with or without having voted."""
+        """Start the next round, with or without voting, unless another rank is still in an earlier round."""
         rank = self.ranks[number % len(self.ranks)]
         behind = min(other.round for other in self.ranks)
         if rank.round == behind and (rank.is_idle or (rank.formed and rank.vote is None)):
@@ -126,7 +126,7 @@ class Honest(RuleBasedStateMachine):
 
     @rule()
     def all_get_a_quorum(self) -> None:
-        """The usual way: all ask, and are answered."""
+        """Run the normal case, in which all ranks request a quorum and the lighthouse answers."""
         for rank in self.ranks:
             self.begins_a_round(rank.number)
         self.all_repeat()
@@ -192,7 +192,7 @@ class Honest(RuleBasedStateMachine):
             assert [entry.handle for entry in message.participant.ranks] == [
                 f"handle {rank.number}" for rank in self.ranks
             ], "it speaks for all, in order"
-        elif message.round in self.quorums:  # AnswerWanted: given before, and so given again
+        elif message.round in self.quorums:  # AnswerWanted: resend the quorum of that round
             self.perform(self.group.receive(self.quorums[message.round], self.now))
 
     @invariant()
@@ -212,7 +212,7 @@ class Honest(RuleBasedStateMachine):
         check_bounds(self.group, len(self.ranks))
 
     def teardown(self) -> None:
-        """Once nothing more goes wrong, each gets what it asks for, if the others ask for it too."""
+        """Check that all ranks finish the latest round once the faults stop."""
         if not hasattr(self, "ranks"):
             return
         self.deaf = set()
@@ -240,7 +240,7 @@ def check_bounds(group: GroupCore, size: int) -> None:
 
 
 class Anybody(RuleBasedStateMachine):
-    """Ranks that say whatever the codec lets through."""
+    """Ranks that send any message that the codec accepts."""
 
     @initialize(size=st.integers(1, SIZE_MAX))
     def begin(self, size: int) -> None:

@@ -1,4 +1,4 @@
-"""The shell around a group's server: opened when wanted, and where."""
+"""``GroupService`` opens the group server when it is needed and routes its messages."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.client.fakes import EPOCH, TOKEN, joined, life, participant
 
 
 class FakeServer:
-    """A place whose ranks are the test's."""
+    """A rank server whose incoming frames the test supplies."""
 
     def __init__(self, host: str) -> None:
         self.address = f"{host}:1"
@@ -58,7 +58,7 @@ class Stage:
 ASKS = RankAsks(1, 60.0, EPOCH, participant("a", round=1, ranks=(Rank("", ""),)), None, None)
 
 
-def test_a_group_of_one_rank_is_served_nowhere() -> None:
+def test_a_group_of_one_rank_opens_no_server() -> None:
     stage = Stage()
     assert stage.service.joined(joined()) == joined()
     assert (stage.opened, stage.service.fds(), stage.service.next_deadline()) == ([], (), inf)
@@ -81,7 +81,7 @@ def test_requests_go_to_the_lighthouse_and_answers_to_the_ranks() -> None:
     assert server.is_closed
 
 
-def test_what_is_no_word_of_a_rank_is_dropped() -> None:
+def test_frames_that_are_not_rank_messages_are_dropped() -> None:
     stage = Stage()
     server = stage.serve()
     votes = [GROUP.encode(Vote(rank, life(1), 1, True)) for rank in (0, 1)]
@@ -91,7 +91,7 @@ def test_what_is_no_word_of_a_rank_is_dropped() -> None:
     assert [answer for _, answer in server.answers] == [Verdict(life(1), 1, True)] * 2
 
 
-def test_enrolled_again_it_serves_at_the_same_place() -> None:
+def test_rejoining_reuses_the_open_server() -> None:
     stage = Stage()
     stage.serve()
     stage.serve()

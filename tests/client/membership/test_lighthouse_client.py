@@ -1,4 +1,4 @@
-"""The trainer's blocking calls, over a wire and a clock of the test's; and what errors say."""
+"""The trainer's blocking calls and their error messages, over a fake transport and a virtual clock."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ WHERE = "127.0.0.1:1 (given as lighthouse_addr)"
 
 
 class Stage:
-    """A client and the lighthouse it talks to, which does as ``replies`` says for each kind of message."""
+    """A client and a fake lighthouse that answers each message type as ``replies`` specifies."""
 
     def __init__(self) -> None:
         self.clock = Clock()
@@ -118,7 +118,7 @@ def test_a_lighthouse_that_does_not_answer_is_unreachable(stage: Stage) -> None:
     assert stage.wire.reconnects == 2, "it tried on a new connection, and dropped what nobody took"
 
 
-def test_one_that_asks_for_another_key_is_told_of_early_and_at_the_end(
+def test_a_key_mismatch_is_logged_while_retrying_and_named_in_the_error(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     stage.silent(Hello)
@@ -128,7 +128,7 @@ def test_one_that_asks_for_another_key_is_told_of_early_and_at_the_end(
     assert "retrying: a key is asked for there" in caplog.text
 
 
-def test_one_that_refuses_for_good_is_believed_at_once(stage: Stage) -> None:
+def test_a_permanent_rejection_raises_immediately(stage: Stage) -> None:
     stage.replies[Hello] = lambda message: [
         Rejected(Rejection.MIN_REPLICAS_CONFLICT, "asked 2, has 3", "", 0)
     ]
@@ -137,14 +137,14 @@ def test_one_that_refuses_for_good_is_believed_at_once(stage: Stage) -> None:
     assert stage.clock.now == 100.0
 
 
-def test_a_name_in_use_is_waited_for_as_long_as_one_may(stage: Stage) -> None:
+def test_a_replica_id_in_use_is_retried_until_the_timeout(stage: Stage) -> None:
     stage.replies[Hello] = lambda message: [Rejected(Rejection.ID_IN_USE, "in use", "host", 17)]
     with pytest.raises(LighthouseRejected, match="pid 17 on host"):
         stage.client.join(5.0)
     assert stage.clock.now == 105.0
 
 
-def test_what_is_no_message_is_dropped(stage: Stage) -> None:
+def test_an_undecodable_frame_is_dropped(stage: Stage) -> None:
     stage.wire.incoming.append(b"HTTP/1.1 400 Bad Request")
     assert stage.client.join(5.0) == welcome()
 
@@ -158,7 +158,7 @@ def test_a_quorum_is_asked_for_until_it_comes(stage: Stage) -> None:
     assert stage.clock.now < 101.0
 
 
-def test_a_quorum_that_does_not_come_says_what_it_waited_for(stage: Stage) -> None:
+def test_a_quorum_timeout_names_what_was_missing(stage: Stage) -> None:
     stage.joined()
     stage.replies[QuorumRequest] = lambda message: [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]
     with pytest.raises(QuorumTimeout, match="too few replicas are ready, 1 of 2"):
@@ -168,9 +168,7 @@ def test_a_quorum_that_does_not_come_says_what_it_waited_for(stage: Stage) -> No
 
 
 @pytest.mark.parametrize("answer", [[], [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]])
-def test_who_is_to_stop_does_not_wait_for_a_quorum_that_might_never_come(
-    stage: Stage, answer: list[Any]
-) -> None:
+def test_a_stopping_replica_withdraws_its_quorum_request(stage: Stage, answer: list[Any]) -> None:
     stage.joined()
     acknowledged = [Ack(KIND_OF[QuorumRequest], TOKEN)]
     stage.replies[QuorumRequest] = lambda message: answer if message.ttl_s else acknowledged
@@ -181,7 +179,7 @@ def test_who_is_to_stop_does_not_wait_for_a_quorum_that_might_never_come(
     assert forgone.value.all_wait is bool(answer)
 
 
-def test_an_operators_wish_ends_the_wait_too(stage: Stage) -> None:
+def test_a_drain_request_ends_the_wait_for_a_quorum(stage: Stage) -> None:
     stage.joined()
     waiting = QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())
     drain = Drain("train", "a", life(1), StopScope.GROUP, "ann: new disk")
@@ -191,14 +189,14 @@ def test_an_operators_wish_ends_the_wait_too(stage: Stage) -> None:
     assert (forgone.value.stops, forgone.value.reason) == (StopScope.GROUP, "ann: new disk")
 
 
-def test_who_is_to_stop_trains_on_in_a_quorum_that_has_formed_meanwhile(stage: Stage) -> None:
-    """The others would wait for it in a collective."""
+def test_a_stopping_replica_joins_a_quorum_that_formed_before_the_withdrawal(stage: Stage) -> None:
+    """Otherwise its peers would wait for it in a collective."""
     stage.joined()
     stage.replies[QuorumRequest] = lambda message: [] if message.ttl_s else [formed(message)]
     assert stage.ask(stops=lambda: StopScope.GROUP)
 
 
-def test_who_is_to_stop_waits_a_moment_for_replicas_that_are_in_a_step(stage: Stage) -> None:
+def test_a_stopping_replica_waits_briefly_for_peers_that_are_in_a_step(stage: Stage) -> None:
     stage.joined()
     waiting = QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ("b",))
     stage.replies[QuorumRequest] = lambda message: (
@@ -213,7 +211,7 @@ def test_who_is_to_stop_waits_a_moment_for_replicas_that_are_in_a_step(stage: St
     assert not forgone.value.all_wait
 
 
-def test_the_text_names_the_time_that_the_caller_gave(stage: Stage) -> None:
+def test_the_timeout_message_includes_the_time_already_waited(stage: Stage) -> None:
     stage.joined()
     stage.replies[QuorumRequest] = lambda message: [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]
     with pytest.raises(QuorumTimeout, match="no quorum within 4 s"):
@@ -221,14 +219,14 @@ def test_the_text_names_the_time_that_the_caller_gave(stage: Stage) -> None:
 
 
 def test_an_answer_that_was_lost_with_its_connection_is_asked_for_again(stage: Stage) -> None:
-    """The connection is dead and nothing says so: only silence tells."""
+    """The connection is dead without an error, so only the silence reveals it."""
     stage.joined()
     stage.replies[QuorumRequest] = lambda message: [formed(message)] if stage.wire.reconnects else []
     assert stage.ask()
     assert 102.0 <= stage.clock.now < 103.0
 
 
-def test_a_life_that_is_over_is_begun_anew_on_the_way(stage: Stage) -> None:
+def test_an_evicted_replica_rejoins_while_requesting_a_quorum(stage: Stage) -> None:
     stage.joined()
     stage.replies[Hello] = lambda message: [welcome(5)]
     stage.replies[QuorumRequest] = lambda message: [
@@ -240,10 +238,10 @@ def test_a_life_that_is_over_is_begun_anew_on_the_way(stage: Stage) -> None:
     assert stage.births == [welcome(1), welcome(5)]
 
 
-def test_a_life_that_the_listener_knows_to_be_over_is_not_claimed_from_a_lighthouse_that_forgot(
+def test_an_incarnation_known_to_be_evicted_is_not_claimed_after_a_lighthouse_restart(
     stage: Stage,
 ) -> None:
-    """It would be adopted, while its own listener has fallen silent."""
+    """The lighthouse would adopt it, although its listener no longer sends heartbeats."""
     stage.joined()
     stage.replies[Hello] = lambda message: [welcome(5, EPOCH + 1)]
     stage.replies[QuorumRequest] = lambda message: [
@@ -255,7 +253,9 @@ def test_a_life_that_the_listener_knows_to_be_over_is_not_claimed_from_a_lightho
     assert [message.claim for message in stage.sent(Hello)] == [None, None]
 
 
-def test_a_life_that_ends_while_a_lighthouse_is_waited_for_is_not_claimed_from_the_next(stage: Stage) -> None:
+def test_an_incarnation_evicted_during_a_request_is_not_claimed_from_the_next_lighthouse(
+    stage: Stage,
+) -> None:
     stage.joined()
     heard: list[IncarnationOver] = []
     stage.replies[QuorumRequest] = lambda message: (
@@ -290,14 +290,14 @@ def test_leaving_waits_for_the_acknowledgement(stage: Stage) -> None:
     assert stage.sent(Leave) == [Leave(TOKEN, life(1), 7)]
 
 
-def test_leaving_does_not_wait_for_ever(stage: Stage) -> None:
+def test_leave_times_out_without_an_acknowledgment(stage: Stage) -> None:
     stage.joined()
     stage.silent(Leave)
     assert not stage.client.leave(7, 2.0)
     assert stage.clock.now == 102.0
 
 
-def test_after_leaving_nobody_joins_again(stage: Stage) -> None:
+def test_a_quorum_request_after_leave_raises_without_rejoining(stage: Stage) -> None:
     stage.joined()
     stage.client.leave(7, 2.0)
     hellos = len(stage.sent(Hello))
@@ -329,10 +329,10 @@ def test_leaving_ends_a_call_in_progress_in_another_thread(stage: Stage) -> None
     assert stage.sent(Leave) == [Leave(TOKEN, life(1), 7)]
 
 
-# --- what is likely wrong -----------------------------------------------------------------------------
+# --- diagnostics --------------------------------------------------------------------------------------
 
 
-def test_the_likely_mistake_is_named() -> None:
+def test_the_unreachable_message_names_the_likely_cause() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
         said = explain_unreachable(f"127.0.0.1:{port} (from PROCGUARD_LIGHTHOUSE)", 3.0)
@@ -347,13 +347,13 @@ def test_the_likely_mistake_is_named() -> None:
     )
 
 
-def test_a_name_that_is_none_is_said_to_be_none() -> None:
+def test_the_unreachable_message_names_an_unresolvable_host() -> None:
     assert "'no-such-host.invalid' does not resolve" in explain_unreachable(
         "no-such-host.invalid:29510 (x)", 1
     )
 
 
-def test_the_way_to_a_host_begins_at_an_address_of_ours() -> None:
+def test_local_address_toward_returns_the_source_address_or_raises() -> None:
     assert local_address_toward("127.0.0.1", 29510) == "127.0.0.1"
     with pytest.raises(LighthouseUnreachable, match="no-such-host"):
         local_address_toward("no-such-host.invalid", 29510)

@@ -1,4 +1,4 @@
-"""The link: whole messages, or its end."""
+"""The trainer-listener link delivers complete messages or reports that it is closed."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ Pair = tuple[Link, socket.socket]
 
 @pytest.fixture
 def pair() -> Iterator[Pair]:
-    """A link, and the bare other end."""
+    """Yield a link and the raw socket at its other end."""
     ours, theirs = link_pair()
     theirs.settimeout(DEADLINE_S)
     link = Link(ours, send_timeout_s=0.05)
@@ -45,7 +45,7 @@ def words(count: int) -> list[LinkMessage]:
     return [UncaughtError(f"word {number}") for number in range(count)]
 
 
-def test_what_is_said_is_heard_in_order() -> None:
+def test_messages_arrive_in_order() -> None:
     ours, theirs = link_pair()
     near, far = Link(ours), Link(theirs)
     said: list[LinkMessage] = [Ready(), PeerNotices(EPOCH, (notice("b"),)), Stop()]
@@ -68,7 +68,7 @@ def test_a_message_may_come_in_pieces(pair: Pair) -> None:
     assert link.receive() == [UncaughtError("in pieces"), Ready()]
 
 
-def test_half_a_message_of_one_that_died_is_no_message(pair: Pair) -> None:
+def test_a_partial_message_from_a_closed_peer_is_dropped(pair: Pair) -> None:
     link, far = pair
     far.sendall(framed(LINK.encode(UncaughtError("never finished")))[:-3])
     far.close()
@@ -102,8 +102,8 @@ def test_a_message_that_is_too_long_ends_the_link(monkeypatch: pytest.MonkeyPatc
     theirs.close()
 
 
-def test_an_end_that_does_not_read_ends_the_link_on_both_sides(pair: Pair) -> None:
-    """Half a message may have gone out, and whatever came after it would be garbled."""
+def test_a_send_timeout_closes_the_link_on_both_sides(pair: Pair) -> None:
+    """Part of a message may have been sent, which would corrupt all later messages."""
     link, far = pair
     while link.send(UncaughtError("x" * 4000)):
         pass
@@ -113,7 +113,7 @@ def test_an_end_that_does_not_read_ends_the_link_on_both_sides(pair: Pair) -> No
         assert set(messages) <= {UncaughtError("x" * 4000)}
 
 
-def test_sending_and_receiving_after_close_say_that_it_is_over() -> None:
+def test_send_and_receive_report_a_closed_link() -> None:
     ours, theirs = link_pair()
     theirs.close()
     link = Link(ours)
@@ -122,7 +122,7 @@ def test_sending_and_receiving_after_close_say_that_it_is_over() -> None:
     assert link.receive() is None
 
 
-def test_threads_that_speak_at_once_do_not_mix_their_words() -> None:
+def test_concurrent_sends_do_not_interleave() -> None:
     ours, theirs = link_pair()
     near, far = Link(ours), Link(theirs)
     said = words(200)

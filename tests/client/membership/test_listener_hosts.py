@@ -1,4 +1,4 @@
-"""The two kinds of listener: real processes with a program of the test's, and the real loop in a thread."""
+"""Listener hosts: real processes that run a test program, and the real listener loop in a thread."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ Start = Callable[..., ListenerProcess]
 
 @pytest.fixture
 def start() -> Iterator[Start]:
-    """Starts listener processes, and sees to it that none is left."""
+    """Yield a function that starts listener processes, and kill them after the test."""
     line = WatchedProcess()
     started: list[ListenerProcess] = []
 
@@ -80,7 +80,7 @@ def hear(link: Link) -> LinkMessage:
     return messages[0]
 
 
-def test_a_listener_is_a_process_apart_with_a_topic_of_its_own(start: Start) -> None:
+def test_a_listener_process_is_isolated_and_has_its_own_topic(start: Start) -> None:
     with open(os.devnull) as inherited:
         os.set_inheritable(inherited.fileno(), True)
         said = [hear(start().link) for _ in range(2)]
@@ -91,7 +91,7 @@ def test_a_listener_is_a_process_apart_with_a_topic_of_its_own(start: Start) -> 
     assert words[0][3] != words[1][3]
 
 
-def test_a_python_that_was_built_for_an_old_system_starts_one_too(
+def test_a_listener_starts_on_a_python_without_setsid_and_pidfd_support(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def posix_spawn(*arguments: Any, setsid: bool = False, **options: Any) -> int:
@@ -133,7 +133,7 @@ Link(socket.socket(fileno=link), 30.0).send(LogLine(20, f"{found} {found in ' '.
     line.close()
 
 
-def test_sent_home_it_goes_and_leaves_no_zombie(start: Start) -> None:
+def test_a_closed_listener_exits_and_leaves_no_zombie(start: Start) -> None:
     host = start()
     hear(host.link)
     process = psutil.Process(host.pid)
@@ -142,7 +142,7 @@ def test_sent_home_it_goes_and_leaves_no_zombie(start: Start) -> None:
     assert not process.is_running()
 
 
-def test_what_ends_a_trainer_does_not_end_a_listener_that_is_just_starting(start: Start) -> None:
+def test_a_starting_listener_survives_signals_meant_for_the_trainer(start: Start) -> None:
     host = start()
     assert host.pid is not None
     for number in SENT_TO_ALL:
@@ -150,7 +150,7 @@ def test_what_ends_a_trainer_does_not_end_a_listener_that_is_just_starting(start
     assert isinstance(hear(host.link), LogLine)
 
 
-def test_how_it_ended_is_said(start: Start) -> None:
+def test_ended_with_reports_the_exit_code_or_signal(start: Start) -> None:
     host = start()
     hear(host.link)
     host.link.send(UncaughtError("exit"))
@@ -164,7 +164,7 @@ def test_how_it_ended_is_said(start: Start) -> None:
     assert killed.ended_with() == "signal 9"
 
 
-def test_one_that_has_dropped_its_link_is_ended(start: Start) -> None:
+def test_a_listener_that_closed_its_link_is_killed(start: Start) -> None:
     host = start()
     hear(host.link)
     host.link.send(UncaughtError("hang up"))
@@ -173,7 +173,9 @@ def test_one_that_has_dropped_its_link_is_ended(start: Start) -> None:
     assert host._process.status == signal.SIGKILL
 
 
-def test_one_that_does_not_go_by_itself_is_ended(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_listener_that_does_not_exit_on_close_is_killed(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(hosts_module, "END_TIMEOUT_S", 0.01)
     host = start()
     hear(host.link)
@@ -183,7 +185,7 @@ def test_one_that_does_not_go_by_itself_is_ended(start: Start, monkeypatch: pyte
     process.wait(DEADLINE_S)
 
 
-def test_one_that_cannot_be_started_leaves_nothing_open(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_listener_start_leaks_no_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
     line = WatchedProcess()
     before = set(os.listdir("/proc/self/fd"))
     monkeypatch.setattr(sys, "executable", "/no/such/program")
@@ -193,7 +195,7 @@ def test_one_that_cannot_be_started_leaves_nothing_open(monkeypatch: pytest.Monk
     line.close()
 
 
-def test_a_frozen_trainer_is_not_started_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_frozen_executable_cannot_start_a_listener_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     line = WatchedProcess()
     with pytest.raises(OSError, match="is a frozen program"):
@@ -201,7 +203,7 @@ def test_a_frozen_trainer_is_not_started_again(monkeypatch: pytest.MonkeyPatch) 
     line.close()
 
 
-def test_it_imports_what_its_trainer_does(
+def test_the_listener_imports_from_the_trainers_path(
     start: Start, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     for folder, module in (("script", "signal"), ("bundle", "bundled")):
@@ -211,8 +213,10 @@ def test_it_imports_what_its_trainer_does(
     assert isinstance(hear(start("import bundled" + PROGRAM).link), LogLine)
 
 
-def test_it_looks_in_the_same_order_and_for_this_very_package(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A stale backport beside an installed ProcGuard does not come before the standard library."""
+def test_the_listeners_import_path_keeps_the_order_and_puts_the_script_last(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A stale backport next to an installed ProcGuard must not shadow the standard library."""
     here = str(Path(procguard.__file__).parent.parent)
     monkeypatch.setattr(sys, "path", ["/script", "/library", "", here, "bundle"])
     assert spawn._import_path() == ["/library", here, str(Path("bundle").absolute()), "/script"]
@@ -220,7 +224,7 @@ def test_it_looks_in_the_same_order_and_for_this_very_package(monkeypatch: pytes
     assert spawn._import_path() == [here, "/library", here]
 
 
-def test_a_guard_above_it_can_tell_it_from_a_stray(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_listeners_environment_identifies_it_to_the_guard(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv(START_VARIABLE, raising=False)
     assert START_VARIABLE not in hosts_module._environ()
     monkeypatch.setenv(START_VARIABLE, "a:b")
@@ -228,7 +232,7 @@ def test_a_guard_above_it_can_tell_it_from_a_stray(monkeypatch: pytest.MonkeyPat
 
 
 @pytest.mark.parametrize("pass_notices", [True, False])
-def test_in_a_thread_runs_the_same_session(pass_notices: bool) -> None:
+def test_a_listener_thread_runs_the_same_session(pass_notices: bool) -> None:
     clock = Clock()
     wire = FakeWire(clock, codec.decode, codec.encode)
     wire.is_patient = True

@@ -1,4 +1,4 @@
-"""The loop around a session: what reaches it, in which order, and what is done for it. Nothing waits."""
+"""The order of inputs and the effects of the listener loop, in virtual time."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.client.fakes import EPOCH, JOB, KILLED, TOKEN, Clock, FakeWire, joine
 
 
 class FakeWatch:
-    """Sees the trainer that the test has put there."""
+    """A process watcher that reports the status and exit cause that the test sets."""
 
     def __init__(self) -> None:
         self._read, self.bell = os.pipe()
@@ -51,7 +51,7 @@ class FakeWatch:
 
 
 class Stage:
-    """A loop in virtual time, with the trainer's end of its link in the test's hand."""
+    """A listener loop in virtual time. The test holds the trainer's end of the link."""
 
     def __init__(self, watch: FakeWatch | None) -> None:
         ours, theirs = link_pair()
@@ -61,7 +61,7 @@ class Stage:
         self.session = Session(threaded=False, topic=b"\0own topic")
         self.watch = watch
         self.pauses: list[int] = []
-        """How many obituaries had been sent when the loop paused."""
+        """The number of exit reports sent before each pause of the loop."""
         self.loop = ListenerLoop(
             self.session, self.wire, self._inner, watch, GroupService(no_server), self.clock, self.pause
         )
@@ -76,7 +76,7 @@ class Stage:
         self.turn("link")
 
     def turn(self, *ready: str) -> None:
-        """One turn in which these descriptors are readable."""
+        """Run one loop iteration in which these descriptors are readable."""
         fds = {"link": self._inner.fileno()}
         if self.watch:
             fds["watch"] = self.watch.fds()[0]
@@ -117,13 +117,13 @@ def stage(watch: FakeWatch) -> Iterator[Stage]:
 
 @pytest.fixture
 def blind() -> Iterator[Stage]:
-    """Nothing but the link tells of the trainer's end."""
+    """Yield a loop without a process watcher, so that only the link reveals the trainer's exit."""
     stage = Stage(None)
     yield stage
     stage.close()
 
 
-def test_enrolled_it_subscribes_says_hello_and_beats_in_the_same_turn(stage: Stage) -> None:
+def test_joining_subscribes_and_sends_hello_and_a_heartbeat_in_one_iteration(stage: Stage) -> None:
     stage.say(joined())
     assert stage.wire.listening == (29511, (notice_topic(JOB), b"\0own topic"))
     assert len(stage.sent(Hello)) == 1
@@ -132,7 +132,7 @@ def test_enrolled_it_subscribes_says_hello_and_beats_in_the_same_turn(stage: Sta
     assert (beat.phase, beat.progress, beat.step) == (Phase.COMPUTE, 1, 3)
 
 
-def test_time_passes_by_the_sessions_own_deadlines(stage: Stage) -> None:
+def test_the_loop_wakes_at_the_sessions_deadlines(stage: Stage) -> None:
     stage.beating()
     for _ in range(10):
         stage.turn()
@@ -150,7 +150,7 @@ def test_notices_and_answers_reach_the_session(stage: Stage) -> None:
     assert stage.heard() == [PeerNotices(EPOCH, (notice("c"),))]
 
 
-def test_a_frame_that_is_no_message_is_dropped(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_undecodable_frame_is_dropped(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     stage.beating()
     stage.wire.incoming.append(b"garbage")
     stage.wire.published.append(notice_topic(JOB) + b"garbage")
@@ -159,17 +159,17 @@ def test_a_frame_that_is_no_message_is_dropped(stage: Stage, caplog: pytest.LogC
     assert stage.session.state is SessionState.BEATING
 
 
-def test_a_connection_that_seems_dead_is_made_anew(stage: Stage) -> None:
+def test_the_loop_reconnects_to_a_silent_lighthouse(stage: Stage) -> None:
     stage.beating()
     while not stage.wire.reconnects:
         stage.turn()
     assert round(stage.clock.now - 100.0, 3) == 2.0
 
 
-# --- the trainer's end --------------------------------------------------------------------------------
+# --- trainer exit -------------------------------------------------------------------------------------
 
 
-def test_the_witness_is_asked_when_it_rings_and_at_each_beat(stage: Stage, watch: FakeWatch) -> None:
+def test_the_watcher_is_polled_when_readable_and_at_each_heartbeat(stage: Stage, watch: FakeWatch) -> None:
     stage.beating()
     looks = watch.looks
     stage.turn("watch")
@@ -180,7 +180,7 @@ def test_the_witness_is_asked_when_it_rings_and_at_each_beat(stage: Stage, watch
     assert watch.looks == looks + 1
 
 
-def test_a_death_goes_out_in_the_turn_in_which_it_is_seen(stage: Stage, watch: FakeWatch) -> None:
+def test_an_exit_is_reported_in_the_iteration_that_detects_it(stage: Stage, watch: FakeWatch) -> None:
     stage.beating()
     watch.cause = KILLED
     stage.turn("watch")
@@ -196,7 +196,7 @@ def test_a_death_goes_out_in_the_turn_in_which_it_is_seen(stage: Stage, watch: F
     assert stage.session.state is SessionState.DONE
 
 
-def test_last_words_are_heard_before_the_death_that_comes_with_them(stage: Stage, watch: FakeWatch) -> None:
+def test_an_uncaught_error_is_read_before_a_simultaneous_exit(stage: Stage, watch: FakeWatch) -> None:
     stage.beating()
     stage.trainer.send(UncaughtError("ValueError: bad"))
     stage.trainer.close()
@@ -207,7 +207,7 @@ def test_last_words_are_heard_before_the_death_that_comes_with_them(stage: Stage
     assert obituary.cause.text == "ValueError: bad"
 
 
-def test_a_farewell_goes_before_the_death_that_comes_with_it(stage: Stage, watch: FakeWatch) -> None:
+def test_a_stop_message_takes_precedence_over_a_simultaneous_exit(stage: Stage, watch: FakeWatch) -> None:
     stage.beating()
     stage.trainer.send(Stop())
     watch.cause = Cause(CauseKind.PROCESS_EXIT, exit_code=0)
@@ -217,7 +217,7 @@ def test_a_farewell_goes_before_the_death_that_comes_with_it(stage: Stage, watch
     assert stage.sent(Obituary) == []
 
 
-def test_the_links_end_makes_it_look_for_a_death(stage: Stage, watch: FakeWatch) -> None:
+def test_a_closed_link_triggers_a_check_for_the_trainers_exit(stage: Stage, watch: FakeWatch) -> None:
     stage.beating()
     stage.trainer.close()
     watch.cause = Cause(CauseKind.PROCESS_EXIT, exit_code=0)
@@ -228,7 +228,9 @@ def test_the_links_end_makes_it_look_for_a_death(stage: Stage, watch: FakeWatch)
     assert leave.step == 9
 
 
-def test_a_proof_that_comes_a_little_late_is_waited_for(stage: Stage, watch: FakeWatch) -> None:
+def test_the_loop_waits_briefly_for_the_exit_status_after_the_link_closes(
+    stage: Stage, watch: FakeWatch
+) -> None:
     stage.beating()
     stage.trainer.close()
     stage.turn("link")
@@ -240,7 +242,7 @@ def test_a_proof_that_comes_a_little_late_is_waited_for(stage: Stage, watch: Fak
     assert len(stage.sent(Obituary)) == 1
 
 
-def test_dropped_by_a_trainer_that_lives_it_goes_without_a_word(stage: Stage) -> None:
+def test_the_loop_exits_without_a_report_if_a_live_trainer_closes_the_link(stage: Stage) -> None:
     stage.beating()
     stage.trainer.close()
     stage.turn("link")
@@ -250,7 +252,7 @@ def test_dropped_by_a_trainer_that_lives_it_goes_without_a_word(stage: Stage) ->
     assert stage.sent(Obituary) == []
 
 
-def test_without_a_witness_the_links_end_is_the_death(blind: Stage) -> None:
+def test_without_a_watcher_a_closed_link_counts_as_an_exit(blind: Stage) -> None:
     blind.beating()
     (beat,) = blind.sent(Heartbeat)
     assert isinstance(beat, Heartbeat)
@@ -262,7 +264,7 @@ def test_without_a_witness_the_links_end_is_the_death(blind: Stage) -> None:
     assert obituary.cause == Cause(CauseKind.PROCESS_EXIT)
 
 
-def test_what_cannot_be_told_any_more_changes_nothing(stage: Stage) -> None:
+def test_a_failed_send_to_the_trainer_does_not_count_as_an_exit(stage: Stage) -> None:
     stage.beating()
     stage.trainer.close()
     stage.wire.deliver(NoticeBatch(EPOCH, 1, (notice("b"),)))

@@ -1,6 +1,7 @@
-"""The failure thread, step by step: which listeners there are, what they are told, who is told what they say.
+"""The failure thread starts and replaces listeners, keeps them informed, and forwards their messages.
 
-Listeners are links whose other ends the test holds; the clock is the test's. Two tests run the thread itself.
+The test holds the other end of each listener's link and controls the clock. Only two tests run the real
+thread.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ IN_QUORUM = InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 1), (("a", life(1)),)))
 
 
 class FakeListener:
-    """A session whose part the test plays at ``session``."""
+    """A listener host. The test acts as the listener through ``session``."""
 
     def __init__(self, pid: int | None) -> None:
         ours, theirs = link_pair()
@@ -64,7 +65,7 @@ class FakeListener:
         self.session.close()
 
     def die(self) -> None:
-        """Its process ends, while a forked child of ours holds its end of the link."""
+        """Simulate a process exit while a forked child of the trainer keeps the link open."""
         assert self.end_fd is not None
         os.eventfd_write(self.end_fd, 1)
 
@@ -76,7 +77,7 @@ class FakeListener:
 
 
 class AtOnce:
-    """Does jobs when they are submitted, in the thread of the test."""
+    """An executor that runs each job immediately in the calling thread."""
 
     def submit(self, job: Callable[[], None]) -> Future[None]:
         job()
@@ -87,7 +88,7 @@ class AtOnce:
 
 
 class Hearing:
-    """What the Manager is told."""
+    """An observer that records the notifications meant for the Manager."""
 
     def __init__(self) -> None:
         self.told: list[object] = []
@@ -112,7 +113,7 @@ class Hearing:
 
 
 class Stage:
-    """A keeper that is turned by hand; ``threads`` and ``processes`` are the listeners started so far."""
+    """A keeper that the test steps manually. ``threads`` and ``processes`` list the started listeners."""
 
     def __init__(self, *, proactive: bool = True) -> None:
         self.clock = Clock()
@@ -141,20 +142,20 @@ class Stage:
         return listeners[-1]
 
     def begin(self) -> Stage:
-        """Enrolled, without the thread; the listener process is started and not yet ready."""
+        """Join without running the failure thread. The listener process is started but not ready."""
         self.keeper.joined(joined())
-        self.turns(2)  # they are started, and taken on
+        self.turns(2)  # start and register the listeners
         return self
 
     def ready(self) -> Stage:
-        """Both are there, and the process is ready."""
+        """Join, and make the listener process report that it is ready."""
         self.begin()
         self.processes[-1].session.send(Ready())
         self.turns(2)
         return self
 
     def turn(self) -> None:
-        self.keeper.call_later(0.0, lambda: None)  # so that no turn waits for long
+        self.keeper.call_later(0.0, lambda: None)  # keeps the iteration from blocking
         self.keeper.run_once()
 
     def turns(self, count: int = 3) -> None:
@@ -183,10 +184,10 @@ def finish(stage: Stage) -> None:
         listener.forget()
 
 
-# --- who is there -------------------------------------------------------------------------------------
+# --- starting and replacing listeners -----------------------------------------------------------------
 
 
-def test_a_thread_beats_until_the_process_is_ready(stage: Stage) -> None:
+def test_a_thread_sends_heartbeats_until_the_process_is_ready(stage: Stage) -> None:
     stage.begin()
     assert (len(stage.threads), len(stage.processes)) == (1, 1)
     assert not stage.threads[0].is_closed
@@ -206,7 +207,7 @@ def test_without_proactive_recovery_no_process_is_ever_started(threaded: Stage) 
     assert threaded.keeper.listening_pids == []
 
 
-def test_when_the_process_ends_a_thread_beats_at_once_and_another_process_is_started(
+def test_a_thread_covers_for_an_exited_process_while_another_is_started(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     stage.ready()
@@ -221,7 +222,7 @@ def test_when_the_process_ends_a_thread_beats_at_once_and_another_process_is_sta
     assert stage.threads[1].is_closed
 
 
-def test_a_process_has_ended_though_a_forked_child_holds_its_link(
+def test_a_process_exit_is_detected_although_a_forked_child_holds_its_link(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     stage.ready()
@@ -232,7 +233,7 @@ def test_a_process_has_ended_though_a_forked_child_holds_its_link(
     assert caplog.text.index("its last words") < caplog.text.index("listener process exited")
 
 
-def test_a_process_that_lives_and_does_nothing_is_replaced(
+def test_a_process_that_sends_no_heartbeats_is_replaced(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     stage.ready()
@@ -268,8 +269,8 @@ def test_a_thread_that_ends_is_replaced(stage: Stage) -> None:
     assert len(stage.processes) == 1
 
 
-def test_the_thread_may_speak_and_end_in_the_very_turn_in_which_it_is_sent_home(stage: Stage) -> None:
-    """Both links are readable at once, and the selector names them in an order of its own."""
+def test_the_thread_may_send_and_exit_in_the_iteration_that_closes_it(stage: Stage) -> None:
+    """Both links are readable at the same time, and the selector reports them in arbitrary order."""
     stage.begin()
     stage.threads[0].session.send(LogLine(20, "last"))
     stage.threads[0].end()
@@ -280,7 +281,7 @@ def test_the_thread_may_speak_and_end_in_the_very_turn_in_which_it_is_sent_home(
     assert not stage.processes[0].is_closed
 
 
-def test_a_process_that_dies_in_the_moment_it_is_ready_is_survived(stage: Stage) -> None:
+def test_a_thread_replaces_a_process_that_exits_right_after_it_is_ready(stage: Stage) -> None:
     stage.begin()
     stage.processes[0].session.send(Ready())
     stage.processes[0].end()
@@ -289,7 +290,7 @@ def test_a_process_that_dies_in_the_moment_it_is_ready_is_survived(stage: Stage)
     assert not stage.threads[1].is_closed
 
 
-def test_processes_that_keep_ending_are_started_ever_more_rarely(stage: Stage) -> None:
+def test_failing_processes_are_restarted_with_backoff(stage: Stage) -> None:
     stage.begin()
     pauses = []
     for _ in range(8):
@@ -325,7 +326,7 @@ def test_a_host_that_cannot_be_started_is_tried_again_later(
 
 
 @pytest.mark.parametrize("news", ["ready", "ended", "not started"])
-def test_who_waits_for_the_listener_goes_on_when_there_is_news_of_it(
+def test_await_listener_returns_once_the_process_is_ready_or_has_failed(
     stage: Stage, news: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     if news == "not started":
@@ -340,7 +341,7 @@ def test_who_waits_for_the_listener_goes_on_when_there_is_news_of_it(
     assert "is not ready" not in caplog.text
 
 
-def test_who_waits_for_the_listener_in_vain_goes_on_and_says_so_once(
+def test_await_listener_logs_its_timeout_once(
     stage: Stage, threaded: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     stage.begin()
@@ -351,7 +352,7 @@ def test_who_waits_for_the_listener_in_vain_goes_on_and_says_so_once(
     assert caplog.text.count("listener process is not ready after 0 s") == 1
 
 
-def test_the_process_comes_up_while_the_trainer_joins_and_knows_whom_to_bury(stage: Stage) -> None:
+def test_the_process_starts_during_the_join_and_receives_the_trainers_identity(stage: Stage) -> None:
     joining = Joining(hello())
     stage.keeper.start_listeners(joining)
     assert stage.keeper.listening_pids == [1_000]
@@ -361,13 +362,13 @@ def test_the_process_comes_up_while_the_trainer_joins_and_knows_whom_to_bury(sta
     assert (len(stage.threads), len(stage.processes)) == (1, 1)
 
 
-def test_one_that_does_not_join_leaves_no_process(stage: Stage) -> None:
+def test_closing_before_the_join_completes_stops_the_process(stage: Stage) -> None:
     stage.keeper.start_listeners(Joining(hello()))
     stage.keeper.close()
     assert stage.processes[0].is_closed
 
 
-def test_a_host_that_is_there_only_after_the_close_is_sent_home() -> None:
+def test_a_listener_that_starts_during_close_is_closed() -> None:
     stage = Stage()
 
     def start_late() -> FakeListener:
@@ -380,10 +381,10 @@ def test_a_host_that_is_there_only_after_the_close_is_sent_home() -> None:
     finish(stage)
 
 
-# --- what they are told -------------------------------------------------------------------------------
+# --- messages to listeners ----------------------------------------------------------------------------
 
 
-def test_a_new_host_hears_what_the_others_know(stage: Stage) -> None:
+def test_a_new_listener_receives_the_current_incarnation_and_quorum(stage: Stage) -> None:
     stage.ready()
     stage.keeper.joined(joined(2))
     stage.keeper.in_quorum(IN_QUORUM)
@@ -393,7 +394,7 @@ def test_a_new_host_hears_what_the_others_know(stage: Stage) -> None:
     assert stage.threads[1].heard() == stage.processes[1].heard() == [joined(2), IN_QUORUM]
 
 
-def test_a_new_life_has_no_quorum(stage: Stage) -> None:
+def test_a_new_incarnation_clears_the_quorum(stage: Stage) -> None:
     stage.ready()
     stage.keeper.in_quorum(IN_QUORUM)
     stage.keeper.joined(joined(2))
@@ -404,7 +405,7 @@ def test_a_new_life_has_no_quorum(stage: Stage) -> None:
     assert stage.threads[1].heard() == [IN_QUORUM]
 
 
-def test_the_same_quorum_is_not_said_again_at_each_step(stage: Stage) -> None:
+def test_an_unchanged_quorum_is_not_resent(stage: Stage) -> None:
     stage.ready()
     for _ in range(5):
         stage.keeper.in_quorum(IN_QUORUM)
@@ -412,7 +413,7 @@ def test_the_same_quorum_is_not_said_again_at_each_step(stage: Stage) -> None:
     assert stage.processes[0].heard() == [joined(), IN_QUORUM, UncaughtError("end")]
 
 
-def test_a_standing_lease_counts_from_the_last_question_that_was_answered(stage: Stage) -> None:
+def test_a_standing_lease_counts_from_the_last_answered_request(stage: Stage) -> None:
     stage.ready()
     assert not stage.keeper.may_go_on(), "it has never been in a quorum"
     stands = IN_QUORUM._replace(quorum=IN_QUORUM.quorum._replace(formation=1, lease_s=10.0))
@@ -427,8 +428,8 @@ def test_a_standing_lease_counts_from_the_last_question_that_was_answered(stage:
     assert not stage.keeper.may_go_on()
 
 
-def test_one_that_does_not_read_is_replaced(stage: Stage) -> None:
-    """A stopped listener: nothing but its full socket tells."""
+def test_a_listener_that_does_not_read_is_replaced(stage: Stage) -> None:
+    """A full socket buffer is the only sign that the listener is stopped."""
     stage.ready()
     stage.processes[0].link._end.settimeout(0.01)
     while stage.processes[0].link.send(UncaughtError("x" * 4000)):
@@ -437,10 +438,10 @@ def test_one_that_does_not_read_is_replaced(stage: Stage) -> None:
     assert (len(stage.threads), len(stage.processes)) == (2, 2)
 
 
-# --- what they say ------------------------------------------------------------------------------------
+# --- messages from listeners --------------------------------------------------------------------------
 
 
-def test_what_a_session_says_is_brought_to_the_manager(
+def test_listener_messages_are_forwarded_to_the_manager(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     stage.begin()
@@ -477,7 +478,7 @@ def test_calls_are_made_when_they_are_due_and_in_order(stage: Stage) -> None:
 # --- the thread itself --------------------------------------------------------------------------------
 
 
-def test_the_thread_hears_until_it_is_closed() -> None:
+def test_the_failure_thread_forwards_messages_until_it_is_closed() -> None:
     stage = Stage()
     stage.keeper.start_listeners(Joining(hello()))
     stage.keeper.joined(joined())
@@ -487,14 +488,14 @@ def test_the_thread_hears_until_it_is_closed() -> None:
         assert stage.observer.news.wait_for(lambda: stage.observer.told, DEADLINE_S)
     stage.keeper.close()
     assert all(listener.is_closed for listener in stage.threads + stage.processes)
-    stage.keeper.call_later(0.0, lambda: None)  # too late, and no harm
+    stage.keeper.call_later(0.0, lambda: None)  # harmless after close
     stage.keeper.send(UncaughtError("nobody hears it"))
     for listener in stage.threads + stage.processes:
         listener.forget()
 
 
-def test_the_failure_thread_may_close_it_itself() -> None:
-    """An ``on_failure`` callback that shuts the Manager down."""
+def test_the_failure_thread_may_close_its_own_keeper() -> None:
+    """This happens when an ``on_failure`` callback shuts down the Manager."""
     stage = Stage(proactive=False)
     closed = threading.Event()
 

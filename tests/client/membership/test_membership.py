@@ -1,4 +1,4 @@
-"""One membership: its lighthouse is a function of the test, and the test plays the listener's part."""
+"""``Membership`` with a fake lighthouse and a fake listener."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ IDENTITY = Identity("train", "a", 1, 0.0)
 
 
 class Deaf:
-    """FailureObserver of failures, and does nothing about them."""
+    """A ``FailureObserver`` that ignores all notifications."""
 
     def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None:
         pass
@@ -71,7 +71,7 @@ class Deaf:
 
 
 class FakeListener:
-    """A listener process whose session is the test."""
+    """A listener process. The test acts as the listener through ``session``."""
 
     def __init__(self, watched_process: WatchedProcess) -> None:
         ours, theirs = link_pair()
@@ -89,7 +89,7 @@ class FakeListener:
         return "exit code 0"
 
     def hear(self, kind: type) -> Any:
-        """The next message of this kind."""
+        """Return the next message of this type."""
         while True:
             for at, message in enumerate(self._heard):
                 if type(message) is kind:
@@ -119,7 +119,7 @@ class Stage:
         )
 
     def _connect(self) -> FakeWire:
-        """The trainer's own connection answers; those of sessions in threads lead nowhere."""
+        """Return a fake transport. Only the first, which is the trainer's own, gets responses."""
         wire = FakeWire(Clock(), codec.decode, codec.encode)
         wire.is_patient = bool(self.wires)
         wire.answers = lambda message: [self.answer(message)] if wire is self.wires[0] else []
@@ -156,7 +156,7 @@ def stage() -> Iterator[Stage]:
         listener.session.close()
 
 
-def test_to_join_is_to_have_a_listener_that_beats_for_the_incarnation(stage: Stage) -> None:
+def test_joining_passes_the_incarnation_to_the_listener(stage: Stage) -> None:
     enrolled: Joined = stage.listener.hear(Joined)
     assert enrolled.hello.claim is not None
     assert enrolled.hello.claim.incarnation == stage.membership.incarnation == life(1)
@@ -165,7 +165,7 @@ def test_to_join_is_to_have_a_listener_that_beats_for_the_incarnation(stage: Sta
     assert stage.membership.listening_pids == [77]
 
 
-def test_its_end_would_be_noticed_from_the_first_hello_on(stage: Stage) -> None:
+def test_a_listener_is_subscribed_to_the_topic_of_the_first_hello(stage: Stage) -> None:
     listening = stage.wires[1].listening
     assert listening is not None
     assert stage.sent(Hello)[0].topic in listening[1]
@@ -177,7 +177,7 @@ def test_the_quorum_is_known_to_the_listener_before_it_is_used(stage: Stage) -> 
     assert stage.listener.hear(InQuorum) == InQuorum(EPOCH, claim)
 
 
-def test_a_new_life_is_beaten_for_before_its_quorum_is_asked_for(stage: Stage) -> None:
+def test_a_rejoin_passes_the_new_incarnation_to_the_listener(stage: Stage) -> None:
     stage.answer = lambda message: (
         Rejoin(message.token, life(1), STOPPED)
         if isinstance(message, QuorumRequest) and message.participant.incarnation == life(1)
@@ -191,7 +191,7 @@ def test_a_new_life_is_beaten_for_before_its_quorum_is_asked_for(stage: Stage) -
     assert stage.listener.hear(Joined).hello.claim.incarnation == life(6)
 
 
-def test_an_exception_is_announced_in_one_line_of_words_that_can_be_sent(stage: Stage) -> None:
+def test_an_uncaught_exception_is_reported_as_one_bounded_encodable_line(stage: Stage) -> None:
     stage.listener.hear(Joined)
     stage.membership.report_uncaught(ValueError("first line\nsecond"))
     assert stage.listener.hear(UncaughtError).text == "ValueError: first line"
@@ -201,7 +201,7 @@ def test_an_exception_is_announced_in_one_line_of_words_that_can_be_sent(stage: 
     assert len(stage.listener.hear(UncaughtError).text) == ERROR_CHARACTERS_MAX
 
 
-def test_leaving_says_so_to_the_lighthouse_and_sends_the_listener_home() -> None:
+def test_leave_notifies_the_lighthouse_and_stops_the_listener() -> None:
     stage = Stage()
     stage.listener.hear(Joined)
     stage.membership.leave(9)
@@ -211,7 +211,7 @@ def test_leaving_says_so_to_the_lighthouse_and_sends_the_listener_home() -> None
     stage.listener.session.close()
 
 
-def test_a_forked_child_does_not_write_on_its_parents_board(stage: Stage) -> None:
+def test_a_forked_child_does_not_write_its_parents_status(stage: Stage) -> None:
     stage.membership.update_status(phase=Phase.COMPUTE, progress=1, step=2)
     stage.membership._detached = True
     stage.membership.update_status(phase=Phase.PAUSED, progress=9, step=9, stops=StopScope.JOB)
@@ -255,7 +255,7 @@ def test_the_only_rank_of_a_replica_has_no_group_to_lose(stage: Stage) -> None:
     assert stage.membership.vote(1, True, 5.0)
 
 
-def test_one_that_may_not_join_leaves_nothing_open() -> None:
+def test_a_rejected_join_closes_all_connections() -> None:
     wires: list[FakeWire] = []
 
     def connect() -> FakeWire:

@@ -1,4 +1,4 @@
-"""An uncaught exception is announced, and then told as ever. A real fork is in test_manager."""
+"""Uncaught exceptions are reported, then passed to the previous hook. test_manager covers a real fork."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ Told = list[tuple[type[BaseException], BaseException, TracebackType | None]]
 
 @pytest.fixture
 def told(monkeypatch: pytest.MonkeyPatch) -> Told:
-    """What stood in ``sys.excepthook`` before us, as a list of its calls."""
+    """Replace ``sys.excepthook`` with a recorder, and return the list of its calls."""
     told: Told = []
     monkeypatch.setattr(sys, "excepthook", lambda *exception: told.append(exception))
     monkeypatch.setattr(module, "_previous_hook", None)
@@ -34,7 +34,7 @@ def uncaught() -> ValueError:
     return error
 
 
-def test_every_membership_announces_it_and_the_hook_before_ours_is_called_once(told: Told) -> None:
+def test_every_membership_reports_the_exception_and_the_previous_hook_runs_once(told: Told) -> None:
     first, second = FakeMembership(), FakeMembership()
     follow(first)
     follow(second)
@@ -43,8 +43,8 @@ def test_every_membership_announces_it_and_the_hook_before_ours_is_called_once(t
     assert told == [(ValueError, error, None)]
 
 
-def test_ctrl_c_is_no_exception_to_announce(told: Told) -> None:
-    """The signal says it: who is ended by SIGINT was asked to end."""
+def test_keyboard_interrupt_is_not_reported(told: Told) -> None:
+    """An exit by SIGINT already counts as a requested stop."""
     membership = FakeMembership()
     follow(membership)
     sys.excepthook(KeyboardInterrupt, KeyboardInterrupt(), None)
@@ -52,7 +52,7 @@ def test_ctrl_c_is_no_exception_to_announce(told: Told) -> None:
     assert len(told) == 1
 
 
-def test_one_that_has_left_or_is_no_more_announces_nothing(told: Told) -> None:
+def test_a_membership_that_left_or_was_collected_reports_nothing(told: Told) -> None:
     left = FakeMembership()
     follow(left)
     follow(FakeMembership())
@@ -77,7 +77,7 @@ def test_an_announcement_that_fails_does_not_hide_the_exception(
     assert len(told) == 1
 
 
-def test_a_forked_child_lets_go_of_all(told: Told) -> None:
+def test_a_forked_child_detaches_all_memberships(told: Told) -> None:
     membership = FakeMembership()
     follow(membership)
     module._detach_all()

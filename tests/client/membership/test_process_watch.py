@@ -1,4 +1,4 @@
-"""The watcher on real deaths: every way a trainer can end, and what must not be taken for an end."""
+"""``ProcessWatcher`` on real processes: every kind of trainer exit, and events that are not exits."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from procguard.system.proc import PF_EXITING, ProcEntry, ProcStat
 
 DEADLINE_MS = 30_000
 
-# A trainer: hands its shared page over, then does what the test says; "go()" waits for the test's word.
+# A trainer that sends its shared page to the test, then runs the given code. go() waits for the test.
 TRAINER = """
 import ctypes, os, resource, signal, socket, sys, threading
 from procguard.client.membership.process_watch import WatchedProcess
@@ -46,7 +46,7 @@ def hand_over(line):
 
 MAIN_THREAD = "hand_over(WatchedProcess())\n"
 
-# A listener that waits for the mutex alone, and says what it was told.
+# A listener that waits only on the mutex and prints how the trainer exited.
 LISTENER = """
 import select, sys
 from procguard.client.membership.process_watch import ProcessWatcher
@@ -60,7 +60,7 @@ print(watcher.look().death, flush=True)
 
 
 class Trainer:
-    """A real process with a shared page, and the test's end of it."""
+    """A real process with a shared page, and the test's socket to it."""
 
     def __init__(self, body: str, cwd: Path | None = None) -> None:
         self.link, theirs = socket.socketpair()
@@ -132,7 +132,7 @@ def await_readable(fd: int) -> None:
 
 
 def await_mutex(watcher: ProcessWatcher) -> Death | None:
-    """The verdict when the mutex has told; the pidfd is not polled, so it cannot stand in."""
+    """Wait for the mutex and return the exit. The pidfd is not polled, so it cannot mask a failure."""
     wake_fd, _ = watcher.fds()
     await_readable(wake_fd)
     return watcher.look().death
@@ -143,7 +143,7 @@ def await_pidfd(watcher: ProcessWatcher) -> Death | None:
     return watcher.look().death
 
 
-# --- every way to end ---------------------------------------------------------------------------
+# --- kinds of exit ------------------------------------------------------------------------------
 
 ENDINGS = {
     "end of the program": ("go()", Death(exit_code=0)),
@@ -174,7 +174,9 @@ NO_CORE = "resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resou
 
 
 @pytest.mark.parametrize(("body", "death"), ENDINGS.values(), ids=ENDINGS.keys())
-def test_the_mutex_tells_how_the_trainer_ended(start_trainer: StartTrainer, body: str, death: Death) -> None:
+def test_the_mutex_reports_how_the_trainer_exited(
+    start_trainer: StartTrainer, body: str, death: Death
+) -> None:
     trainer = start_trainer(NO_CORE + MAIN_THREAD + body)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert watcher.look().death is None
@@ -184,7 +186,9 @@ def test_the_mutex_tells_how_the_trainer_ended(start_trainer: StartTrainer, body
 
 
 @pytest.mark.parametrize(("body", "death"), ENDINGS.values(), ids=ENDINGS.keys())
-def test_the_pidfd_alone_tells_it_too(start_trainer: StartTrainer, body: str, death: Death) -> None:
+def test_the_pidfd_alone_reports_how_the_trainer_exited(
+    start_trainer: StartTrainer, body: str, death: Death
+) -> None:
     if death.exec:
         pytest.skip("a pidfd lives through exec")
     trainer = start_trainer(NO_CORE + MAIN_THREAD + body)
@@ -201,7 +205,7 @@ def test_the_pidfd_alone_tells_it_too(start_trainer: StartTrainer, body: str, de
     or Path("/proc/sys/kernel/core_pattern").read_text().startswith(("|", "/", "@")),
     reason="this machine writes no core file into the working directory",
 )
-def test_a_core_dump(start_trainer: StartTrainer, tmp_path: Path) -> None:
+def test_a_core_dump_is_reported(start_trainer: StartTrainer, tmp_path: Path) -> None:
     body = "resource.setrlimit(resource.RLIMIT_CORE, (-1, -1))\n" + MAIN_THREAD + "go(); os.abort()"
     trainer = start_trainer(body, cwd=tmp_path)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
@@ -223,7 +227,7 @@ def test_a_forked_data_loader_delays_nothing(start_trainer: StartTrainer) -> Non
         os.kill(child, signal.SIGKILL)
 
 
-def test_the_end_of_a_forked_child_is_nobodys_death(start_trainer: StartTrainer) -> None:
+def test_the_exit_of_a_forked_child_is_not_a_trainer_exit(start_trainer: StartTrainer) -> None:
     trainer = start_trainer(MAIN_THREAD + "if os.fork() == 0: os._exit(1)\nos.wait(); link.send(b'w'); go()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert trainer.link.recv(1) == b"w"
@@ -232,8 +236,8 @@ def test_the_end_of_a_forked_child_is_nobodys_death(start_trainer: StartTrainer)
     assert await_mutex(watcher) == Death(signal=signal.SIGKILL)
 
 
-def test_a_trainer_with_another_parent(start_trainer: StartTrainer) -> None:
-    """Its parent is gone; whoever reaps it now may be quicker than we are."""
+def test_the_exit_of_a_reparented_trainer_is_detected(start_trainer: StartTrainer) -> None:
+    """The new parent may reap the trainer before the watcher reads its exit status."""
     trainer = start_trainer("if os.fork(): os._exit(0)\nos.setsid()\n" + MAIN_THREAD + "go(); os._exit(7)")
     trainer.process.wait()
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
@@ -242,10 +246,10 @@ def test_a_trainer_with_another_parent(start_trainer: StartTrainer) -> None:
     assert await_mutex(watcher) in (Death(exit_code=7), Death())
 
 
-# --- deaths before the watcher -------------------------------------------------------------------
+# --- exits before the watcher starts -------------------------------------------------------------
 
 
-def test_a_zombie(start_trainer: StartTrainer) -> None:
+def test_a_zombie_trainer_is_reported_with_its_signal(start_trainer: StartTrainer) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
     trainer.kill()
     os.waitid(os.P_PIDFD, trainer.pidfd, os.WEXITED | os.WNOWAIT)
@@ -254,7 +258,7 @@ def test_a_zombie(start_trainer: StartTrainer) -> None:
     assert watcher.look() == ProcessState("Z", death=Death(signal=signal.SIGKILL))
 
 
-def test_a_trainer_that_is_dead_and_reaped(start_trainer: StartTrainer) -> None:
+def test_an_already_reaped_trainer_is_reported_as_exited(start_trainer: StartTrainer) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
     trainer.kill()
     trainer.process.wait()
@@ -263,7 +267,7 @@ def test_a_trainer_that_is_dead_and_reaped(start_trainer: StartTrainer) -> None:
     assert await_pidfd(watcher) in (Death(signal=signal.SIGKILL), Death())  # unknown before Linux 6.15
 
 
-def test_a_verdict_stays_when_the_trainer_is_reaped(start_trainer: StartTrainer) -> None:
+def test_the_exit_status_is_kept_after_the_trainer_is_reaped(start_trainer: StartTrainer) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.kill()
@@ -272,10 +276,10 @@ def test_a_verdict_stays_when_the_trainer_is_reaped(start_trainer: StartTrainer)
     assert watcher.look() == ProcessState("X", death=Death(signal=signal.SIGKILL))
 
 
-# --- listeners come and go -----------------------------------------------------------------------
+# --- several listeners ---------------------------------------------------------------------------
 
 
-def test_the_third_listener_is_told(
+def test_a_listener_is_notified_after_two_earlier_ones_were_killed(
     start_trainer: StartTrainer, start_listener: Callable[[Trainer], subprocess.Popen[str]]
 ) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
@@ -288,7 +292,7 @@ def test_the_third_listener_is_told(
     assert third.communicate(timeout=DEADLINE_MS / 1000)[0] == f"{Death(signal=9)}\n"
 
 
-def test_two_listeners_at_once_are_both_told(
+def test_two_concurrent_listeners_are_both_notified(
     start_trainer: StartTrainer, start_listener: Callable[[Trainer], subprocess.Popen[str]]
 ) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
@@ -298,7 +302,7 @@ def test_two_listeners_at_once_are_both_told(
         assert listener.communicate(timeout=DEADLINE_MS / 1000)[0] == f"{Death(signal=9)}\n"
 
 
-def test_each_watched_process_of_a_process_is_told(start_trainer: StartTrainer) -> None:
+def test_every_watched_process_object_of_a_trainer_reports_its_exit(start_trainer: StartTrainer) -> None:
     trainer = start_trainer(MAIN_THREAD + "hand_over(WatchedProcess())\ngo()")
     _, fds, _, _ = socket.recv_fds(trainer.link, 1, 2)
     watchers = [ProcessWatcher(trainer.memfd, trainer.pidfd), ProcessWatcher(*fds)]
@@ -328,7 +332,7 @@ def test_the_end_of_the_creating_thread_is_not_a_death(
     assert await_pidfd(watcher) == Death(signal=signal.SIGKILL)
 
 
-def test_a_living_thread_that_holds_the_mutex_serves_as_well(start_trainer: StartTrainer) -> None:
+def test_the_mutex_also_works_when_held_by_a_running_thread(start_trainer: StartTrainer) -> None:
     trainer = start_trainer("threading.Thread(target=lambda: (hand_over(WatchedProcess()), go())).start()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.kill()
@@ -336,7 +340,7 @@ def test_a_living_thread_that_holds_the_mutex_serves_as_well(start_trainer: Star
     assert await_pidfd(watcher) == Death(signal=signal.SIGKILL)
 
 
-# --- looks -----------------------------------------------------------------------------------------
+# --- process state ---------------------------------------------------------------------------------
 
 
 def test_a_stopped_trainer_is_seen_and_is_not_dead(start_trainer: StartTrainer) -> None:
@@ -359,7 +363,7 @@ DUMPING = stat("D", exit_status=signal.SIGSEGV)
 
 
 class ScriptedEntry(ProcEntry):
-    """An entry that shows one stat a reading; ``dumping`` holds from the first on."""
+    """A /proc entry that returns the next stat on each read. ``dumping`` applies from the first read."""
 
     def __init__(self, *stats: ProcStat, dumping: bool = False, no_core: bool = False) -> None:
         self.pid = 4242
@@ -388,7 +392,7 @@ def own_pidfd() -> Iterator[int]:
     ("entry", "state"),
     [
         (ScriptedEntry(ALIVE), ProcessState("S")),
-        # The signal came between the two readings: the second has it.
+        # The signal arrived between the two reads, so only the second shows it.
         (ScriptedEntry(ALIVE, DUMPING, dumping=True), ProcessState("S", True, Death(signal=11, core=True))),
         (ScriptedEntry(ALIVE, dumping=True), ProcessState("S", True, Death(core=True))),
         (ScriptedEntry(HIDDEN, dumping=True), ProcessState("S", True, Death(core=True))),
@@ -396,7 +400,7 @@ def own_pidfd() -> Iterator[int]:
     ],
     ids=["alive", "dumping", "dumping, an older kernel", "dumping, hidden", "no core allowed"],
 )
-def test_a_core_dump_is_a_death_before_it_is_written(
+def test_a_core_dump_counts_as_an_exit_before_it_is_written(
     monkeypatch: pytest.MonkeyPatch, own_pidfd: int, entry: ProcEntry, state: ProcessState
 ) -> None:
     monkeypatch.setattr(watch_module, "ProcEntry", lambda pidfd: entry)
@@ -406,7 +410,7 @@ def test_a_core_dump_is_a_death_before_it_is_written(
 def test_an_exit_status_that_the_kernel_hides_is_unknown(
     monkeypatch: pytest.MonkeyPatch, own_pidfd: int
 ) -> None:
-    """Seen hidden once, it is not trusted later: without its memory a process no longer says so."""
+    """A status that was hidden once is not trusted: without its memory, a process no longer looks hidden."""
     monkeypatch.setattr(watch_module, "ProcEntry", lambda pidfd: ScriptedEntry(HIDDEN, ENDED))
     watcher = ProcessWatcher(None, own_pidfd)
     assert watcher.look() == ProcessState("S")
@@ -429,10 +433,12 @@ def test_without_proc_the_pidfd_alone_decides(
     assert await_pidfd(watcher) in (Death(signal=signal.SIGKILL), Death())
 
 
-# --- when something is missing -----------------------------------------------------------------------
+# --- missing system features -------------------------------------------------------------------------
 
 
-def test_a_page_that_cannot_be_mapped(start_trainer: StartTrainer, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unmappable_page_falls_back_to_the_pidfd(
+    start_trainer: StartTrainer, caplog: pytest.LogCaptureFixture
+) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
     read_end, write_end = os.pipe()
     try:
@@ -446,7 +452,7 @@ def test_a_page_that_cannot_be_mapped(start_trainer: StartTrainer, caplog: pytes
     assert await_pidfd(watcher) == Death(signal=signal.SIGKILL)
 
 
-def test_a_watched_process_without_robust_mutexes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_robust_mutexes_the_pidfd_and_status_page_still_work(monkeypatch: pytest.MonkeyPatch) -> None:
     def unsupported(address: int) -> RobustMutex:
         raise OSError(95, "Operation not supported")
 
@@ -462,7 +468,7 @@ def test_a_watched_process_without_robust_mutexes(monkeypatch: pytest.MonkeyPatc
     line.close()
 
 
-def test_a_python_that_was_built_for_an_old_system_lacks_nothing(start_trainer: StartTrainer) -> None:
+def test_watching_works_on_a_python_without_memfd_and_pidfd_functions(start_trainer: StartTrainer) -> None:
     trainer = start_trainer("del os.memfd_create, os.pidfd_open\n" + MAIN_THREAD + "signal.pause()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     assert watcher.status is not None
@@ -471,7 +477,7 @@ def test_a_python_that_was_built_for_an_old_system_lacks_nothing(start_trainer: 
 
 
 @pytest.mark.parametrize("refused", ["memfd_create", "pidfd_open"])
-def test_a_process_that_cannot_be_watched_is_told_once(
+def test_a_process_that_cannot_be_watched_logs_one_message(
     refused: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def refuse(_: object) -> int:
@@ -536,5 +542,5 @@ def test_the_listener_reads_what_the_trainer_writes(start_trainer: StartTrainer)
         (11 | 0x80, Death(signal=11, core=True)),
     ],
 )
-def test_an_exit_status_in_words(status: int | None, death: Death) -> None:
+def test_a_wait_status_is_decoded(status: int | None, death: Death) -> None:
     assert Death.of_exit_status(status) == death

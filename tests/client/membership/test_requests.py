@@ -123,7 +123,7 @@ def test_only_the_first_hello_names_the_topic_that_is_being_subscribed() -> None
     assert only(talk.advance(0.15), Hello) == hello()
 
 
-def test_a_member_that_joins_again_claims_what_it_is_and_if_that_is_over_begins_anew() -> None:
+def test_a_repeated_join_claims_the_incarnation_unless_it_was_evicted() -> None:
     talk = Conversation().member()
     assert only(talk.join(), Hello) == hello()._replace(epoch=EPOCH, claim=Claim(life(1), None))
     assert talk.got(welcome()) == ()
@@ -132,7 +132,7 @@ def test_a_member_that_joins_again_claims_what_it_is_and_if_that_is_over_begins_
     assert only(talk.got(Rejoin(TOKEN, life(1), STOPPED)), Hello) == hello()._replace(epoch=EPOCH)
 
 
-def test_one_whose_id_is_in_use_asks_on_until_the_holder_has_gone() -> None:
+def test_hello_is_retried_while_the_replica_id_is_in_use() -> None:
     talk = Conversation()
     talk.join()
     talk.got(IN_USE)
@@ -145,14 +145,14 @@ def test_one_whose_id_is_in_use_asks_on_until_the_holder_has_gone() -> None:
 
 
 @pytest.mark.parametrize("reason", [r for r in Rejection if r is not Rejection.ID_IN_USE])
-def test_every_other_refusal_is_for_good(reason: Rejection) -> None:
+def test_all_rejections_except_id_in_use_are_permanent(reason: Rejection) -> None:
     talk = Conversation()
     talk.join()
     talk.got(Rejected(reason, "no", "", 0))
     assert talk.requests.refused
 
 
-def test_having_given_up_it_says_nothing_more() -> None:
+def test_nothing_is_sent_after_give_up() -> None:
     talk = Conversation()
     talk.join()
     talk.requests.give_up()
@@ -188,25 +188,27 @@ def test_the_answer_to_this_round_is_the_quorum() -> None:
     ("members", "epoch"),
     [
         ((participant("a", round=1), participant("b", 2)), EPOCH),  # another round
-        ((participant("a", 9, round=2),), EPOCH),  # another life
-        ((participant("b", 2, round=2),), EPOCH),  # not ours
+        ((participant("a", 9, round=2),), EPOCH),  # another incarnation
+        ((participant("b", 2, round=2),), EPOCH),  # without this replica
         ((participant("a", round=2),), EPOCH - 1),  # an earlier lighthouse
     ],
 )
-def test_any_other_answer_is_not(members: tuple[Participant, ...], epoch: int) -> None:
+def test_a_quorum_that_does_not_match_the_request_is_ignored(
+    members: tuple[Participant, ...], epoch: int
+) -> None:
     talk = Conversation().member()
     talk.ask(asked=2)
     talk.got(QuorumFormed(epoch, quorum(1, *members, epoch=epoch)))
     assert not talk.requests.done
 
 
-def test_an_answer_that_nobody_waits_for_changes_nothing() -> None:
+def test_an_unrequested_quorum_is_ignored() -> None:
     talk = Conversation().member().in_quorum(quorum(1, participant("a")))
     talk.got(QuorumFormed(EPOCH, quorum(2, participant("a"))))
     assert talk.requests.quorum == quorum(1, participant("a"))
 
 
-def test_what_is_waited_for_is_kept_for_the_error() -> None:
+def test_the_wait_reason_is_kept_until_the_next_request() -> None:
     talk = Conversation().member()
     talk.ask()
     talk.got(WAITING)
@@ -215,10 +217,10 @@ def test_what_is_waited_for_is_kept_for_the_error() -> None:
     assert talk.requests.waiting is None
 
 
-# --- a life that is over ------------------------------------------------------------------------------
+# --- eviction -----------------------------------------------------------------------------------------
 
 
-def test_one_whose_life_is_over_joins_anew_on_the_way_to_the_quorum() -> None:
+def test_an_evicted_replica_rejoins_while_requesting_a_quorum() -> None:
     talk = Conversation().member(1)
     talk.ask()
     assert only(talk.got(Rejoin(TOKEN, life(1), STOPPED)), Hello) == hello(epoch=EPOCH)
@@ -228,17 +230,17 @@ def test_one_whose_life_is_over_joins_anew_on_the_way_to_the_quorum() -> None:
     assert request == QuorumRequest(TOKEN, 60.0, participant("a", 4))
 
 
-def test_a_life_that_ended_in_silence_of_which_the_listener_said_nothing_is_the_listeners_fault() -> None:
+def test_a_heartbeat_timeout_that_the_listener_did_not_report_marks_it_as_faulty() -> None:
     talk = Conversation().member(1)
     talk.ask()
     effects = talk.got(Rejoin(TOKEN, life(1), Cause(CauseKind.HEARTBEAT_TIMEOUT)))
     assert [type(effect) for effect in effects] == [HeartbeatsLost, ToLighthouse]
     talk.got(welcome(4))
-    talk.requests.incarnation_ended(life(4), EPOCH)  # told by the listener
+    talk.requests.incarnation_ended(life(4), EPOCH)  # reported by the listener
     assert HeartbeatsLost() not in talk.got(Rejoin(TOKEN, life(4), Cause(CauseKind.HEARTBEAT_TIMEOUT)))
 
 
-def test_a_later_life_hears_what_was_published_since_the_first_began() -> None:
+def test_a_new_incarnation_keeps_the_notice_sequence_of_the_first() -> None:
     talk = Conversation()
     talk.join()
     talk.got(welcome(1, seq=5))
@@ -251,7 +253,7 @@ def test_a_later_life_hears_what_was_published_since_the_first_began() -> None:
     assert later[0] == NewIncarnation(welcome(7, epoch=EPOCH + 1, seq=0)), "another lighthouse counts anew"
 
 
-def test_a_repeated_rejoin_or_a_late_welcome_of_the_old_life_changes_nothing() -> None:
+def test_a_repeated_rejoin_or_a_late_welcome_of_the_old_incarnation_is_ignored() -> None:
     talk = Conversation().member(1)
     talk.ask()
     talk.got(Rejoin(TOKEN, life(1), STOPPED))
@@ -263,7 +265,7 @@ def test_a_repeated_rejoin_or_a_late_welcome_of_the_old_life_changes_nothing() -
     assert talk.requests.welcome == welcome(4)
 
 
-def test_what_the_listener_knows_saves_the_round_trip_and_is_never_claimed_again() -> None:
+def test_an_eviction_reported_by_the_listener_causes_a_rejoin_without_a_claim() -> None:
     talk = Conversation().member(1)
     talk.requests.incarnation_ended(life(1), EPOCH)
     assert only(talk.ask(), Hello) == hello(epoch=EPOCH)
@@ -273,8 +275,8 @@ def test_what_the_listener_knows_saves_the_round_trip_and_is_never_claimed_again
     assert request == QuorumRequest(TOKEN, 60.0, participant("a", 4, round=2))
 
 
-def test_a_life_that_a_later_lighthouse_has_taken_at_its_word_goes_on() -> None:
-    """The one before gave it up, and died; a request that was repeated had introduced us to the next."""
+def test_an_incarnation_adopted_by_a_later_lighthouse_stays_valid() -> None:
+    """The old lighthouse evicted it and exited, but a retried request had introduced it to the new one."""
     talk = Conversation().member(1)
     talk.ask()
     assert only(talk.got(HelloWanted(EPOCH + 1)), Hello).claim == Claim(life(1), None)
@@ -287,8 +289,8 @@ def test_a_life_that_a_later_lighthouse_has_taken_at_its_word_goes_on() -> None:
     assert only(talk.ask(asked=2), QuorumRequest).participant.incarnation == life(1)
 
 
-def test_a_life_given_up_by_one_lighthouse_and_known_to_the_next_is_begun_again_by_the_listener_too() -> None:
-    """Our listener claimed it before it heard that it is over: joining anew, we find ourselves alive."""
+def test_an_evicted_incarnation_that_the_next_lighthouse_knows_resumes_heartbeats() -> None:
+    """The listener claimed it before learning of the eviction, so the rejoin finds it alive."""
     talk = Conversation().member(1)
     talk.requests.incarnation_ended(life(1), EPOCH)
     talk.ask()
@@ -300,7 +302,7 @@ def test_a_life_given_up_by_one_lighthouse_and_known_to_the_next_is_begun_again_
     assert only(effects, QuorumRequest).participant.incarnation == life(1)
 
 
-def test_a_lighthouse_that_was_told_of_an_earlier_life_by_a_delayed_hello_hears_of_the_present_one() -> None:
+def test_a_welcome_for_an_older_incarnation_is_answered_with_the_current_claim() -> None:
     talk = Conversation().member(4)
     talk.requests.incarnation_ended(life(4), EPOCH)
     talk.ask()
@@ -309,7 +311,7 @@ def test_a_lighthouse_that_was_told_of_an_earlier_life_by_a_delayed_hello_hears_
     assert talk.got(welcome(4, EPOCH + 1))[0] == NewIncarnation(welcome(4, EPOCH + 1))
 
 
-def test_a_new_life_claims_no_quorum_of_the_old_one() -> None:
+def test_a_new_incarnation_does_not_claim_the_old_quorum() -> None:
     talk = Conversation().member(1).in_quorum(quorum(1, participant("a")))
     talk.ask(asked=2)
     talk.got(Rejoin(TOKEN, life(1), STOPPED))
@@ -318,7 +320,7 @@ def test_a_new_life_claims_no_quorum_of_the_old_one() -> None:
     assert introduction == hello(epoch=EPOCH, claim=Claim(life(4), None))
 
 
-def test_joining_anew_while_the_id_is_in_use_waits_for_its_holder() -> None:
+def test_a_rejoin_waits_while_the_replica_id_is_in_use() -> None:
     """Another process took the name while this one was stopped."""
     talk = Conversation().member(1)
     talk.ask()
@@ -334,7 +336,7 @@ def test_joining_anew_while_the_id_is_in_use_waits_for_its_holder() -> None:
 # --- a lighthouse that was restarted ------------------------------------------------------------------
 
 
-def test_a_lighthouse_that_forgot_us_is_told_who_we_are_and_asked_again() -> None:
+def test_a_restarted_lighthouse_gets_a_hello_and_the_request_again() -> None:
     formed = quorum(1, participant("a"), participant("b", 2))
     talk = Conversation().member().in_quorum(formed)
     talk.ask(asked=2)
@@ -346,7 +348,7 @@ def test_a_lighthouse_that_forgot_us_is_told_who_we_are_and_asked_again() -> Non
     assert not any(isinstance(effect, NewIncarnation) for effect in effects), "the same incarnation"
 
 
-def test_a_lighthouse_of_a_lower_epoch_is_not_believed_until_our_hello_has_raised_it() -> None:
+def test_a_lighthouse_with_a_lower_epoch_is_ignored_until_hello_raises_it() -> None:
     talk = Conversation().member().in_quorum(quorum(1, participant("a"), epoch=EPOCH + 7), epoch=EPOCH + 7)
     talk.ask(asked=2)
     introduction = only(talk.got(HelloWanted(EPOCH + 3)), Hello)
@@ -356,8 +358,8 @@ def test_a_lighthouse_of_a_lower_epoch_is_not_believed_until_our_hello_has_raise
     assert len(sent(talk.got(welcome(1, EPOCH + 8)), QuorumRequest)) == 1
 
 
-def test_one_that_knows_us_from_our_listener_is_raised_all_the_same() -> None:
-    """Only we have seen the later epoch; a lighthouse that answers would never ask who we are."""
+def test_a_quorum_with_a_lower_epoch_triggers_a_hello() -> None:
+    """Only the trainer saw the later epoch. A lighthouse that knows the listener never requests a Hello."""
     talk = Conversation().member().in_quorum(quorum(1, participant("a"), epoch=EPOCH + 7), epoch=EPOCH + 7)
     talk.ask(asked=2)
     formed = quorum(1, participant("a", round=2), epoch=EPOCH + 3)
@@ -381,8 +383,8 @@ def test_a_silent_lighthouse_is_asked_on_a_new_connection() -> None:
     assert effects[-1] == ToLighthouse(QuorumRequest(TOKEN, 58.0, participant("a")))
 
 
-def test_a_question_that_nobody_has_taken_is_dropped_when_it_is_taken_back() -> None:
-    """A lighthouse that returns would read it first, and form a quorum with us."""
+def test_withdrawing_a_request_drops_its_undelivered_copies() -> None:
+    """Otherwise a returning lighthouse would read the request first and form a quorum with this replica."""
     talk = Conversation().member()
     talk.ask()
     talk.advance(SILENCE_FIRST_S)
@@ -393,7 +395,7 @@ def test_a_question_that_nobody_has_taken_is_dropped_when_it_is_taken_back() -> 
     assert talk.requests.done
 
 
-def test_if_it_stays_silent_connections_are_made_ever_more_rarely() -> None:
+def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
     talk = Conversation().member()
     talk.ask()
     gaps, last = [], talk.now
@@ -407,7 +409,7 @@ def test_if_it_stays_silent_connections_are_made_ever_more_rarely() -> None:
     assert Reconnect() in talk.advance(SILENCE_FIRST_S), "it had spoken again"
 
 
-def test_one_that_says_why_we_wait_is_not_silent() -> None:
+def test_waiting_messages_prevent_a_reconnect() -> None:
     talk = Conversation().member()
     talk.ask()
     for _ in range(20):
@@ -434,7 +436,7 @@ def test_leaving_is_repeated_until_it_is_acknowledged() -> None:
     assert talk.requests.done
 
 
-def test_one_that_never_joined_or_is_over_need_not_leave() -> None:
+def test_leave_sends_nothing_without_a_live_incarnation() -> None:
     assert Conversation().leave() == ()
     talk = Conversation().member()
     talk.requests.incarnation_ended(life(1), EPOCH)
@@ -442,14 +444,14 @@ def test_one_that_never_joined_or_is_over_need_not_leave() -> None:
     assert talk.requests.done
 
 
-def test_one_that_turns_out_to_be_over_while_leaving_is_gone() -> None:
+def test_an_eviction_completes_a_pending_leave() -> None:
     talk = Conversation().member()
     talk.leave()
     assert talk.got(Rejoin(TOKEN, life(1), STOPPED)) == ()
     assert talk.requests.done
 
 
-def test_a_lighthouse_that_was_restarted_is_told_who_leaves() -> None:
+def test_leave_reintroduces_the_replica_to_a_restarted_lighthouse() -> None:
     talk = Conversation().member()
     talk.leave(step=5)
     assert only(talk.got(HelloWanted(EPOCH + 1)), Hello).claim == Claim(life(1), None)
@@ -458,7 +460,7 @@ def test_a_lighthouse_that_was_restarted_is_told_who_leaves() -> None:
     assert talk.requests.done
 
 
-def test_after_a_request_that_met_its_end_a_leave_says_nothing_and_goes_on_saying_nothing() -> None:
+def test_leave_sends_nothing_after_an_eviction_during_a_request() -> None:
     talk = Conversation().member()
     talk.ask()
     talk.got(Rejoin(TOKEN, life(1), STOPPED))
@@ -466,16 +468,16 @@ def test_after_a_request_that_met_its_end_a_leave_says_nothing_and_goes_on_sayin
     assert talk.advance(60.0) == []
 
 
-# --- words --------------------------------------------------------------------------------------------
+# --- error messages -----------------------------------------------------------------------------------
 
 
-def test_why_there_is_no_quorum_in_words() -> None:
+def test_describe_wait_explains_why_there_is_no_quorum() -> None:
     assert describe_wait(WAITING) == "live replicas have not sent a request yet, 1 of 2; missing: replica b"
     assert describe_wait(WAITING._replace(missing=())) == "live replicas have not sent a request yet, 1 of 2"
     assert describe_wait(None) == "the lighthouse did not answer"
 
 
-def test_a_refusal_says_what_to_do() -> None:
+def test_a_rejection_message_suggests_a_fix() -> None:
     said = describe_refusal(IN_USE, "a")
     assert "pid 17 on host" in said
     assert "replica_id other than 'a'" in said
@@ -494,7 +496,7 @@ def of_a_group() -> Conversation:
     return talk
 
 
-def test_a_rank_asks_where_its_group_is_served_until_somebody_knows() -> None:
+def test_the_group_address_lookup_is_repeated_until_it_succeeds() -> None:
     talk = of_a_group()
     asked = ToLighthouse(Lookup(TOKEN))
     assert talk.requests.lookup(talk.now) == (asked,)
@@ -507,7 +509,7 @@ def test_a_rank_asks_where_its_group_is_served_until_somebody_knows() -> None:
     assert talk.requests.group_address == "node0:1"
 
 
-def test_a_lookup_at_a_lighthouse_started_anew_says_hello_first() -> None:
+def test_a_lookup_at_a_restarted_lighthouse_sends_hello_first() -> None:
     talk = of_a_group()
     talk.requests.lookup(talk.now)
     (said,) = talk.got(HelloWanted(EPOCH + 1))

@@ -1,4 +1,4 @@
-"""The robust mutex between real threads and processes: who is told, and that everybody is."""
+"""The robust mutex wakes every waiter when its holder exits, with real threads and processes."""
 
 from __future__ import annotations
 
@@ -83,7 +83,7 @@ def assert_told(thread: threading.Thread) -> None:
 
 
 @pytest.mark.parametrize("kill", [True, False], ids=["killed", "normal exit"])
-def test_the_end_of_the_holder_is_told(memfd: int, kill: bool) -> None:
+def test_a_waiter_wakes_when_the_holder_exits(memfd: int, kill: bool) -> None:
     holder = spawn(HOLDER, memfd, "1")
     waiter = waiting_thread(RobustMutex(map_shared(memfd, mmap.PAGESIZE)))
     if kill:
@@ -102,7 +102,7 @@ def test_every_mutex_of_a_process_is_released(memfd: int) -> None:
         assert_told(waiter)
 
 
-def test_all_waiters_are_told_and_so_are_those_who_come_later(memfd: int) -> None:
+def test_all_current_and_later_waiters_wake(memfd: int) -> None:
     holder = spawn(HOLDER, memfd, "1")
     mutex = RobustMutex(map_shared(memfd, mmap.PAGESIZE))
     other_process = spawn(WAITER, memfd)
@@ -115,7 +115,7 @@ def test_all_waiters_are_told_and_so_are_those_who_come_later(memfd: int) -> Non
     assert_told(waiting_thread(mutex))
 
 
-def test_a_killed_waiter_takes_nothing_with_it(memfd: int) -> None:
+def test_a_killed_waiter_does_not_affect_other_waiters(memfd: int) -> None:
     holder = spawn(HOLDER, memfd, "1")
     for _ in range(2):
         waiter = spawn(WAITER, memfd)
@@ -127,7 +127,7 @@ def test_a_killed_waiter_takes_nothing_with_it(memfd: int) -> None:
     assert_told(thread)
 
 
-def test_the_end_of_a_holding_thread_is_told(memfd: int) -> None:
+def test_a_waiter_wakes_when_the_holding_thread_exits(memfd: int) -> None:
     mutex = RobustMutex.create(map_shared(memfd, mmap.PAGESIZE))
     held, end = threading.Event(), threading.Event()
 
@@ -144,7 +144,7 @@ def test_the_end_of_a_holding_thread_is_told(memfd: int) -> None:
     assert_told(waiter)
 
 
-def test_a_mutex_that_nobody_holds_cannot_be_waited_for(memfd: int) -> None:
+def test_waiting_for_an_unheld_mutex_raises_einval(memfd: int) -> None:
     mutex = RobustMutex.create(map_shared(memfd, mmap.PAGESIZE))
     with pytest.raises(OSError) as caught:
         mutex.wait_for_owner()
@@ -156,12 +156,12 @@ def test_a_file_that_is_too_short_is_not_mapped(memfd: int) -> None:
         map_shared(memfd, mmap.PAGESIZE + 1)
 
 
-def test_what_cannot_be_mapped_says_why() -> None:
+def test_mapping_a_read_only_file_raises_permission_error() -> None:
     with open(sys.executable, "rb") as read_only, pytest.raises(PermissionError):
         map_shared(read_only.fileno(), mmap.PAGESIZE)
 
 
-def test_a_libc_without_robust_mutexes(memfd: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_libc_without_robust_mutexes_raises_enotsup(memfd: int, monkeypatch: pytest.MonkeyPatch) -> None:
     address = map_shared(memfd, mmap.PAGESIZE)
     monkeypatch.setattr(robust_mutex, "_libc", object())
     with pytest.raises(OSError) as caught:

@@ -1,4 +1,4 @@
-"""The listener's conversation, event by event, in virtual time."""
+"""The listener's session state machine, event by event, in virtual time."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ TOPIC = b"\0own topic"
 
 
 class Conversation:
-    """One session, what it has said and what it has told its trainer."""
+    """A session and a record of its messages to the lighthouse and the trainer."""
 
     def __init__(self, *, threaded: bool = False, pass_notices: bool = True) -> None:
         self.session = Session(threaded=threaded, topic=TOPIC, pass_notices=pass_notices)
@@ -108,7 +108,7 @@ class Conversation:
         return self._noted(self.session.time_passed(trainer, self.now))
 
     def advance(self, seconds: float) -> list[Effect]:
-        """Let time pass as a host does: whenever something is due."""
+        """Advance the clock and run the session at each deadline, as the listener loop does."""
         end, effects = self.now + seconds, list[Effect]()
         for _ in range(10_000):
             due = self.session.next_deadline()
@@ -120,7 +120,7 @@ class Conversation:
         raise AssertionError("a deadline that has passed is not dealt with")
 
     def beating(self, number: int = 1, **fields: int) -> Conversation:
-        """Enrolled and welcome."""
+        """Join and receive the Welcome, so that the session sends heartbeats."""
         self.told(joined(number, **fields))
         self.got(welcome(number, **fields))
         self.advance(0)
@@ -140,10 +140,10 @@ def batch(seq: int, *notices: object, epoch: int = EPOCH) -> NoticeBatch:
     return NoticeBatch(epoch, seq, notices)  # type: ignore[arg-type]
 
 
-# --- beginning ----------------------------------------------------------------------------------------
+# --- joining ------------------------------------------------------------------------------------------
 
 
-def test_before_it_is_enrolled_it_has_nothing_to_do() -> None:
+def test_the_session_is_idle_before_the_trainer_joins() -> None:
     talk = Conversation()
     assert talk.session.next_deadline() == inf
     assert talk.look(TrainerStatus()) == []
@@ -151,7 +151,7 @@ def test_before_it_is_enrolled_it_has_nothing_to_do() -> None:
     assert talk.heard(batch(4, notice("b"))) == []
 
 
-def test_once_enrolled_it_subscribes_says_hello_with_its_claim_and_beats() -> None:
+def test_joining_subscribes_and_sends_a_hello_with_a_claim_and_a_heartbeat() -> None:
     talk = Conversation()
     listen, introduction = talk.told(joined(1, seq=4))
     assert listen == Subscribe(29511, (notice_topic(JOB), TOPIC))
@@ -163,14 +163,14 @@ def test_once_enrolled_it_subscribes_says_hello_with_its_claim_and_beats() -> No
     assert beat == Heartbeat(TOKEN, life(1), False, False, Phase.COMPUTE, 7, 3), "of the trainer as it is"
 
 
-def test_it_is_ready_when_it_is_welcome() -> None:
+def test_the_first_welcome_makes_the_session_ready() -> None:
     talk = Conversation()
     talk.told(joined())
     assert told(talk.got(welcome()), Ready) == [Ready()]
     assert told(talk.got(welcome()), Ready) == [], "a second answer to a repeated Hello"
 
 
-def test_a_welcome_to_another_life_or_of_a_lower_epoch_does_not_count() -> None:
+def test_a_welcome_for_another_incarnation_or_a_lower_epoch_is_ignored() -> None:
     talk = Conversation()
     talk.told(joined(2))
     assert talk.got(welcome(1)) == []
@@ -186,28 +186,28 @@ def test_hello_is_repeated_with_a_growing_pause_until_it_is_answered() -> None:
     assert sent(talk.advance(1.0), Hello) == []
 
 
-def test_it_beats_at_the_interval_and_catches_up_with_no_burst() -> None:
+def test_heartbeats_follow_the_interval_without_a_burst_after_a_stall() -> None:
     talk = Conversation().beating()
     talk.got(Beacon(EPOCH, 0))
     assert len(sent(talk.advance(1.0), Heartbeat)) == 10
-    talk.now += 1.0  # the process was held up
+    talk.now += 1.0  # the process was stalled
     assert len(sent(talk.advance(0.1), Heartbeat)) <= 3
 
 
-def test_those_who_hear_the_same_beacon_beat_together_from_then_on() -> None:
-    """What arrives together wakes the lighthouse once."""
+def test_a_beacon_synchronizes_the_heartbeats_of_all_sessions() -> None:
+    """Heartbeats that arrive together wake the lighthouse only once."""
     for late_s in (0.0, 0.03, 0.07, 0.099):
         talk = Conversation()
         talk.now += late_s
         talk.beating().advance(1.0 - late_s)
         talk.heard(Beacon(EPOCH, 0))
         first, *others = [n for n in range(50) if sent(talk.advance(0.01), Heartbeat)]
-        if first == 0:  # its last beat was a while ago
+        if first == 0:  # its last heartbeat was a while ago
             first, *others = others
         assert [first, *others] == [9, 19, 29, 39, 49]
 
 
-def test_beacons_that_come_more_often_than_beats_put_none_off_for_long() -> None:
+def test_frequent_beacons_do_not_delay_heartbeats_for_long() -> None:
     interval_s = 2.0
     talk = Conversation()
     talk.told(joined(1)._replace(settings=Settings(interval_s, 6.0, 6.0, 0.3, 60.0)))
@@ -221,7 +221,7 @@ def test_beacons_that_come_more_often_than_beats_put_none_off_for_long() -> None
     assert min(gaps) >= 1.0 and max(gaps) <= 1.5 * interval_s
 
 
-def test_beats_take_each_way_in_turn_and_all_else_takes_the_first() -> None:
+def test_heartbeats_alternate_between_channels_and_other_messages_are_never_one_way() -> None:
     talk = Conversation().beating()
     said = [effect for effect in talk.advance(1.0) if isinstance(effect, ToLighthouse)]
     ways = [effect.one_way for effect in said if isinstance(effect.message, Heartbeat)]
@@ -230,30 +230,30 @@ def test_beats_take_each_way_in_turn_and_all_else_takes_the_first() -> None:
     assert not any(effect.one_way for effect in said if not isinstance(effect.message, Heartbeat))
 
 
-def test_a_thread_says_so_in_its_beats() -> None:
+def test_heartbeats_from_a_thread_are_marked_as_threaded() -> None:
     talk = Conversation(threaded=True).beating()
     (beat,) = sent(talk.advance(0.1), Heartbeat)
     assert isinstance(beat, Heartbeat)
     assert beat.threaded
 
 
-def test_a_stopped_trainer_is_said_to_be_stopped() -> None:
+def test_heartbeats_report_a_stopped_trainer() -> None:
     talk = Conversation().beating()
     talk.trainer = TrainerStatus(Phase.COLLECTIVE, 8, 4, stopped=True)
     (beat,) = sent(talk.advance(0.1), Heartbeat)
     assert beat == Heartbeat(TOKEN, life(1), False, True, Phase.COLLECTIVE, 8, 4)
 
 
-# --- notices ------------------------------------------------------------------------------------------
+# --- failure notifications ----------------------------------------------------------------------------
 
 
-def test_notices_are_passed_on_with_the_epoch_of_who_gave_them() -> None:
+def test_notices_are_forwarded_with_their_lighthouses_epoch() -> None:
     talk = Conversation().beating()
     effects = talk.heard(batch(1, notice("b"), notice("c")))
     assert effects == [ToTrainer(PeerNotices(EPOCH, (notice("b"), notice("c"))))]
 
 
-def test_without_proactive_recovery_no_notice_is_passed_on_but_ones_own_end_is() -> None:
+def test_without_proactive_recovery_only_the_replicas_own_eviction_is_forwarded() -> None:
     talk = Conversation(pass_notices=False).beating()
     assert told(talk.heard(batch(1, notice("b"))), PeerNotices) == []
     assert told(talk.heard(batch(2, notice("a", cause=STOPPED))), IncarnationOver) == [
@@ -261,7 +261,7 @@ def test_without_proactive_recovery_no_notice_is_passed_on_but_ones_own_end_is()
     ]
 
 
-def test_a_gap_is_told_from_the_next_batch_and_asked_for() -> None:
+def test_a_sequence_gap_in_a_batch_triggers_a_resync() -> None:
     talk = Conversation().beating(seq=3)
     effects = talk.heard(batch(6, notice("c")))
     assert told(effects, PeerNotices) == [PeerNotices(EPOCH, (notice("c"),))], (
@@ -273,7 +273,7 @@ def test_a_gap_is_told_from_the_next_batch_and_asked_for() -> None:
     assert sent(talk.heard(Beacon(EPOCH, 6)), Resync) == []
 
 
-def test_a_gap_is_told_from_the_beacon_and_asked_for_until_it_is_closed() -> None:
+def test_a_sequence_gap_in_a_beacon_triggers_resyncs_until_it_is_closed() -> None:
     talk = Conversation().beating()
     assert sent(talk.heard(Beacon(EPOCH, 1)), Resync) == [Resync(TOKEN, EPOCH, 0)]
     assert sent(talk.heard(Beacon(EPOCH, 1)), Resync) == [Resync(TOKEN, EPOCH, 0)], "that one was lost"
@@ -281,13 +281,13 @@ def test_a_gap_is_told_from_the_beacon_and_asked_for_until_it_is_closed() -> Non
     assert sent(talk.heard(Beacon(EPOCH, 1)), Resync) == []
 
 
-def test_a_gap_is_told_from_the_welcome() -> None:
+def test_a_sequence_gap_in_the_welcome_triggers_a_resync() -> None:
     talk = Conversation()
     talk.told(joined(seq=2))
     assert sent(talk.got(welcome(seq=5)), Resync) == [Resync(TOKEN, EPOCH, 2)]
 
 
-def test_a_later_lighthouse_counts_its_notices_anew() -> None:
+def test_a_new_epoch_restarts_the_notice_sequence() -> None:
     talk = Conversation().beating(seq=9)
     assert sent(talk.heard(Beacon(EPOCH + 1, 0)), Resync) == []
     effects = talk.heard(batch(1, notice("b"), epoch=EPOCH + 1))
@@ -295,7 +295,7 @@ def test_a_later_lighthouse_counts_its_notices_anew() -> None:
     assert sent(effects, Resync) == []
 
 
-def test_the_first_word_of_a_later_lighthouse_may_be_a_batch() -> None:
+def test_the_first_message_of_a_new_epoch_may_be_a_batch() -> None:
     talk = Conversation().beating(seq=9)
     effects = talk.heard(batch(2, notice("b"), epoch=EPOCH + 1))
     assert told(effects, PeerNotices) == [PeerNotices(EPOCH + 1, (notice("b"),))]
@@ -303,10 +303,10 @@ def test_the_first_word_of_a_later_lighthouse_may_be_a_batch() -> None:
 
 
 @pytest.mark.parametrize("word", [batch(4, notice("b"), epoch=EPOCH - 1), Beacon(EPOCH - 1, 9)])
-def test_a_lighthouse_of_a_lower_epoch_is_not_listened_to_until_our_hello_has_raised_it(
+def test_a_lighthouse_with_a_lower_epoch_is_ignored_until_hello_raises_it(
     word: Message,
 ) -> None:
-    """It may know us, from our trainer, and so would never ask who we are."""
+    """The lighthouse may already know the replica from its trainer, and would never request a Hello."""
     talk = Conversation().beating(seq=3)
     (introduction,) = talk.heard(word)
     assert isinstance(introduction, ToLighthouse)
@@ -319,27 +319,27 @@ def test_a_lighthouse_of_a_lower_epoch_is_not_listened_to_until_our_hello_has_ra
     ]
 
 
-def test_what_an_earlier_lighthouse_gave_to_catch_up_with_is_dropped() -> None:
+def test_a_resync_response_from_an_older_epoch_is_dropped() -> None:
     talk = Conversation().beating(seq=3)
     assert talk.got(batch(4, notice("b"), epoch=EPOCH - 1)) == []
 
 
-def test_what_is_heard_meanwhile_is_not_skipped_by_a_new_enrolment() -> None:
+def test_a_rejoin_does_not_skip_missed_notices() -> None:
     talk = Conversation().beating(seq=3)
     talk.told(joined(2, seq=5))
     assert sent(talk.got(welcome(2, seq=5)), Resync) == [Resync(TOKEN, EPOCH, 3)]
 
 
-def test_lives_of_ones_own_name_are_no_peers() -> None:
+def test_notices_about_the_replicas_earlier_incarnations_are_not_forwarded() -> None:
     talk = Conversation().beating(3)
     assert talk.heard(batch(1, notice("a", 2), notice("a", 1, LEFT))) == []
 
 
-# --- the end of a life --------------------------------------------------------------------------------
+# --- eviction -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("how", ["rejoin", "notice"])
-def test_when_its_incarnation_is_over_it_tells_once_and_falls_silent(how: str) -> None:
+def test_an_eviction_is_reported_once_and_stops_heartbeats(how: str) -> None:
     talk = Conversation().beating()
     over = Rejoin(TOKEN, life(1), STOPPED)
     effects = talk.got(over) if how == "rejoin" else talk.heard(batch(1, notice("a", cause=STOPPED)))
@@ -350,19 +350,19 @@ def test_when_its_incarnation_is_over_it_tells_once_and_falls_silent(how: str) -
     assert talk.session.state is SessionState.SILENT
 
 
-def test_silent_it_still_hears_what_becomes_of_the_others() -> None:
+def test_peer_notices_are_still_forwarded_after_an_eviction() -> None:
     talk = Conversation().beating()
     talk.got(Rejoin(TOKEN, life(1), STOPPED))
     assert told(talk.heard(batch(1, notice("b"))), PeerNotices) == [PeerNotices(EPOCH, (notice("b"),))]
 
 
-def test_a_rejoin_of_an_earlier_life_changes_nothing() -> None:
+def test_a_rejoin_for_an_earlier_incarnation_is_ignored() -> None:
     talk = Conversation().beating(2)
     assert talk.got(Rejoin(TOKEN, life(1), STOPPED)) == []
     assert talk.session.state is SessionState.BEATING
 
 
-def test_a_new_enrolment_brings_it_back_under_the_new_incarnation_and_with_no_old_claim() -> None:
+def test_a_new_incarnation_resumes_heartbeats_without_the_old_quorum_claim() -> None:
     talk = Conversation().beating()
     talk.told(InQuorum(EPOCH, QuorumClaim(QuorumId(EPOCH, 1), (("a", life(1)),))))
     talk.got(Rejoin(TOKEN, life(1), STOPPED))
@@ -375,13 +375,13 @@ def test_a_new_enrolment_brings_it_back_under_the_new_incarnation_and_with_no_ol
     assert not any(isinstance(effect, Subscribe) for effect in talk.effects[-4:]), "it subscribes already"
 
 
-def test_a_trainer_that_left_is_told_nothing_about_that() -> None:
+def test_a_trainer_is_not_notified_of_its_own_leave() -> None:
     talk = Conversation().beating()
     assert told(talk.got(Rejoin(TOKEN, life(1), LEFT)), IncarnationOver) == []
     assert talk.session.state is SessionState.SILENT
 
 
-def test_one_of_several_ranks_is_told_that_another_has_left() -> None:
+def test_a_rank_is_notified_when_another_rank_leaves() -> None:
     talk = Conversation().beating()
     talk.session._hello = talk.session._hello._replace(group_world_size=2)
     assert told(talk.got(Rejoin(TOKEN, life(1), LEFT)), IncarnationOver) == [
@@ -389,14 +389,14 @@ def test_one_of_several_ranks_is_told_that_another_has_left() -> None:
     ]
 
 
-def test_a_trainer_is_told_that_another_rank_of_its_group_was_ended() -> None:
+def test_a_rank_is_notified_when_another_rank_is_terminated() -> None:
     talk = Conversation().beating()
     assert told(talk.heard(batch(1, notice("a", 1, TOLD_TO_END))), IncarnationOver) == [
         IncarnationOver(EPOCH, life(1), TOLD_TO_END)
     ]
 
 
-def test_being_left_out_is_passed_on() -> None:
+def test_exclusion_from_a_quorum_is_forwarded() -> None:
     talk = Conversation().beating()
     assert talk.got(Excluded(TOKEN, QuorumId(EPOCH, 4))) == [
         ToTrainer(ExcludedFromQuorum(QuorumId(EPOCH, 4)))
@@ -417,7 +417,7 @@ def test_a_replica_counts_as_left_behind_until_its_next_quorum(message):
 # --- a lighthouse that was restarted, or is silent ----------------------------------------------------
 
 
-def test_to_a_lighthouse_that_forgot_it_it_says_hello_with_its_quorum() -> None:
+def test_a_restarted_lighthouse_gets_a_hello_with_the_quorum_claim() -> None:
     talk = Conversation().beating()
     claimed = QuorumClaim(QuorumId(EPOCH, 1), (("a", life(1)), ("b", life(2))))
     talk.told(InQuorum(EPOCH + 5, claimed))
@@ -428,13 +428,13 @@ def test_to_a_lighthouse_that_forgot_it_it_says_hello_with_its_quorum() -> None:
     assert sent(talk.got(HelloWanted(EPOCH + 1)), Hello) == [], "it is being said already"
 
 
-def test_silent_it_does_not_answer_a_lighthouse_that_forgot_it() -> None:
+def test_an_evicted_session_ignores_hello_requests() -> None:
     talk = Conversation().beating()
     talk.got(Rejoin(TOKEN, life(1), STOPPED))
     assert talk.got(HelloWanted(EPOCH + 1)) == [], "only the trainer may join again"
 
 
-def test_a_refusal_is_said_once() -> None:
+def test_a_rejection_is_logged_once() -> None:
     talk = Conversation()
     talk.told(joined())
     refused = Rejected(Rejection.BURIED, "this process was reported dead", "", 0)
@@ -445,8 +445,8 @@ def test_a_refusal_is_said_once() -> None:
 
 
 @pytest.mark.parametrize("pass_notices", [True, False])
-def test_a_quiet_lighthouse_is_no_silent_one(pass_notices: bool) -> None:
-    """It answers no beat; its beacon alone says that it lives."""
+def test_beacons_prevent_a_reconnect(pass_notices: bool) -> None:
+    """The lighthouse does not answer heartbeats, so only its beacons show that it is alive."""
     talk = Conversation(pass_notices=pass_notices)
     (listen, _) = talk.told(joined())
     assert listen == Subscribe(29511, (notice_topic(JOB), TOPIC))
@@ -456,7 +456,7 @@ def test_a_quiet_lighthouse_is_no_silent_one(pass_notices: bool) -> None:
         assert not any(isinstance(effect, Reconnect) for effect in talk.advance(0.5))
 
 
-def test_a_silent_lighthouse_is_connected_to_afresh_ever_more_rarely() -> None:
+def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
     talk = Conversation().beating()
     assert not any(isinstance(effect, Reconnect) for effect in talk.advance(SILENCE_FIRST_S - 0.01))
     effects = talk.advance(0.02)
@@ -476,7 +476,7 @@ def test_a_silent_lighthouse_is_connected_to_afresh_ever_more_rarely() -> None:
     assert told(effects, LighthouseAway) == [LighthouseAway(is_away=False)]
 
 
-def test_where_only_beacons_are_lost_it_asks_and_keeps_its_connections() -> None:
+def test_lost_beacons_trigger_resyncs_before_a_reconnect() -> None:
     talk = Conversation().beating(seq=4)
     began = talk.now
     while talk.now < began + NOTICES_TIMEOUT_S - BEACON_TIMEOUT_S:
@@ -491,7 +491,7 @@ def test_where_only_beacons_are_lost_it_asks_and_keeps_its_connections() -> None
     assert sent(talk.advance(BEACON_TIMEOUT_S / 2), Resync) == []
 
 
-def test_silent_after_its_end_it_keeps_its_connection_but_does_not_introduce_itself() -> None:
+def test_an_evicted_session_reconnects_without_a_hello() -> None:
     talk = Conversation().beating()
     talk.got(Rejoin(TOKEN, life(1), STOPPED))
     effects = talk.advance(SILENCE_FIRST_S)
@@ -499,10 +499,10 @@ def test_silent_after_its_end_it_keeps_its_connection_but_does_not_introduce_its
     assert sent(effects, Hello) == []
 
 
-# --- the trainer's end --------------------------------------------------------------------------------
+# --- trainer exit -------------------------------------------------------------------------------------
 
 
-def test_a_dead_trainer_is_buried_until_the_lighthouse_has_heard_it() -> None:
+def test_the_exit_report_is_repeated_until_it_is_acknowledged() -> None:
     talk = Conversation().beating()
     talk.told(UncaughtError("ValueError: no such shape"))
     (obituary,) = sent(talk.died(), Obituary)
@@ -519,7 +519,7 @@ def test_a_dead_trainer_is_buried_until_the_lighthouse_has_heard_it() -> None:
     assert talk.session.next_deadline() == inf
 
 
-def test_what_the_kernel_knows_of_the_end_goes_before_last_words() -> None:
+def test_the_kernels_exit_description_overrides_the_uncaught_error() -> None:
     talk = Conversation().beating()
     talk.told(UncaughtError("KeyboardInterrupt: "))
     (obituary,) = sent(talk.died(KILLED._replace(text="core")), Obituary)
@@ -527,7 +527,7 @@ def test_what_the_kernel_knows_of_the_end_goes_before_last_words() -> None:
     assert obituary.cause.text == "core"
 
 
-def test_an_exit_with_0_is_a_departure() -> None:
+def test_exit_code_0_is_reported_as_a_leave() -> None:
     talk = Conversation().beating()
     effects = talk.died(Cause(CauseKind.PROCESS_EXIT, exit_code=0), step=8)
     assert effects == [ToLighthouse(Leave(TOKEN, life(1), 8))]
@@ -536,14 +536,14 @@ def test_an_exit_with_0_is_a_departure() -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-def test_one_that_was_asked_to_end_has_left(number: int) -> None:
+def test_an_exit_by_a_termination_signal_counts_as_a_leave(number: int) -> None:
     (obituary,) = sent(Conversation().beating().died(KILLED._replace(signal=number)), Obituary)
     assert isinstance(obituary, Obituary)
     assert obituary.cause == Cause(CauseKind.LEFT, signal=number)
 
 
-def test_one_that_had_failed_before_it_was_asked_to_end_has_not() -> None:
-    """Its threads may have kept it until somebody helped."""
+def test_a_termination_signal_after_an_uncaught_error_counts_as_a_failure() -> None:
+    """The trainer's threads may have kept the failed process alive until it was signaled."""
     talk = Conversation().beating()
     talk.told(UncaughtError("ValueError: bad"))
     (obituary,) = sent(talk.died(KILLED._replace(signal=signal.SIGTERM)), Obituary)
@@ -551,7 +551,7 @@ def test_one_that_had_failed_before_it_was_asked_to_end_has_not() -> None:
     assert str(obituary.cause) == "killed by SIGTERM (ValueError: bad)"
 
 
-def test_a_departure_that_a_restarted_lighthouse_cannot_place_is_introduced() -> None:
+def test_a_leave_is_resent_with_a_hello_to_a_restarted_lighthouse() -> None:
     talk = Conversation().beating()
     talk.died(Cause(CauseKind.PROCESS_EXIT, exit_code=0), step=8)
     effects = talk.got(HelloWanted(EPOCH + 1))
@@ -570,14 +570,14 @@ def test_a_departure_that_a_restarted_lighthouse_cannot_place_is_introduced() ->
         Cause(CauseKind.PROCESS_REPLACED, exit_code=0),
     ],
 )
-def test_any_other_end_is_a_failure(cause: Cause) -> None:
+def test_any_other_exit_is_a_failure(cause: Cause) -> None:
     talk = Conversation().beating()
     (obituary,) = sent(talk.died(cause), Obituary)
     assert isinstance(obituary, Obituary)
     assert obituary.cause == cause
 
 
-def test_without_a_lighthouse_to_hear_it_the_burial_ends_some_day() -> None:
+def test_an_unacknowledged_exit_report_times_out() -> None:
     talk = Conversation().beating()
     talk.died()
     talk.advance(DEATH_REPORT_S - 0.01)
@@ -587,15 +587,15 @@ def test_without_a_lighthouse_to_hear_it_the_burial_ends_some_day() -> None:
     assert talk.session.state is SessionState.DONE
 
 
-def test_a_trainer_that_dies_before_it_was_enrolled_leaves_nothing_to_say() -> None:
+def test_an_exit_before_joining_is_not_reported() -> None:
     talk = Conversation()
     assert talk.died() == []
     assert talk.session.state is SessionState.DONE
 
 
 @pytest.mark.parametrize(("cause", "told_as"), [(KILLED, KILLED), (Cause(CauseKind.PROCESS_EXIT, 0), LEFT)])
-def test_one_that_dies_between_its_hello_and_the_welcome_is_buried(cause: Cause, told_as: Cause) -> None:
-    """It may be a member, and nobody knows under which incarnation."""
+def test_an_exit_between_hello_and_welcome_is_reported(cause: Cause, told_as: Cause) -> None:
+    """The trainer may already be a member, under an incarnation that the listener does not know."""
     talk, dead = Conversation(), hello()
     talk.told(Joining(dead))
     assert talk.session.next_deadline() == inf
@@ -606,8 +606,8 @@ def test_one_that_dies_between_its_hello_and_the_welcome_is_buried(cause: Cause,
     assert talk.session.state is SessionState.DONE
 
 
-def test_the_dead_are_not_enrolled() -> None:
-    """What was said just before the death may be read after it."""
+def test_a_join_message_after_the_trainers_exit_is_ignored() -> None:
+    """A message sent just before the exit may be read after it."""
     talk = Conversation().beating()
     talk.died()
     assert talk.told(joined(2)) == []
@@ -615,21 +615,21 @@ def test_the_dead_are_not_enrolled() -> None:
     assert talk.session.state is SessionState.REPORTING_DEATH
 
 
-def test_a_second_death_is_no_news() -> None:
+def test_a_second_exit_event_is_ignored() -> None:
     talk = Conversation().beating()
     talk.died()
     assert talk.died() == []
 
 
-def test_the_dead_of_a_life_that_was_over_are_buried_all_the_same() -> None:
-    """So that no process with this token is taken for alive later."""
+def test_the_exit_of_an_evicted_trainer_is_still_reported() -> None:
+    """The report keeps the lighthouse from treating a process with this token as alive later."""
     talk = Conversation().beating()
     talk.got(Rejoin(TOKEN, life(1), STOPPED))
     assert len(sent(talk.died(), Obituary)) == 1
     assert told(talk.got(Rejoin(TOKEN, life(1), STOPPED)), IncarnationOver) == []
 
 
-def test_farewell_ends_it_without_a_word() -> None:
+def test_stop_finishes_the_session_without_a_report() -> None:
     talk = Conversation().beating()
     assert talk.told(Stop()) == []
     assert talk.session.state is SessionState.DONE
@@ -671,11 +671,11 @@ def test_a_standing_lease_is_renewed_while_it_lasts() -> None:
     )
 
 
-def test_an_answer_to_something_else_renews_nothing() -> None:
+def test_a_batch_without_a_request_time_does_not_renew_the_lease() -> None:
     assert in_standing_quorum().got(NoticeBatch(EPOCH, 0, ())) == []
 
 
-def test_the_trainer_hears_what_it_missed_before_its_lease_is_renewed() -> None:
+def test_missed_notices_reach_the_trainer_before_the_lease_renewal() -> None:
     over = Regroup(QuorumId(EPOCH, 1), 3, 7, is_over=False)
     effects = in_standing_quorum().got(NoticeBatch(EPOCH, 1, (notice("b"),), over, 101.0))
     assert [type(e.message) for e in effects if isinstance(e, ToTrainer)] == [
@@ -686,13 +686,13 @@ def test_the_trainer_hears_what_it_missed_before_its_lease_is_renewed() -> None:
 
 
 @pytest.mark.parametrize("how", [{"pass_notices": False}, {}])
-def test_whoever_asks_for_each_step_has_no_lease_to_renew(how: dict[str, bool]) -> None:
+def test_no_lease_is_renewed_without_a_standing_quorum(how: dict[str, bool]) -> None:
     talk = in_standing_quorum(**how)
     if not how:
         talk.told(InQuorum(EPOCH, STANDS.quorum._replace(formation=0, lease_s=0.0)))
     assert sent(advance_with_beacons(talk, 60), Resync) == []
 
 
-def test_a_lighthouse_that_is_away_is_said_to_cost_nothing_for_a_while() -> None:
+def test_the_outage_log_states_how_long_training_continues() -> None:
     lines = [e.message for e in in_standing_quorum().advance(2.5) if isinstance(e, ToTrainer)]
     assert "training continues without it for up to 60 s" in str(lines)

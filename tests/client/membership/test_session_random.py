@@ -1,8 +1,7 @@
-"""Anything that trainers, lighthouses, networks and time can do to a listener's session, in any order.
+"""Randomized tests of the listener's session, with arbitrary events in any order.
 
-Nobody here behaves: lighthouses of any epoch, answers to what was never asked, notices that come twice, late
-or not at all, a trainer that enrols after its death. Whatever they do, the promises checked below hold after
-every step.
+The events include lighthouses of any epoch, unrequested responses, duplicate, late or lost notifications, and
+a trainer that joins after its exit. The invariants below must hold after every step.
 """
 
 from __future__ import annotations
@@ -67,7 +66,7 @@ OWN = "a"
 TOPIC = b"\0own topic"
 LIVES_MAX = 3
 EFFECTS_MAX = 8
-"""Of one step: one event never makes a session talk without end."""
+"""The maximum number of effects that one event may cause."""
 
 epochs = st.integers(EPOCH - 1, EPOCH + 2)
 numbers = st.integers(1, LIVES_MAX)
@@ -116,14 +115,14 @@ class Chaos(RuleBasedStateMachine):
         self.died_at: float | None = None
         self.listens = 0
 
-    # --- what happens -------------------------------------------------------------------------------
+    # --- events -------------------------------------------------------------------------------------
 
     @rule(number=numbers, epoch=epochs, seq=seqs)
     def enrols(self, number: int, epoch: int, seq: int) -> None:
-        """A new life, or once more the one it has."""
+        """Join with a new incarnation or repeat the current one."""
         if self.session.state not in (SessionState.DONE, SessionState.REPORTING_DEATH):
             self.incarnation = life(number)
-            self.over.discard(self.incarnation)  # the trainer's word; it knows what it does
+            self.over.discard(self.incarnation)  # the session trusts the trainer
         self.step(self.session.receive_from_trainer, joined(number, epoch, seq, OWN))
 
     @rule(number=numbers, epoch=epochs)
@@ -167,7 +166,7 @@ class Chaos(RuleBasedStateMachine):
 
     @rule(message=anything, published=st.booleans())
     def gets_anything(self, message: Message, published: bool) -> None:
-        """Any message that the codec lets through, also one that no lighthouse sends."""
+        """Deliver any message that the codec accepts, even one that a lighthouse never sends."""
         self.step(self.session.receive_published if published else self.session.receive, message)
 
     @rule(trainer=trainers)
@@ -176,7 +175,7 @@ class Chaos(RuleBasedStateMachine):
 
     @rule(seconds=st.sampled_from([0.05, 0.1, 0.3, 1.0, 3.0, DEATH_REPORT_S]), trainer=trainers)
     def time_passes(self, seconds: float, trainer: TrainerStatus) -> None:
-        """As a host lets it: whenever something is due."""
+        """Advance the clock and run the session at each deadline, as the listener loop does."""
         end = self.now + seconds
         while (due := self.session.next_deadline()) <= end:
             self.now = max(self.now, due)
@@ -186,11 +185,11 @@ class Chaos(RuleBasedStateMachine):
 
     @rule(seconds=st.sampled_from([0.5, 5.0, 60.0]))
     def is_held_up(self, seconds: float) -> None:
-        """Nothing is done for a while, and then all that is due."""
+        """Stall the session, then run everything that is due."""
         self.now += seconds
         self.time_passes(0.0, TrainerStatus())
 
-    # --- what must hold -----------------------------------------------------------------------------
+    # --- invariants ---------------------------------------------------------------------------------
 
     def step(self, react: Callable[..., tuple[Effect, ...]], *event: Any) -> tuple[Any, ...]:
         was = self.session.state

@@ -75,14 +75,14 @@ class Peer:
 
 
 def call_off(ours: LighthouseRendezvous) -> str:
-    """Wait until the present round is over. Returns why."""
+    """Wait until the current round is canceled, and return the reason."""
     is_over = threading.Event()
     ours.on_called_off(is_over.set)
     assert ours.called_off() or is_over.wait(DEADLINE_S)
     return ours.called_off()
 
 
-def test_a_round_its_store_and_the_death_of_a_node(address: str) -> None:
+def test_a_round_serves_its_store_and_is_canceled_when_a_node_is_killed(address: str) -> None:
     ours, peer = node(address, "death", local_world_size=3), Peer(address, "death")
     try:
         formed = ours.join()
@@ -117,7 +117,7 @@ def test_failures_count_for_the_run(address: str) -> None:
     ours.leave()
 
 
-def test_who_waits_is_told_why_it_was_vain(address: str) -> None:
+def test_a_waiting_join_raises_on_timeout_or_leave(address: str) -> None:
     ours = node(address, "timeout", RunLimits(2, 2, 0.0, None), join_timeout_s=0.2)
     with pytest.raises(RendezvousTimeout, match="too few nodes: 1 of 2"):
         ours.join()
@@ -128,7 +128,7 @@ def test_who_waits_is_told_why_it_was_vain(address: str) -> None:
         assert isinstance(waits.exception(DEADLINE_S), RendezvousClosed)
 
 
-def test_a_refusal_is_passed_on(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_lighthouse_rejection_is_raised(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lighthouse_rendezvous, "REFUSAL_PATIENCE_S", 0.0)
     ours = node(address, "refusal", RunLimits(2, 1, 0.0, None))
     with pytest.raises(LighthouseRejected, match="--nnodes 2:1"):
@@ -136,8 +136,8 @@ def test_a_refusal_is_passed_on(address: str, monkeypatch: pytest.MonkeyPatch) -
     ours.leave()
 
 
-def test_a_node_that_was_stopped_for_too_long_joins_anew(address: str) -> None:
-    """The lighthouse says that it is gone; its next ``join`` is that of a new member."""
+def test_a_node_that_was_stopped_for_too_long_rejoins(address: str) -> None:
+    """The lighthouse evicts the node, so its next ``join`` makes it a new member."""
     ours, peer = node(address, "stopped"), Peer(address, "stopped")
     try:
         ours.join()
@@ -153,7 +153,7 @@ def test_a_node_that_was_stopped_for_too_long_joins_anew(address: str) -> None:
         ours.leave()
 
 
-def test_there_is_no_round_without_node_0_where_workers_meet_on_it(address: str) -> None:
+def test_a_round_waits_for_node_0_if_workers_connect_to_it(address: str) -> None:
     limits = RunLimits(1, 2, 0.0, None)
     ours = node(address, "node-0", limits, node_rank=1, is_shared=False, join_timeout_s=0.2)
     with pytest.raises(RendezvousTimeout, match="node 0 is missing"):
@@ -169,7 +169,7 @@ def test_there_is_no_round_without_node_0_where_workers_meet_on_it(address: str)
             ours.leave()
 
 
-def test_what_cannot_work_is_said_at_once(address: str) -> None:
+def test_an_invalid_run_id_or_address_fails_on_connect(address: str) -> None:
     with pytest.raises(UsageError, match="--rdzv-id"):
         node(address, "none")
     with pytest.raises(UsageError, match="a test: 'host:port' is not an address"):

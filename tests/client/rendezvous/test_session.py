@@ -1,4 +1,4 @@
-"""A node's session: what it says until it is heard, and what it makes of the answers."""
+"""A node's rendezvous session: its retries and its handling of responses."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Talk:
         self.session.receive(message, self.now)
 
     def said(self, seconds: float = 0.0) -> list[Any]:
-        """All that it says until then."""
+        """Advance the clock and return everything that the session sends meanwhile."""
         said: list[Any] = []
         end = self.now + seconds
         while self.session.next_deadline() <= end:
@@ -63,7 +63,7 @@ class Talk:
         return said
 
     def report(self) -> NodeReport:
-        """The one thing that it says now."""
+        """Return the single report that is due now."""
         (report,) = self.said()
         assert isinstance(report, NodeReport)
         return report
@@ -94,14 +94,14 @@ def test_a_report_is_repeated_until_it_is_answered(talk: Talk) -> None:
     assert talk.said(0.1) == [first]
 
 
-def test_a_silent_connection_is_made_anew(talk: Talk) -> None:
+def test_the_session_reconnects_to_a_silent_lighthouse(talk: Talk) -> None:
     talk.session.ask_place(OFFER, talk.now)
     said = talk.said(SILENCE_FIRST_S)
     assert Reconnect() in said
     assert isinstance(said[-1], NodeReport)
 
 
-def test_only_the_place_that_it_asks_for_is_its_own(talk: Talk) -> None:
+def test_a_round_formed_for_an_earlier_request_is_ignored(talk: Talk) -> None:
     talk.session.ask_place(OFFER, talk.now)
     report = talk.report()
     talk.form(1, report.serial - 1)
@@ -110,7 +110,7 @@ def test_only_the_place_that_it_asks_for_is_its_own(talk: Talk) -> None:
     assert talk.session.place == formed
 
 
-def test_a_round_is_over_when_the_lighthouse_says_so_or_the_others_go_on(talk: Talk) -> None:
+def test_a_round_is_canceled_by_the_lighthouse_or_by_a_later_round(talk: Talk) -> None:
     talk.get_place(3)
     assert talk.session.called_off == ""
     talk.hear(STATUS._replace(round=RoundId(7, 3), called_off="b is gone"))
@@ -132,7 +132,7 @@ def test_a_lighthouse_that_has_restarted_is_told_of_the_round(talk: Talk) -> Non
     assert talk.said(RETRY_LAST_S)[-1].claim is None
 
 
-def test_one_that_was_given_up_knows_it_and_joins_anew(talk: Talk) -> None:
+def test_an_evicted_node_cancels_its_round_and_rejoins(talk: Talk) -> None:
     talk.get_place()
     talk.hear(Rejoin(TOKEN, LIFE, Cause(CauseKind.HEARTBEAT_TIMEOUT)))
     assert talk.session.called_off == "the lighthouse evicted this node: heartbeat timed out"
@@ -141,7 +141,7 @@ def test_one_that_was_given_up_knows_it_and_joins_anew(talk: Talk) -> None:
     assert talk.report()[:2] == (b"1" * 16, (7, 9))
 
 
-def test_a_refusal_stands_until_an_answer_takes_it_back(talk: Talk) -> None:
+def test_a_rejection_is_cleared_by_a_later_response(talk: Talk) -> None:
     talk.session.ask_place(OFFER, talk.now)
     report = talk.report()
     talk.hear(Rejected(Rejection.RUN_CONFLICT, "node rank 1 is that of b", "", 0))
@@ -162,7 +162,7 @@ def test_a_store_request_is_repeated_until_its_own_answer_comes(talk: Talk) -> N
 
 
 @pytest.mark.parametrize(("finish", "in_vain"), [(Finish.FOR_NOW, True), (Finish.FOR_GOOD, False)])
-def test_who_has_finished_runs_again_with_the_others_if_it_can(
+def test_a_finished_node_can_rerun_unless_it_finished_permanently(
     talk: Talk, finish: Finish, *, in_vain: bool
 ) -> None:
     talk.get_place(1)

@@ -1,4 +1,4 @@
-"""Who is aborted by what, and who is told: the fence with a process group and a transport attached."""
+"""``FencedAbort``: which events abort the process group and the transport, and which reach callbacks."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ NEXT = quorum(2, participant("a", 1), participant("c", 3))
 
 
 class Stage:
-    """A fenced abort of replica ``a`` at ``step``; ``later`` holds the calls that are due later."""
+    """The ``FencedAbort`` of replica ``a`` at ``step``. ``later`` holds the scheduled calls."""
 
     def __init__(self) -> None:
         self.pg = FakeGroup()
@@ -59,7 +59,7 @@ def stage() -> Stage:
     return stage
 
 
-def test_a_failure_aborts_collectives_and_transfers_and_is_told(
+def test_a_peer_failure_aborts_collectives_and_transfers_and_is_reported(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     stage.hear(notice("b", 2))
@@ -69,21 +69,21 @@ def test_a_failure_aborts_collectives_and_transfers_and_is_told(
     assert "Peer failure received: replica b, killed by SIGKILL (incarnation 1000.2)" in caplog.text
 
 
-def test_a_failure_elsewhere_is_only_told(stage: Stage) -> None:
+def test_a_failure_outside_the_quorum_is_reported_without_an_abort(stage: Stage) -> None:
     stage.hear(notice("c", 3))
     assert stage.pg.aborted == []
     assert not stage.transport.is_aborted
     assert stage.told == [notice("c", 3)]
 
 
-def test_each_failure_is_told_once_however_often_it_is_heard(stage: Stage) -> None:
+def test_duplicate_notices_are_reported_once(stage: Stage) -> None:
     stage.hear(notice("b", 2), notice("c", 3))
     stage.hear(notice("b", 2), notice("c", 3))
     stage.hear(notice("b", 7))
     assert stage.told == [notice("b", 2), notice("c", 3), notice("b", 7)]
 
 
-def test_whichever_of_notice_and_quorum_comes_first() -> None:
+def test_a_notice_that_precedes_its_quorum_prevents_the_install() -> None:
     stage = Stage()
     stage.hear(notice("b", 2))
     assert not stage.abort.install(PAIR)
@@ -98,14 +98,14 @@ def test_between_rounds_nothing_is_aborted(stage: Stage) -> None:
     assert stage.told == [notice("b", 2)]
 
 
-def test_an_error_ends_the_quorum_it_names_and_no_other(stage: Stage) -> None:
+def test_an_error_aborts_only_the_quorum_that_it_names(stage: Stage) -> None:
     stage.abort.end(QuorumId(EPOCH, 9), "late")
     assert stage.pg.aborted == []
     stage.abort.end(PAIR.quorum_id, "error")
     assert stage.pg.aborted == [PAIR.quorum_id.packed]
 
 
-def test_a_departure_leaves_time_to_finish(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_departure_aborts_after_a_grace_period(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     stage.hear(notice("b", 2, LEFT, step=0))
     assert stage.pg.aborted == []
     assert [delay for delay, _ in stage.later] == [DEPARTURE_GRACE_S]
@@ -114,7 +114,7 @@ def test_a_departure_leaves_time_to_finish(stage: Stage, caplog: pytest.LogCaptu
     assert stage.pg.aborted == [PAIR.quorum_id.packed]
 
 
-def test_a_departure_does_not_touch_the_quorum_that_came_meanwhile(stage: Stage) -> None:
+def test_a_delayed_departure_abort_spares_the_next_quorum(stage: Stage) -> None:
     stage.hear(notice("b", 2, LEFT, step=0))
     stage.abort.begin_round()
     stage.abort.install(NEXT)
@@ -122,14 +122,14 @@ def test_a_departure_does_not_touch_the_quorum_that_came_meanwhile(stage: Stage)
     assert stage.pg.aborted == []
 
 
-def test_a_departure_of_one_that_is_further_ends_nothing(stage: Stage) -> None:
+def test_the_departure_of_a_peer_at_a_later_step_aborts_nothing(stage: Stage) -> None:
     stage.hear(notice("b", 2, LEFT, step=1))
     assert stage.later == []
     assert stage.told == [notice("b", 2, LEFT, step=1)], "but it is told"
 
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit])
-def test_what_a_callback_raises_is_logged_and_the_next_is_called(
+def test_a_callback_error_is_logged_and_later_callbacks_still_run(
     stage: Stage, caplog: pytest.LogCaptureFixture, error: type[BaseException]
 ) -> None:
     def broken(notice: Notice) -> None:
@@ -143,7 +143,7 @@ def test_what_a_callback_raises_is_logged_and_the_next_is_called(
     assert caplog.text.count(f"{error.__name__}: of the user's") == 2
 
 
-def test_a_group_that_cannot_abort_does_not_keep_the_rest_from_being_told(
+def test_callbacks_run_even_if_the_process_groups_abort_raises(
     stage: Stage, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(quorum_id: int) -> None:
@@ -163,31 +163,31 @@ def test_the_failures_kept_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(stage.told) == 3
 
 
-# --- our own life -------------------------------------------------------------------------------------
+# --- eviction of this replica -------------------------------------------------------------------------
 
 
-def test_when_our_own_life_is_over_the_quorum_is_aborted_and_nobody_is_told(stage: Stage) -> None:
+def test_an_eviction_aborts_the_quorum_without_calling_failure_callbacks(stage: Stage) -> None:
     stage.abort.incarnation_over(EPOCH, life(1), STOPPED)
     assert stage.pg.aborted == [PAIR.quorum_id.packed]
     assert stage.told == stage.abort.failures() == [], "it is no peer"
 
 
-def test_a_quorum_of_our_own_past_life_is_not_installed() -> None:
+def test_a_quorum_with_this_replicas_evicted_incarnation_is_not_installed() -> None:
     stage = Stage()
     stage.abort.incarnation_over(EPOCH, life(1), STOPPED)
     assert not stage.abort.install(PAIR)
     assert stage.abort.install(quorum(2, participant("a", 5), participant("b", 2)))
 
 
-def test_the_late_news_that_a_past_life_is_over_does_not_touch_the_present_one() -> None:
-    """The listener says so when the trainer has long been reborn by its own connection."""
+def test_a_late_eviction_of_an_earlier_incarnation_is_ignored() -> None:
+    """The listener may report it long after the trainer has rejoined over its own connection."""
     stage = Stage()
     assert stage.abort.install(quorum(2, participant("a", 5), participant("b", 2)))
     stage.abort.incarnation_over(EPOCH, life(1), STOPPED)
     assert stage.pg.aborted == []
 
 
-def test_one_that_was_left_out_ends_its_quorum_unless_that_is_the_newer_one(stage: Stage) -> None:
+def test_exclusion_from_a_newer_quorum_aborts_the_current_one(stage: Stage) -> None:
     stage.abort.excluded(QuorumId(EPOCH, 1))
     assert stage.pg.aborted == []
     stage.abort.excluded(QuorumId(EPOCH, 2))

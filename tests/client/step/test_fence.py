@@ -1,4 +1,4 @@
-"""The fence: what a notice ends, in whatever order it and the quorums come."""
+"""The fence decides which quorum a failure notification aborts, in any order of arrival."""
 
 from __future__ import annotations
 
@@ -23,29 +23,29 @@ def fence() -> Fence:
     return fence
 
 
-def test_the_failure_of_a_member_ends_the_quorum_in_use_at_once(fence: Fence) -> None:
+def test_a_member_failure_aborts_the_current_quorum_immediately(fence: Fence) -> None:
     assert fence.receive(notice("b", 2), EPOCH, 0) == Outcome(True, trio().quorum_id, 0.0)
 
 
-def test_whoever_is_no_member_ends_nothing(fence: Fence) -> None:
+def test_the_failure_of_a_non_member_aborts_nothing(fence: Fence) -> None:
     assert fence.receive(notice("d", 4), EPOCH, 0) == Outcome(True)
 
 
-def test_an_earlier_life_of_a_member_ends_nothing(fence: Fence) -> None:
+def test_the_failure_of_an_earlier_incarnation_aborts_nothing(fence: Fence) -> None:
     assert fence.receive(notice("b", 1), EPOCH, 0) == Outcome(True)
 
 
-def test_a_later_life_of_a_member_ends_the_quorum(fence: Fence) -> None:
-    """The notice of the member's own end was lost: who is over in a later life is over in this one."""
+def test_the_failure_of_a_later_incarnation_aborts_the_quorum(fence: Fence) -> None:
+    """The member's own notification was lost, but the failure of a later incarnation implies it."""
     assert fence.receive(notice("b", 9), EPOCH, 0) == Outcome(True, trio().quorum_id)
 
 
-def test_between_start_quorum_and_the_new_quorum_there_is_nothing_to_end(fence: Fence) -> None:
+def test_nothing_is_aborted_between_start_quorum_and_the_new_quorum(fence: Fence) -> None:
     fence.begin_round()
     assert fence.receive(notice("b", 2), EPOCH, 0) == Outcome(True)
 
 
-def test_a_quorum_that_names_one_who_is_over_is_not_installed() -> None:
+def test_a_quorum_with_a_failed_member_is_not_installed() -> None:
     fence = Fence()
     fence.receive(notice("b", 2), EPOCH, 0)
     assert not fence.install(trio())
@@ -53,7 +53,7 @@ def test_a_quorum_that_names_one_who_is_over_is_not_installed() -> None:
     assert fence.install(trio(2, b=5)), "a later life of the same replica"
 
 
-def test_neither_is_one_that_names_one_who_has_left() -> None:
+def test_a_quorum_with_a_departed_member_is_not_installed() -> None:
     fence = Fence()
     fence.receive(notice("b", 2, LEFT, step=9), EPOCH, 0)
     assert not fence.install(trio())
@@ -79,16 +79,16 @@ def test_a_departure_ends_the_quorum_unless_the_leaver_finished_this_step(
 
 
 @pytest.mark.parametrize("left_at", [3, 4, 5])
-def test_one_that_a_signal_ended_may_have_been_in_the_middle_of_a_collective(
+def test_a_peer_terminated_by_a_signal_aborts_the_quorum_without_a_grace_period(
     fence: Fence, left_at: int
 ) -> None:
-    """So it costs the survivors no grace: what waits for it ends at once, as after a failure."""
+    """The peer may have been in the middle of a collective, so this counts like a failure."""
     assert fence.receive(notice("b", 2, TOLD_TO_END, step=left_at), EPOCH, 4) == Outcome(
         True, trio().quorum_id
     )
 
 
-def test_each_life_is_news_once_in_whatever_order_they_are_heard() -> None:
+def test_each_incarnations_failure_is_new_only_once_in_any_order() -> None:
     fence = Fence()
     assert [fence.receive(notice("b", n), EPOCH, 0).news for n in (5, 2, 5, 2, 7)] == [
         True,
@@ -100,13 +100,13 @@ def test_each_life_is_news_once_in_whatever_order_they_are_heard() -> None:
     assert not fence.install(trio(b=6)), "the greatest of them counts"
 
 
-def test_after_the_epoch_was_raised_the_same_story_is_no_news() -> None:
+def test_a_notice_repeated_in_a_later_epoch_is_not_new() -> None:
     fence = Fence()
     fence.receive(notice("b", 2), EPOCH, 0)
     assert fence.receive(notice("b", 2), LATER, 0) == Outcome(False)
 
 
-# --- a life that a restarted lighthouse has taken back ------------------------------------------------
+# --- incarnations that a restarted lighthouse has adopted ---------------------------------------------
 
 
 def test_a_notice_does_not_bind_the_quorums_of_a_later_lighthouse() -> None:
@@ -116,7 +116,7 @@ def test_a_notice_does_not_bind_the_quorums_of_a_later_lighthouse() -> None:
     assert fence.receive(notice("b", 2), EPOCH, 0) == Outcome(False), "heard again, late"
 
 
-def test_when_that_life_ends_there_too_the_quorum_ends() -> None:
+def test_a_readopted_incarnation_that_fails_again_aborts_the_quorum() -> None:
     fence = Fence()
     fence.receive(notice("b", 2), EPOCH, 0)
     fence.install(trio(1, LATER))
@@ -126,8 +126,8 @@ def test_when_that_life_ends_there_too_the_quorum_ends() -> None:
     assert not fence.install(trio(2, LATER))
 
 
-def test_a_lighthouse_whose_clock_went_back_gives_lower_incarnations() -> None:
-    """Its epoch is raised by the first old member; a newcomer may have joined before that."""
+def test_fencing_works_with_lower_incarnations_after_a_clock_rollback() -> None:
+    """The first old member raises the lighthouse's epoch, but a new replica may have joined earlier."""
     fence = Fence()
     fence.receive(notice("b", 9), EPOCH, 0)
     newcomer = participant("b", 1)._replace(incarnation=life(1, EPOCH - 100))
@@ -138,7 +138,7 @@ def test_a_lighthouse_whose_clock_went_back_gives_lower_incarnations() -> None:
     assert not fence.install(quorum(2, participant("a", 1), newcomer, epoch=LATER))
 
 
-def test_what_is_remembered_is_bounded_and_the_oldest_goes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_failure_history_is_bounded_and_drops_the_oldest_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fence_module, "LIVES_MAX", 2)
     fence = Fence()
     for name in ("b", "c", "b", "d"):

@@ -1,4 +1,4 @@
-"""One round, from the question to a configured process group, on the test's own thread."""
+"""One round, from the quorum request to a configured process group, run on the test's thread."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ STATE = {"procguard": OWN, "user": {DEFAULT_PART: {"weights": 1}}}
 
 
 class Stage:
-    """The formation of replica ``a``, which has committed ``progress``."""
+    """The ``Formation`` of replica ``a``, which has committed five steps."""
 
     def __init__(
         self,
@@ -80,7 +80,7 @@ class Stage:
 
 
 def of(number: int, *peers: Participant, own: int = 1) -> Callable[[Participant], Quorum]:
-    """A quorum with these peers and whoever asks."""
+    """Return a function that builds a quorum of the requester and these peers."""
     return lambda asks: quorum(number, asks._replace(incarnation=life(own)), *peers)
 
 
@@ -93,7 +93,7 @@ def stage() -> Stage:
     return Stage()
 
 
-def test_what_is_asked_says_how_far_this_replica_is_and_where_it_can_be_reached(stage: Stage) -> None:
+def test_the_request_carries_the_replicas_progress_and_addresses(stage: Stage) -> None:
     stage.state.fail()
     stage.state.fail()
     stage.run(of(1), shrink_only=True)
@@ -125,7 +125,7 @@ def test_a_quorum_that_stays_the_same_is_not_configured_again(stage: Stage) -> N
 # --- quorums that are broken before they are in use ---------------------------------------------------
 
 
-def test_a_quorum_that_names_one_who_is_over_is_asked_again_without_configuring(stage: Stage) -> None:
+def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(stage: Stage) -> None:
     stage.abort.peers_over(EPOCH, (notice("b", 2),))
     this = stage.run(of(1, peer("b")), of(2))
     assert [quorum_id for _, _, quorum_id in stage.pg.configured] == [quorum(2, peer()).quorum_id.packed]
@@ -136,13 +136,13 @@ def test_a_quorum_that_names_one_who_is_over_is_asked_again_without_configuring(
     assert not any(one.gave_up_step for one in asked)
 
 
-def test_a_quorum_of_our_own_past_life_is_asked_again_too(stage: Stage) -> None:
+def test_a_quorum_with_this_replicas_evicted_incarnation_is_requested_again(stage: Stage) -> None:
     stage.abort.incarnation_over(EPOCH, life(1), STOPPED)
     stage.run(of(1, peer()), of(2, peer(), own=7))
     assert len(stage.pg.configured) == 1
 
 
-def test_an_abort_during_configure_makes_it_ask_again_at_once(stage: Stage) -> None:
+def test_an_abort_during_configure_triggers_a_new_request(stage: Stage) -> None:
     def strike(quorum_id: int) -> None:
         stage.pg.at_configure = lambda quorum_id: None
         stage.abort.peers_over(EPOCH, (notice("b", 2),))
@@ -155,7 +155,7 @@ def test_an_abort_during_configure_makes_it_ask_again_at_once(stage: Stage) -> N
 
 
 def test_a_second_notice_of_the_broken_quorum_does_not_spoil_the_next_one(stage: Stage) -> None:
-    """While it is asked for, nothing is in use; an abort would hold on in the transport's new round."""
+    """No quorum is in use during the request, and an abort would persist in the transport's new round."""
 
     def strike(quorum_id: int) -> None:
         stage.pg.at_configure = lambda quorum_id: None
@@ -183,8 +183,8 @@ def test_a_peer_that_cannot_be_reached_fails_the_step_and_frees_the_others(stage
     assert this.error is None
 
 
-def test_an_error_reported_while_the_quorum_forms_frees_the_others_once_it_stands(stage: Stage) -> None:
-    """Else they would wait in a collective for this replica, which contributes nothing more."""
+def test_an_error_during_formation_aborts_the_quorum_once_it_has_formed(stage: Stage) -> None:
+    """Otherwise the peers would wait in a collective that this replica never joins."""
     this = Round(Terms(), MINUTE)
     assert this.fail(ValueError("in the forward pass"))
     stage.membership.answer(of(1, peer(step=8)))
@@ -196,7 +196,7 @@ def test_an_error_reported_while_the_quorum_forms_frees_the_others_once_it_stand
 # --- no quorum ----------------------------------------------------------------------------------------
 
 
-def test_a_quorum_that_timed_out_is_asked_for_again_as_often_as_allowed(
+def test_a_quorum_timeout_is_retried_up_to_quorum_retries(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     stage = Stage(quorum_retries=1)
@@ -211,7 +211,7 @@ def test_a_quorum_that_timed_out_is_asked_for_again_as_often_as_allowed(
 # --- healing ------------------------------------------------------------------------------------------
 
 
-def test_one_behind_fetches_the_state_of_the_step_that_all_will_be_at(stage: Stage) -> None:
+def test_a_lagging_replica_fetches_the_latest_state(stage: Stage) -> None:
     stage.transport.states["checkpoint of b"] = STATE
     this = stage.run(of(1, peer(step=8)))
     assert this.state == STATE
@@ -219,7 +219,7 @@ def test_one_behind_fetches_the_state_of_the_step_that_all_will_be_at(stage: Sta
     assert stage.phases == [Phase.HEAL, Phase.COMPUTE]
 
 
-def test_one_up_to_date_serves_those_who_are_behind(stage: Stage) -> None:
+def test_an_up_to_date_replica_serves_lagging_peers(stage: Stage) -> None:
     this = stage.run(of(1, peer(step=3), peer("c", 3)))
     assert stage.transport.sent == [(STATE, [1], 5)]
     assert this.state is None
@@ -234,7 +234,7 @@ def test_where_healing_is_not_allowed_nothing_is_fetched_or_served(stage: Stage)
     assert stage.transport.sent == []
 
 
-def test_a_fetch_that_fails_leaves_this_replica_behind_and_the_step_alive(
+def test_a_failed_fetch_leaves_the_replica_behind_without_failing_the_step(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     this = stage.run(of(1, peer(step=8)))
@@ -258,7 +258,7 @@ def test_a_notice_just_before_serving_is_no_error_of_this_replica(stage: Stage) 
 
 
 @pytest.mark.parametrize("error", [UnsupportedState("at model.hook: a function"), KeyError("of the user's")])
-def test_a_state_that_cannot_be_served_is_the_callers_mistake(stage: Stage, error: Exception) -> None:
+def test_an_error_in_state_dict_is_raised_and_aborts_the_quorum(stage: Stage, error: Exception) -> None:
     def broken() -> Any:
         raise error
 
@@ -269,7 +269,7 @@ def test_a_state_that_cannot_be_served_is_the_callers_mistake(stage: Stage, erro
     assert stage.transport.is_aborted, "nor for its state"
 
 
-def test_a_state_that_may_not_be_read_is_not_served_and_the_step_goes_on(
+def test_an_unreadable_state_is_not_served_and_the_step_continues(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     stage = Stage(timeout=timedelta(milliseconds=2))
@@ -281,8 +281,8 @@ def test_a_state_that_may_not_be_read_is_not_served_and_the_step_goes_on(
     assert "did not allow the state to be read for 0.001 s" in caplog.text
 
 
-def test_a_silent_peer_costs_less_than_the_collective_in_which_the_others_wait(stage: Stage) -> None:
-    """So they can finish it, and the step goes on without the newcomer."""
+def test_transfers_time_out_after_half_the_collective_timeout(stage: Stage) -> None:
+    """The peers can then finish their collective, and the step continues without the joining replica."""
     stage.run(of(1, peer(step=8)))
     stage.run(of(2, peer(step=3)))
     assert stage.transport.silences == [MINUTE / 2, MINUTE / 2]
@@ -309,7 +309,7 @@ def test_where_healing_is_not_allowed_all_begin_with_their_own_state(stage: Stag
 # --- a round ------------------------------------------------------------------------------------------
 
 
-def test_the_first_error_of_a_round_stays() -> None:
+def test_a_round_keeps_its_first_error() -> None:
     this = Round(Terms(), MINUTE)
     first = CheckpointError("first")
     assert this.fail(first)
@@ -317,7 +317,7 @@ def test_the_first_error_of_a_round_stays() -> None:
     assert this.conclude() is first
 
 
-def test_once_concluded_nothing_fails_it() -> None:
+def test_a_concluded_round_ignores_later_errors() -> None:
     this = Round(Terms(), MINUTE)
     assert this.conclude() is None
     assert not this.fail(CheckpointError("late"))
@@ -328,7 +328,7 @@ def test_once_concluded_nothing_fails_it() -> None:
 
 
 def ranked(entry: Participant, size: int = 2) -> Participant:
-    """The same member with so many ranks, whose handles and addresses end in their number."""
+    """Return the member with ``size`` ranks, whose handles and addresses end in the rank number."""
     ranks = [
         Rank(f"{entry.ranks[0].handle}/{n}", f"{entry.ranks[0].checkpoint_metadata}/{n}") for n in range(size)
     ]
@@ -336,7 +336,7 @@ def ranked(entry: Participant, size: int = 2) -> Participant:
 
 
 def of_groups(number: int, *peers: Participant, **own: Any) -> Callable[[Participant], Quorum]:
-    """A quorum of groups of two ranks, with these peers and our group as far as ``own`` says."""
+    """Return a function that builds a quorum of two-rank groups. ``own`` overrides the requester's fields."""
 
     def formed(asks: Participant) -> Quorum:
         ours = ranked(asks._replace(incarnation=life(1), **own))
@@ -350,7 +350,7 @@ def rank_1() -> Stage:
     return Stage(membership=FakeMembership(group_rank=1, group_world_size=2))
 
 
-def test_a_rank_asks_for_itself_and_meets_the_same_rank_of_the_others(rank_1: Stage) -> None:
+def test_a_rank_connects_to_the_same_rank_of_other_groups(rank_1: Stage) -> None:
     rank_1.run(of_groups(1, peer("b")))
     (asked,) = rank_1.membership.asked
     assert (asked.world_size, len(asked.ranks)) == (2, 1)
@@ -372,7 +372,7 @@ def test_a_rank_that_is_ahead_of_its_group_heals_with_it(rank_1: Stage) -> None:
     assert this.state == STATE
 
 
-def test_ranks_that_are_not_equally_far_and_have_nobody_to_heal_from(rank_1: Stage) -> None:
+def test_ranks_at_different_steps_without_a_heal_source_raise(rank_1: Stage) -> None:
     with pytest.raises(
         ProcGuardError, match="rank 1 of replica a is at step 5, another rank of it at step 4"
     ):
@@ -387,7 +387,7 @@ def test_groups_of_different_sizes_cannot_train_together(rank_1: Stage) -> None:
         rank_1.run(formed)
 
 
-def test_a_rank_does_not_ask_again_by_itself_but_votes_the_step_down(rank_1: Stage) -> None:
+def test_a_rank_fails_the_step_instead_of_requesting_another_quorum(rank_1: Stage) -> None:
     rank_1.abort.peers_over(EPOCH, (notice("b", 2),))
     this = rank_1.run(of_groups(1, peer("b")))
     assert rank_1.rounds() == [1]

@@ -1,4 +1,4 @@
-"""Who heals from whom: a table of cases, and what must hold whatever the quorum is."""
+"""The choice of heal sources: a table of cases, and properties that hold for every quorum."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ State = tuple[int, int]
 
 
 def of(*states: State, failures: tuple[int, ...] = ()) -> Quorum:
-    """Replicas a, b, c ... with these (step, committed_in)."""
+    """Return a quorum of replicas a, b, c, ... with these (step, committed_in) pairs."""
     failures = failures or (0,) * len(states)
     members = [
         participant(chr(ord("a") + at), at + 1, step=step, committed_in=committed_in, commit_failures=failed)
@@ -52,13 +52,13 @@ def test_table(
     assert {plan.replica_world_size for plan in found} == {len(found)}
 
 
-def test_only_the_common_beginning_is_initial() -> None:
+def test_a_plan_is_initial_only_if_all_are_at_step_0_with_init_sync() -> None:
     assert all(plan.initial for plan in plans(of((0, 0), (0, 0))))
     assert not any(plan.initial for plan in plans(of((0, 0), (0, 0)), init_sync=False))
     assert not any(plan.initial for plan in plans(of((0, 0), (1, 1))))
 
 
-def test_one_whose_steps_fail_asks_another_source_each_time() -> None:
+def test_the_heal_source_rotates_after_each_failed_step() -> None:
     states = ((5, 9), (5, 9), (5, 9), (0, 0))
     asked = [plans(of(*states, failures=(0, 0, 0, failed)))[3].source for failed in range(4)]
     assert asked == [0, 1, 2, 0]
@@ -69,7 +69,7 @@ def test_the_ranks_of_a_group_heal_from_different_sources() -> None:
     assert [plans(of(*states), group_rank=rank)[2].source for rank in range(3)] == [0, 1, 0]
 
 
-def test_a_stranger_has_no_plan() -> None:
+def test_recovery_plan_raises_for_a_non_member() -> None:
     with pytest.raises(KeyError):
         recovery_plan(of((0, 0)), "z", 0, True)
 
@@ -115,12 +115,12 @@ def test_all_replicas_derive_one_plan(found: list[Participant], init_sync: bool,
 
 
 def in_groups(formed: Quorum, quorum_id: QuorumId) -> Quorum:
-    """The same of replicas that have eight ranks each."""
+    """Return the quorum with this ID and eight ranks per replica."""
     groups = tuple([participant._replace(world_size=8) for participant in formed.participants])
     return formed._replace(quorum_id=quorum_id, participants=groups)
 
 
-def test_only_groups_wait_for_their_turn_and_a_broken_quorum_is_no_failed_step() -> None:
+def test_only_multi_rank_healers_queue_and_a_broken_quorum_is_not_a_failed_step() -> None:
     states = [(0, 0)] * 80
     assert plans(of(*states))[0].waiting == ()
     crowd = in_groups(of(*states), QuorumId(1, 1))
@@ -129,8 +129,8 @@ def test_only_groups_wait_for_their_turn_and_a_broken_quorum_is_no_failed_step()
     assert plans(few)[0].waiting == ()
 
 
-def test_hundreds_of_groups_begin_though_a_source_sends_four_states_in_a_step() -> None:
-    """Which four, if more ask, is luck: here the first for one rank, and the last for another."""
+def test_hundreds_of_groups_sync_although_a_source_serves_four_per_step() -> None:
+    """Which four are served is arbitrary: here, the first four for one rank and the last for another."""
     states, steps = [(0, 0)] * 200, 0
     while steps == 0 or len({*states}) > 1:
         formed = in_groups(of(*states, failures=(steps,) * len(states)), QuorumId(1, steps))
@@ -146,7 +146,7 @@ def test_hundreds_of_groups_begin_though_a_source_sends_four_states_in_a_step() 
 
 @given(members(), st.integers(0, 3))
 def test_sources_share_the_work(found: list[Participant], group_rank: int) -> None:
-    """Where nobody has failed, no source has two more to serve than another."""
+    """Without failed steps, the sources' numbers of healers differ by at most one."""
     formed = quorum(1, *[member._replace(commit_failures=0) for member in found])
     all_plans = plans(formed, group_rank=group_rank)
     served = [len(all_plans[source].healers) for source in all_plans[0].contributors]

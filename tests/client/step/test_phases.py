@@ -1,4 +1,4 @@
-"""The phase shown while several things are under way."""
+"""The reported phase while several activities overlap."""
 
 from __future__ import annotations
 
@@ -32,25 +32,27 @@ def phases(status: Status) -> Phases:
     return Phases(status)
 
 
-def test_nothing_under_way_is_computing(phases: Phases, status: Status) -> None:
+def test_the_default_phase_is_compute(phases: Phases, status: Status) -> None:
     phases.progressed()
     assert status.shown == [(COMPUTE, 1)]
 
 
 @pytest.mark.parametrize("phase", [QUORUM, COLLECTIVE, HEAL, PAUSED])
-def test_it_is_shown_for_as_long_as_it_lasts(phases: Phases, status: Status, phase: Phase) -> None:
+def test_a_phase_is_reported_for_the_duration_of_its_block(
+    phases: Phases, status: Status, phase: Phase
+) -> None:
     with phases.during(phase):
         phases.progressed()
     assert status.shown == [(phase, 1), (phase, 2), (COMPUTE, 3)], "each a sign of progress"
 
 
-def test_it_ends_with_an_exception_too(phases: Phases, status: Status) -> None:
+def test_an_exception_ends_the_phase(phases: Phases, status: Status) -> None:
     with pytest.raises(ValueError), phases.during(PAUSED):
         raise ValueError
     assert status.phase is COMPUTE
 
 
-def test_of_two_threads_in_a_collective_the_last_ends_it(phases: Phases, status: Status) -> None:
+def test_overlapping_collectives_end_the_phase_with_the_last_one(phases: Phases, status: Status) -> None:
     first, second = phases.during(COLLECTIVE), phases.during(COLLECTIVE)
     first.__enter__()
     second.__enter__()
@@ -60,7 +62,7 @@ def test_of_two_threads_in_a_collective_the_last_ends_it(phases: Phases, status:
     assert status.phase is COMPUTE
 
 
-def test_what_other_threads_begin_and_end_does_not_end_a_pause(phases: Phases, status: Status) -> None:
+def test_other_phases_do_not_end_a_pause(phases: Phases, status: Status) -> None:
     with phases.during(PAUSED):
         for phase in (QUORUM, HEAL, COLLECTIVE):
             with phases.during(phase):
@@ -69,7 +71,7 @@ def test_what_other_threads_begin_and_end_does_not_end_a_pause(phases: Phases, s
     assert status.phase is COMPUTE
 
 
-def test_a_pause_may_be_within_a_pause(phases: Phases, status: Status) -> None:
+def test_pauses_can_be_nested(phases: Phases, status: Status) -> None:
     with phases.during(PAUSED):
         with phases.during(PAUSED):
             pass

@@ -1,6 +1,6 @@
-"""The rules of a step, with a membership, a process group and a transport of the test's: no process, no wire.
+"""The rules of a step, with a fake membership, process group and transport.
 
-The quorum thread is real; the failure thread is the test, which calls ``observer``.
+The quorum thread is real. The test acts as the failure thread by calling ``observer``.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ RULES = StepOptions(
 
 
 class Stage:
-    """Replica ``a`` with its peers as the test says they are; ``weights`` is its model."""
+    """Replica ``a`` with scripted peers. ``weights`` is its model."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class Stage:
         self.weights = weights
 
     def start(self, *answers: Any, **how: Any) -> Replica:
-        """Begin a step that gets these answers, and wait for its quorum."""
+        """Start a step that receives these answers, and wait for its quorum."""
         self.membership.answer(*answers)
         self.replica.start_quorum(**how)
         self.replica.wait_quorum()
@@ -111,7 +111,7 @@ class Stage:
         self.observer.peers_over(EPOCH, notices)
 
     def serve(self, source: str, step: int, weights: Any = "theirs") -> None:
-        """Let ``source`` have this state."""
+        """Make this state available from ``source``."""
         own = {"step": step, "batches_committed": 2 * step, "committed_in": 7}
         self.transport.states[f"checkpoint of {source}"] = {"procguard": own, "user": {"default": weights}}
 
@@ -132,7 +132,7 @@ def no_thread_is_left() -> Iterator[None]:
 
 
 def of(number: int, *peers: Participant, own: int = 1) -> Callable[[Participant], Quorum]:
-    """A quorum with these peers and whoever asks."""
+    """Return a function that builds a quorum of the requester and these peers."""
     return lambda asks: quorum(number, asks._replace(incarnation=life(own)), *peers)
 
 
@@ -141,7 +141,7 @@ def peer(name: str = "b", number: int = 2, step: int = 0, committed_in: int = 0)
 
 
 def alike(*names: str, step: int = 5) -> list[Participant]:
-    """Peers that are where ``Stage(step)`` is."""
+    """Return peers with the same progress as ``Stage(step)``."""
     return [peer(name, ord(name) - ord("a") + 1, step, 1) for name in names]
 
 
@@ -151,7 +151,7 @@ def packed(number: int) -> int:
 
 @pytest.fixture
 def stage() -> Stage:
-    """Five steps have been committed."""
+    """Return a replica that has committed five steps."""
     return Stage(5)
 
 
@@ -163,7 +163,7 @@ def beginning() -> Stage:
 # --- commit -------------------------------------------------------------------------------------------
 
 
-def test_a_step_whose_collectives_are_complete_counts(stage: Stage) -> None:
+def test_a_step_with_completed_collectives_commits(stage: Stage) -> None:
     replica = stage.start(of(1, *alike("b")))
     gradient = np.array([3.0, 1.0])
     work = replica.allreduce(gradient)
@@ -178,7 +178,7 @@ def test_a_step_whose_collectives_are_complete_counts(stage: Stage) -> None:
     assert stage.membership.status["step"] == 6
 
 
-def test_a_step_without_collectives_counts_too(stage: Stage) -> None:
+def test_a_step_without_collectives_commits(stage: Stage) -> None:
     assert stage.start(of(1)).should_commit()
 
 
@@ -190,7 +190,7 @@ def test_should_commit_waits_for_what_is_still_in_flight(stage: Stage) -> None:
     assert replica.should_commit()
 
 
-def test_what_does_not_end_in_time_does_not_count_and_frees_the_peers(stage: Stage) -> None:
+def test_a_collective_timeout_fails_the_step_and_aborts_the_quorum(stage: Stage) -> None:
     replica = stage.start(of(1, *alike("b")))
     replica.allreduce(np.ones(2))
     assert not replica.should_commit(timedelta(milliseconds=1))
@@ -198,7 +198,7 @@ def test_what_does_not_end_in_time_does_not_count_and_frees_the_peers(stage: Sta
     assert stage.pg.aborted == [packed(1)]
 
 
-def test_with_too_few_replicas_no_step_counts() -> None:
+def test_no_step_commits_below_min_replica_size() -> None:
     stage = Stage(5, min_replica_size=2)
     assert not stage.start(of(1)).should_commit()
     assert stage.start(of(2, *alike("b"))).should_commit()
@@ -215,7 +215,7 @@ def test_failures_are_counted_until_a_step_commits(stage: Stage) -> None:
     assert [asked.step for asked in stage.membership.asked] == [5, 5, 5, 6]
 
 
-def test_after_too_many_failures_in_a_row_it_raises_and_says_why() -> None:
+def test_exceeding_max_retries_raises_with_the_last_error() -> None:
     stage = Stage(5, max_retries=1)
     stage.start(of(1)).report_error(ValueError("bad batch"))
     assert not stage.replica.should_commit()
@@ -225,7 +225,7 @@ def test_after_too_many_failures_in_a_row_it_raises_and_says_why() -> None:
     assert stage.start(of(3)).should_commit(), "a caller that goes on may"
 
 
-def test_one_can_ask_whether_a_step_is_under_way(stage: Stage) -> None:
+def test_is_in_step_and_steps_begun_track_the_step(stage: Stage) -> None:
     assert (stage.replica.is_in_step(), stage.replica.steps_begun()) == (False, 0)
     replica = stage.start(of(1, *alike("b")))
     assert (replica.is_in_step(), replica.steps_begun()) == (True, 1)
@@ -233,7 +233,7 @@ def test_one_can_ask_whether_a_step_is_under_way(stage: Stage) -> None:
     assert (replica.is_in_step(), replica.steps_begun()) == (False, 1)
 
 
-def test_a_step_that_was_begun_and_given_up_does_not_count(stage: Stage) -> None:
+def test_an_abandoned_step_counts_as_failed(stage: Stage) -> None:
     replica = stage.start(of(1, *alike("b", step=3)))
     assert stage.transport.is_serving
     stage.start(of(2))
@@ -253,7 +253,7 @@ def test_the_state_is_no_longer_served_when_should_commit_returns(stage: Stage) 
 # --- errors -------------------------------------------------------------------------------------------
 
 
-def test_a_collective_that_fails_raises_nothing_and_changes_nothing(stage: Stage) -> None:
+def test_a_failed_collective_fails_the_step_without_raising_or_changing_buffers(stage: Stage) -> None:
     replica = stage.start(of(1, *alike("b")))
     gradient = np.array([3.0])
     work = replica.allreduce(gradient)
@@ -266,7 +266,7 @@ def test_a_collective_that_fails_raises_nothing_and_changes_nothing(stage: Stage
     assert not replica.should_commit()
 
 
-def test_a_group_that_refuses_a_collective_fails_the_step(
+def test_a_collective_error_from_allreduce_fails_the_step(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     replica = stage.start(of(1, *alike("b")))
@@ -279,7 +279,7 @@ def test_a_group_that_refuses_a_collective_fails_the_step(
     assert not replica.should_commit()
 
 
-def test_so_does_one_with_an_error_of_its_own(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_backend_error_from_allreduce_fails_the_step(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     def break_down(buffers: Any, op: str) -> None:
         raise RuntimeError("of the backend's own")
 
@@ -290,7 +290,7 @@ def test_so_does_one_with_an_error_of_its_own(stage: Stage, monkeypatch: pytest.
     assert not replica.should_commit()
 
 
-def test_what_cannot_be_reduced_is_the_callers_mistake_and_does_not_count(
+def test_an_unsupported_buffer_raises_and_fails_the_step(
     stage: Stage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(buffers: Any, op: str) -> None:
@@ -304,7 +304,7 @@ def test_what_cannot_be_reduced_is_the_callers_mistake_and_does_not_count(
     assert not replica.should_commit()
 
 
-def test_buffers_that_cannot_be_set_to_zero_fail_the_step_of_one_that_heals(stage: Stage) -> None:
+def test_read_only_buffers_fail_the_step_of_a_healing_replica(stage: Stage) -> None:
     replica = stage.start(of(1, peer("b", 2, 7, 7)))
     read_only = np.ones(1)
     read_only.flags.writeable = False
@@ -313,7 +313,7 @@ def test_buffers_that_cannot_be_set_to_zero_fail_the_step_of_one_that_heals(stag
 
 
 @pytest.mark.parametrize("timeout", [5, timedelta(0), timedelta(-1)])
-def test_a_timeout_that_is_none_is_refused_before_anything_is_begun(stage: Stage, timeout: Any) -> None:
+def test_an_invalid_timeout_is_rejected_without_side_effects(stage: Stage, timeout: Any) -> None:
     with pytest.raises(UsageError, match=r"timeout is .*timedelta"):
         stage.replica.start_quorum(timeout=timeout)
     replica = stage.start(of(1))
@@ -331,8 +331,8 @@ def test_an_error_of_an_old_quorum_changes_nothing(stage: Stage) -> None:
     assert replica.should_commit()
 
 
-def test_not_even_while_the_next_quorum_is_forming(stage: Stage) -> None:
-    """Its collectives end when the group is configured for the next quorum, before that one is in use."""
+def test_an_old_quorums_error_is_ignored_while_the_next_quorum_forms(stage: Stage) -> None:
+    """The old quorum's collectives fail during ``configure``, before the next quorum is in use."""
     replica = stage.start(of(1, *alike("b")))
     late = replica.allreduce(np.ones(1))
 
@@ -348,7 +348,7 @@ def test_not_even_while_the_next_quorum_is_forming(stage: Stage) -> None:
 
 
 def test_late_work_of_an_old_step_fails_that_step_only(stage: Stage) -> None:
-    """A backend's own errors carry no quorum id: the step in which the work was begun knows."""
+    """Backend errors carry no quorum ID, so they belong to the step that started the work."""
     replica = stage.start(of(1, *alike("b")))
     replica.allreduce(np.ones(1))
     stage.start(of(1, *alike("b")))
@@ -368,7 +368,7 @@ def test_an_error_may_be_reported_from_any_thread_and_frees_the_train_loop(stage
     assert not replica.should_commit()
 
 
-def test_an_error_before_the_quorum_stands_counts_and_frees_the_peers(stage: Stage) -> None:
+def test_an_error_before_the_quorum_forms_fails_the_step_and_aborts_the_quorum(stage: Stage) -> None:
     replica = stage.replica
     replica.start_quorum()
     replica.report_error(ValueError("in the forward pass"))
@@ -388,7 +388,7 @@ def test_an_error_after_the_step_or_before_any_changes_nothing(stage: Stage) -> 
     assert stage.start(of(1)).should_commit()
 
 
-def test_a_future_of_the_users_never_fails(stage: Stage) -> None:
+def test_a_wrapped_future_returns_its_default_instead_of_raising(stage: Stage) -> None:
     replica = stage.start(of(1))
     good, bad, cancelled = Future[int](), Future[int](), Future[int]()
     wrapped = [replica.wrap_future(future, -1) for future in (good, bad, cancelled)]
@@ -409,7 +409,7 @@ def test_should_commit_waits_for_the_users_future(stage: Stage) -> None:
     assert str(replica.errored()) == "lost"
 
 
-def test_a_future_of_the_users_that_takes_too_long_fails_the_step(stage: Stage) -> None:
+def test_a_wrapped_future_that_times_out_fails_the_step(stage: Stage) -> None:
     replica, future = stage.start(of(1)), Future[int]()
     wrapped = replica.wrap_future(future, -1, timedelta(milliseconds=1))
     assert wrapped.result() == -1
@@ -427,7 +427,7 @@ def test_a_future_wrapped_in_an_earlier_step_does_not_fail_this_one(stage: Stage
     assert replica.should_commit()
 
 
-def test_it_is_the_callers_mistake_to_work_outside_a_step(stage: Stage) -> None:
+def test_step_methods_raise_outside_a_step(stage: Stage) -> None:
     replica = stage.replica
     for call in (replica.wait_quorum, replica.should_commit, lambda: replica.allreduce([])):
         with pytest.raises(UsageError, match="call start_quorum first"):
@@ -442,7 +442,7 @@ def test_it_is_the_callers_mistake_to_work_outside_a_step(stage: Stage) -> None:
 # --- failures of peers --------------------------------------------------------------------------------
 
 
-def test_the_notice_is_not_the_error_the_unfinished_collective_is(stage: Stage) -> None:
+def test_a_peer_failure_after_the_last_collective_does_not_fail_the_step(stage: Stage) -> None:
     replica = stage.start(of(1, *alike("b")))
     work = replica.allreduce(np.ones(1))
     stage.pg.complete()
@@ -452,7 +452,7 @@ def test_the_notice_is_not_the_error_the_unfinished_collective_is(stage: Stage) 
     assert replica.should_commit()
 
 
-def test_an_unfinished_collective_ends_with_the_notice_and_the_step_does_not_count(stage: Stage) -> None:
+def test_a_peer_failure_aborts_a_pending_collective_and_fails_the_step(stage: Stage) -> None:
     stage.pg.others_are_at_work = True
     replica = stage.start(of(1, *alike("b")))
     work = replica.allreduce(np.ones(1))
@@ -472,7 +472,7 @@ def test_an_abort_holds_for_the_collectives_that_come_after_it(stage: Stage) -> 
 
 
 @pytest.mark.parametrize(("left_at", "aborted"), [(4, True), (5, True), (6, False)])
-def test_a_departure_aborts_after_a_grace_where_the_leaver_was_no_further_than_we_are(
+def test_a_departure_aborts_after_a_grace_period_unless_the_peer_was_ahead(
     stage: Stage, left_at: int, aborted: bool
 ) -> None:
     replica = stage.start(of(1, *alike("b")))
@@ -499,7 +499,7 @@ def test_a_departure_does_not_end_a_step_that_is_done_in_time(stage: Stage) -> N
     assert stage.pg.aborted == []
 
 
-def test_a_quorum_with_one_known_to_be_over_is_asked_again_without_configuring(stage: Stage) -> None:
+def test_a_quorum_with_a_failed_member_is_requested_again_without_configuring(stage: Stage) -> None:
     stage.hear(notice("b", 2))
     replica = stage.start(of(1, *alike("b", "c")), of(2, *alike("c")))
     assert [quorum_id for _, _, quorum_id in stage.pg.configured] == [packed(2)]
@@ -509,14 +509,14 @@ def test_a_quorum_with_one_known_to_be_over_is_asked_again_without_configuring(s
 
 def test_a_notice_while_the_quorum_is_on_its_way_is_not_lost(stage: Stage) -> None:
     def answer(asks: Participant) -> Quorum:
-        stage.hear(notice("b", 2))  # heard before the answer, sent after it
+        stage.hear(notice("b", 2))  # sent after the answer but received before it
         return quorum(1, asks, *alike("b"))
 
     assert stage.start(answer, of(2)).should_commit()
     assert [quorum_id for _, _, quorum_id in stage.pg.configured] == [packed(2)]
 
 
-def test_each_failure_is_told_once_and_kept(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
+def test_each_failure_is_reported_once_and_recorded(stage: Stage, caplog: pytest.LogCaptureFixture) -> None:
     def broken(notice: Notice) -> None:
         raise ValueError("of the user's")
 
@@ -528,7 +528,7 @@ def test_each_failure_is_told_once_and_kept(stage: Stage, caplog: pytest.LogCapt
     assert caplog.text.count("ValueError: of the user's") == 2
 
 
-def test_ones_own_end_aborts_and_the_next_step_is_that_of_a_new_life(stage: Stage) -> None:
+def test_an_eviction_aborts_the_step_and_the_next_step_rejoins(stage: Stage) -> None:
     stage.pg.others_are_at_work = True
     replica = stage.start(of(1, *alike("b")))
     work = replica.allreduce(np.ones(1))
@@ -540,11 +540,11 @@ def test_ones_own_end_aborts_and_the_next_step_is_that_of_a_new_life(stage: Stag
     assert replica.should_commit(), "no exception: it heals and goes on"
     assert stage.weights == "theirs"
     assert stage.told == []
-    stage.observer.incarnation_over(EPOCH, life(1), STOPPED)  # what the listener said late, of the old life
+    stage.observer.incarnation_over(EPOCH, life(1), STOPPED)  # a late report of the old incarnation
     assert stage.pg.aborted == [packed(1)]
 
 
-def test_one_that_was_left_out_does_not_wait_for_a_quorum_that_has_gone(stage: Stage) -> None:
+def test_exclusion_from_a_newer_quorum_fails_the_step(stage: Stage) -> None:
     replica = stage.start(of(1, *alike("b")))
     replica.allreduce(np.ones(1))
     stage.observer.excluded(QuorumId(EPOCH, 2))
@@ -555,7 +555,7 @@ def test_one_that_was_left_out_does_not_wait_for_a_quorum_that_has_gone(stage: S
 
 
 @pytest.mark.parametrize("error", [QuorumTimeout("no quorum"), LighthouseRejected("id in use")])
-def test_without_a_quorum_everything_that_needs_it_raises_and_the_next_step_may_be_begun(
+def test_a_quorum_error_is_raised_by_every_step_method_until_the_next_step(
     stage: Stage, error: Exception
 ) -> None:
     replica = stage.replica
@@ -584,7 +584,7 @@ def test_with_sync_quorums_start_quorum_waits_and_raises() -> None:
     assert stage.replica.should_commit()
 
 
-def test_it_is_said_who_takes_the_step_and_whether_deaths_are_told(stage: Stage) -> None:
+def test_members_and_hears_of_peers_reflect_the_quorum_and_the_lighthouse(stage: Stage) -> None:
     replica, membership = stage.replica, stage.membership
     assert replica.members() == ()
     stage.start(of(1, *alike("b", "c", step=5)))
@@ -596,8 +596,8 @@ def test_it_is_said_who_takes_the_step_and_whether_deaths_are_told(stage: Stage)
     assert not replica.hears_of_peers()
 
 
-def test_those_that_heal_in_a_step_come_last_among_who_has_its_state(stage: Stage) -> None:
-    """It may fail, and the others would wait for what the first one has to write."""
+def test_members_lists_healing_replicas_last(stage: Stage) -> None:
+    """The heal may fail, and the peers would wait for the checkpoint that the first member must write."""
     stage.start(of(1, peer("A", 9, step=3), *alike("b")))
     assert [each.replica_id for each in stage.replica.members()] == ["a", "b", "A"]
 
@@ -669,7 +669,7 @@ def test_the_state_is_not_read_in_steps_in_which_no_replica_heals(stage: Stage) 
     assert reads == []
 
 
-def test_sync_it_loads_before_the_step_and_contributes() -> None:
+def test_with_sync_quorums_a_healing_replica_loads_first_and_contributes() -> None:
     stage = Stage(5, use_async_quorum=False)
     stage.serve("b", 8)
     replica = stage.start(of(1, *alike("b", "c", step=8)))
@@ -693,7 +693,7 @@ def test_a_contributor_that_could_not_heal_aborts_the_average() -> None:
     assert not replica.should_commit()
 
 
-def test_one_that_could_not_fetch_does_not_commit_and_spoils_nobodys_step(stage: Stage) -> None:
+def test_a_failed_fetch_prevents_the_commit_without_failing_the_peers_step(stage: Stage) -> None:
     replica = stage.start(of(1, *alike("b", step=8)))
     gradient = np.array([5.0])
     replica.allreduce(gradient)
@@ -707,7 +707,7 @@ def test_one_that_could_not_fetch_does_not_commit_and_spoils_nobodys_step(stage:
     assert stage.start(of(2, *alike("b", step=9))).should_commit()
 
 
-def test_a_state_that_cannot_be_loaded_is_void_and_fetched_again(
+def test_a_state_that_fails_to_load_is_discarded_and_fetched_again(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     stage.serve("b", 8)
@@ -726,7 +726,7 @@ def test_a_state_that_cannot_be_loaded_is_void_and_fetched_again(
     assert replica.current_step() == 9
 
 
-def test_a_state_that_can_never_be_loaded_is_the_callers_mistake(stage: Stage) -> None:
+def test_repeated_load_failures_raise_checkpoint_error(stage: Stage) -> None:
     stage.serve("b", 8)
     stage.load_error = KeyError("layer.9.weight")
     for number in range(1, LOADS_MAX):
@@ -755,7 +755,7 @@ def test_before_the_first_step_all_take_over_one_state(beginning: Stage) -> None
     assert replica.current_step() == 1
 
 
-def test_in_the_first_step_those_who_take_over_count_as_present() -> None:
+def test_replicas_in_the_initial_sync_count_toward_min_replica_size() -> None:
     stage = Stage(min_replica_size=2)
     assert stage.start(of(1, peer("b"))).should_commit()
     alone = Stage(min_replica_size=2)
@@ -771,7 +771,7 @@ def test_without_init_sync_each_begins_with_its_own_state() -> None:
 
 
 @pytest.mark.parametrize("use_async_quorum", [True, False])
-def test_where_healing_is_not_allowed_one_behind_sits_the_step_out(use_async_quorum: bool) -> None:
+def test_without_allow_heal_a_lagging_replica_skips_the_step(use_async_quorum: bool) -> None:
     stage = Stage(5, use_async_quorum=use_async_quorum)
     stage.serve("b", 8)
     replica = stage.start(of(1, *alike("b", step=8)), allow_heal=False)
@@ -807,8 +807,10 @@ def test_with_a_fixed_world_size_further_replicas_are_spares() -> None:
     [(True, 2, None), (False, 2, 0)],
     ids=["async", "sync"],
 )
-def test_a_healing_replica_among_spares(use_async_quorum: bool, present: int, rank: int | None) -> None:
-    """In async mode the contributors are the first of those who were up to date, in sync mode of all."""
+def test_a_healing_replica_contributes_in_place_of_a_spare_only_with_sync_quorums(
+    use_async_quorum: bool, present: int, rank: int | None
+) -> None:
+    """Contributors are the first up-to-date replicas in async mode, and the first of all in sync mode."""
     rules = {"min_replica_size": 2, "world_size_mode": WorldSizeMode.FIXED_WITH_SPARES}
     stage = Stage(5, use_async_quorum=use_async_quorum, **rules)
     stage.serve("b", 8)
@@ -831,7 +833,7 @@ def test_too_few_contributors_commit_nothing_with_a_fixed_world_size() -> None:
     assert not replica.should_commit(), "one heals, and the other alone is not enough"
 
 
-def test_before_the_first_quorum_nobody_takes_part(stage: Stage) -> None:
+def test_there_are_no_participants_before_the_first_quorum(stage: Stage) -> None:
     replica = stage.replica
     assert (replica.num_participants(), replica.participating_rank(), replica.is_participating()) == (
         0,
@@ -863,7 +865,7 @@ def test_integers_are_averaged_too(stage: Stage) -> None:
 # --- state of the Manager itself ----------------------------------------------------------------------
 
 
-def test_its_own_state_can_be_saved_and_loaded(stage: Stage) -> None:
+def test_the_managers_state_can_be_saved_and_loaded(stage: Stage) -> None:
     stage.start(of(1)).should_commit()
     other = Stage()
     other.replica.load_state_dict(stage.replica.state_dict())
@@ -877,7 +879,7 @@ def test_its_own_state_can_be_saved_and_loaded(stage: Stage) -> None:
     "state",
     [{}, {"step": 1}, {"step": "x", "batches_committed": 0}, {"step": -1, "batches_committed": 0}, None],
 )
-def test_a_state_of_something_else_is_refused(stage: Stage, state: Any) -> None:
+def test_load_state_dict_rejects_an_invalid_state(stage: Stage, state: Any) -> None:
     with pytest.raises(UsageError, match="not a state dict of a Manager"):
         stage.replica.load_state_dict(state)
     assert stage.replica.current_step() == 5
@@ -886,11 +888,11 @@ def test_a_state_of_something_else_is_refused(stage: Stage, state: Any) -> None:
 # --- progress -----------------------------------------------------------------------------------------
 
 
-def test_the_board_shows_what_is_waited_for(stage: Stage) -> None:
+def test_waiting_for_a_collective_reports_the_collective_phase(stage: Stage) -> None:
     replica = stage.start(of(1, *alike("b")))
     work = replica.allreduce(np.ones(1))
     stage.membership.phases.clear()
-    work.wait()  # in vain, here
+    work.wait()  # times out immediately
     assert stage.membership.phases == [Phase.COLLECTIVE, Phase.COMPUTE]
 
 
@@ -903,7 +905,7 @@ def test_loading_a_fetched_state_is_healing_and_not_computing(stage: Stage) -> N
     assert seen == [Phase.HEAL]
 
 
-def test_waiting_for_the_quorum_of_a_step_that_was_given_up_is_no_computing(stage: Stage) -> None:
+def test_waiting_for_an_abandoned_steps_quorum_reports_the_quorum_phase(stage: Stage) -> None:
     stage.replica.start_quorum()
     stage.membership.wait_until_asked(1)
     beginning = threading.Thread(target=stage.replica.start_quorum)
@@ -914,20 +916,20 @@ def test_waiting_for_the_quorum_of_a_step_that_was_given_up_is_no_computing(stag
     assert stage.replica.should_commit()
 
 
-def test_a_sign_of_progress_moves_the_counter(stage: Stage) -> None:
+def test_report_progress_increments_the_progress_counter(stage: Stage) -> None:
     before = stage.membership.status["progress"]
     stage.replica.report_progress()
     assert stage.membership.status["progress"] == before + 1
 
 
-def test_a_pause_ends_where_it_ends(stage: Stage) -> None:
+def test_a_pause_lasts_until_the_end_of_its_block(stage: Stage) -> None:
     with stage.replica.pause_progress("checkpoint"):
         stage.start(of(1))
         assert stage.membership.status["phase"] is Phase.PAUSED, "whatever else is done meanwhile"
     assert stage.membership.status["phase"] is Phase.COMPUTE
 
 
-# --- the end ------------------------------------------------------------------------------------------
+# --- shutdown -----------------------------------------------------------------------------------------
 
 
 def test_shutting_down_leaves_at_the_step_reached_and_closes_everything(stage: Stage) -> None:
@@ -944,7 +946,7 @@ def test_shutting_down_leaves_at_the_step_reached_and_closes_everything(stage: S
             call()
 
 
-def test_shutting_down_frees_one_that_waits_for_a_quorum(stage: Stage) -> None:
+def test_shutdown_interrupts_wait_quorum(stage: Stage) -> None:
     stage.replica.start_quorum()
     stage.membership.wait_until_asked(1)
     errors: list[Exception] = []
@@ -986,7 +988,7 @@ def test_shutting_down_frees_a_group_that_is_connecting(stage: Stage) -> None:
 # --- a forked child -----------------------------------------------------------------------------------
 
 
-def test_in_a_forked_child_it_is_inert(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_replica_is_inert_in_a_forked_child(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = stage.start(of(1, *alike("b")))
     status = dict(stage.membership.status)
     monkeypatch.setattr("os.getpid", lambda: replica._pid + 1)
@@ -1004,11 +1006,11 @@ def test_in_a_forked_child_it_is_inert(stage: Stage, monkeypatch: pytest.MonkeyP
             call()
 
 
-# --- all at once --------------------------------------------------------------------------------------
+# --- concurrency --------------------------------------------------------------------------------------
 
 
-def test_threads_that_strike_at_any_moment_block_nobody() -> None:
-    """The failure thread aborts, the group's thread completes, the user's reports: the train loop goes on."""
+def test_concurrent_aborts_completions_and_errors_do_not_deadlock() -> None:
+    """The training loop continues while other threads abort, complete collectives and report errors."""
     stage = Stage(5)
     stage.pg.others_are_at_work = True
     replica, steps = stage.replica, 60
@@ -1041,7 +1043,7 @@ def test_threads_that_strike_at_any_moment_block_nobody() -> None:
     assert len(stage.told) == steps
 
 
-def test_from_start_quorum_on_a_notice_cannot_touch_the_transfers_of_the_new_round(stage: Stage) -> None:
+def test_a_notice_during_the_quorum_request_does_not_abort_the_new_round(stage: Stage) -> None:
     replica = stage.start(of(1, *alike("b")))
     assert replica.should_commit()
     replica.start_quorum()
@@ -1053,7 +1055,7 @@ def test_from_start_quorum_on_a_notice_cannot_touch_the_transfers_of_the_new_rou
 
 
 def test_an_error_while_a_collective_waits_for_the_quorum_leaves_the_buffers_alone(stage: Stage) -> None:
-    """Also those of one that would have contributed zeros, because it heals."""
+    """This includes the buffers of a healing replica, which would otherwise be zeroed."""
     replica = stage.replica
 
     def fail_first(asks: Participant) -> Quorum:
@@ -1076,7 +1078,7 @@ def test_an_error_while_a_collective_waits_for_the_quorum_leaves_the_buffers_alo
 
 
 def grouped(answer: Callable[[Participant], Quorum]) -> Callable[[Participant], Quorum]:
-    """The same quorum, of groups of two ranks."""
+    """Wrap ``answer`` so that each member of its quorum has two ranks."""
 
     def formed(asks: Participant) -> Quorum:
         plain = answer(asks)
@@ -1091,7 +1093,7 @@ def rank_1() -> Stage:
 
 
 @pytest.mark.parametrize("outvoted", [False, True])
-def test_a_step_counts_if_it_counts_on_every_rank(rank_1: Stage, outvoted: bool) -> None:
+def test_a_step_commits_only_if_all_ranks_vote_yes(rank_1: Stage, outvoted: bool) -> None:
     rank_1.membership.outvoted = outvoted
     replica = rank_1.start(grouped(of(1, *alike("b"))))
     assert replica.should_commit() is not outvoted
@@ -1113,7 +1115,7 @@ def test_a_rank_whose_step_went_wrong_votes_no(rank_1: Stage) -> None:
     assert rank_1.membership.votes == [(1, False)]
 
 
-def test_after_the_end_of_its_group_every_use_says_so(rank_1: Stage) -> None:
+def test_step_methods_raise_after_the_replica_group_is_lost(rank_1: Stage) -> None:
     replica = rank_1.start(grouped(of(1, *alike("b"))))
     rank_1.membership.group_error = ReplicaGroupLost("replica group a is over")
     for use in (replica.should_commit, replica.start_quorum, lambda: replica.allreduce(np.zeros(1))):
@@ -1123,7 +1125,7 @@ def test_after_the_end_of_its_group_every_use_says_so(rank_1: Stage) -> None:
     assert rank_1.membership.left_at == 5
 
 
-def test_a_state_that_cannot_be_sent_ends_its_owner_before_anybody_needs_it() -> None:
+def test_an_unsupported_state_raises_before_any_peer_needs_it() -> None:
     stage = Stage()
     stage.transport.check = encode
     stage.weights = {"since": timedelta(1)}

@@ -1,4 +1,4 @@
-"""Steps in a standing quorum: when none is asked for, and what has the step in progress ask after all."""
+"""Steps in a standing quorum: when it is reused, and what triggers a new quorum request."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ def no_thread_is_left() -> Iterator[None]:
 def standing(
     number: int, *peers: Participant, formation: int = 1, own: int = 1
 ) -> Callable[[Participant], Quorum]:
-    """A quorum with these peers and whoever asks, which stands."""
+    """Return a function that builds a standing quorum of the requester and these peers."""
     return lambda asks: quorum(number, asks._replace(incarnation=life(own)), *peers)._replace(
         formation=formation
     )
 
 
 def take_step(stage: Stage) -> None:
-    """One that is complete."""
+    """Complete one collective and commit the step."""
     stage.replica.allreduce(np.ones(2))
     stage.pg.complete()
     assert stage.replica.should_commit()
@@ -42,7 +42,7 @@ def take_step(stage: Stage) -> None:
 
 @pytest.fixture
 def stage() -> Stage:
-    """Five steps are committed and one more, in a quorum with ``b`` that stands."""
+    """Return a replica that has committed six steps, the last in a standing quorum with ``b``."""
     stage = Stage(5)
     stage.start(standing(1, *alike("b")))
     take_step(stage)
@@ -57,7 +57,7 @@ def regroup(at_step: int, *, is_over: bool = False, formation: int = 1) -> Regro
     return Regroup(QuorumId(EPOCH, 1), formation, at_step, is_over)
 
 
-def test_it_is_used_for_step_after_step(stage: Stage) -> None:
+def test_a_standing_quorum_is_reused_across_steps(stage: Stage) -> None:
     for _ in range(3):
         stage.replica.start_quorum()
         assert stage.replica.num_participants() == 2
@@ -67,7 +67,7 @@ def test_it_is_used_for_step_after_step(stage: Stage) -> None:
     assert stage.replica.current_step() == 9
 
 
-def test_without_a_thread_for_quorums_too() -> None:
+def test_a_standing_quorum_is_reused_with_sync_quorums() -> None:
     stage = Stage(5, use_async_quorum=False)
     stage.start(standing(1, *alike("b")))
     take_step(stage)
@@ -77,25 +77,25 @@ def test_without_a_thread_for_quorums_too() -> None:
 
 
 @pytest.mark.parametrize("wish", [{"shrink_only": True}, {"allow_heal": False}])
-def test_another_wish_is_asked_for(stage: Stage, wish: dict[str, Any]) -> None:
+def test_changed_start_quorum_options_trigger_a_request(stage: Stage, wish: dict[str, Any]) -> None:
     stage.start(standing(1, *alike("b", step=6), formation=2), **wish)
     assert asked(stage) == 2
 
 
-def test_after_a_lease_without_the_lighthouse_it_is_asked(stage: Stage) -> None:
+def test_an_expired_lease_triggers_a_request(stage: Stage) -> None:
     stage.membership.hears_lighthouse = False
     stage.start(standing(1, *alike("b", step=6)))
     assert asked(stage) == 2
 
 
-def test_a_step_without_a_collective_shows_nobody_else_and_is_followed_by_a_request(stage: Stage) -> None:
+def test_a_step_without_a_collective_triggers_a_request(stage: Stage) -> None:
     stage.replica.start_quorum()
     assert stage.replica.should_commit()
     stage.start(standing(1, *alike("b", step=7)))
     assert asked(stage) == 2
 
 
-def test_alone_there_is_nobody_to_be_shown() -> None:
+def test_a_single_replica_reuses_its_quorum_without_collectives() -> None:
     stage = Stage(5)
     stage.start(standing(1))
     for _ in range(3):
@@ -104,7 +104,7 @@ def test_alone_there_is_nobody_to_be_shown() -> None:
     assert asked(stage) == 1
 
 
-def test_after_a_step_that_failed_it_is_asked(stage: Stage) -> None:
+def test_a_failed_step_triggers_a_request(stage: Stage) -> None:
     stage.replica.start_quorum()
     stage.replica.report_error(ValueError("bad batch"))
     assert not stage.replica.should_commit()
@@ -112,13 +112,13 @@ def test_after_a_step_that_failed_it_is_asked(stage: Stage) -> None:
     assert stage.membership.asked[-1].commit_failures == 1
 
 
-def test_after_another_state_was_loaded_it_is_asked(stage: Stage) -> None:
+def test_loading_a_state_triggers_a_request(stage: Stage) -> None:
     stage.replica.load_state_dict({"step": 4, "batches_committed": 8})
     stage.start(standing(2, *alike("b", step=6)))
     assert stage.membership.asked[-1].step == 4
 
 
-def test_where_states_are_compared_it_is_asked() -> None:
+def test_a_due_state_check_triggers_a_request() -> None:
     stage = Stage(5, state_check=StateCheck(7))
     stage.start(standing(1, *alike("b")))
     take_step(stage)
@@ -129,7 +129,7 @@ def test_where_states_are_compared_it_is_asked() -> None:
     assert asked(stage) == 2
 
 
-def test_a_comparison_does_not_wait_for_a_lighthouse_that_is_away() -> None:
+def test_a_state_check_does_not_wait_for_an_unreachable_lighthouse() -> None:
     stage = Stage(5, state_check=StateCheck(6))
     stage.start(standing(1, *alike("b")))
     take_step(stage)
@@ -139,7 +139,7 @@ def test_a_comparison_does_not_wait_for_a_lighthouse_that_is_away() -> None:
     assert asked(stage) == 1
 
 
-def test_a_quorum_that_does_not_stand_is_asked_for_each_time() -> None:
+def test_a_non_standing_quorum_is_requested_for_every_step() -> None:
     stage = Stage(5)
     for step in (5, 6):
         stage.start(standing(1, *alike("b", step=step), formation=0))
@@ -147,10 +147,10 @@ def test_a_quorum_that_does_not_stand_is_asked_for_each_time() -> None:
     assert asked(stage) == 2
 
 
-# --- called off -----------------------------------------------------------------------------------------
+# --- invalidation ---------------------------------------------------------------------------------------
 
 
-def test_from_the_step_that_is_named_on_it_is_asked(stage: Stage) -> None:
+def test_a_regroup_triggers_a_request_at_the_step_that_it_names(stage: Stage) -> None:
     stage.observer.regroup(regroup(at_step=7))
     stage.replica.start_quorum()
     take_step(stage)
@@ -159,7 +159,7 @@ def test_from_the_step_that_is_named_on_it_is_asked(stage: Stage) -> None:
     assert asked(stage) == 2
 
 
-def test_what_ended_an_earlier_formation_does_not_end_this_one(stage: Stage) -> None:
+def test_a_regroup_of_an_earlier_formation_is_ignored(stage: Stage) -> None:
     stage.observer.regroup(regroup(at_step=6, is_over=True))
     stage.start(standing(1, *alike("b", step=6), formation=2))
     take_step(stage)
@@ -169,7 +169,7 @@ def test_what_ended_an_earlier_formation_does_not_end_this_one(stage: Stage) -> 
     assert asked(stage) == 2
 
 
-def test_a_step_that_is_in_vain_asks_again_and_loses_nothing(stage: Stage) -> None:
+def test_a_regroup_before_the_first_collective_requests_again_and_keeps_the_step(stage: Stage) -> None:
     stage.replica.start_quorum()
     stage.membership.answer(standing(1, *alike("b", step=6), formation=2))
     stage.observer.regroup(regroup(at_step=6, is_over=True))
@@ -178,7 +178,7 @@ def test_a_step_that_is_in_vain_asks_again_and_loses_nothing(stage: Stage) -> No
     assert stage.pg.aborted == []
 
 
-def test_one_that_has_used_the_quorum_is_lost_after_a_grace(stage: Stage) -> None:
+def test_a_regroup_during_a_collective_aborts_after_a_grace_period(stage: Stage) -> None:
     stage.replica.start_quorum()
     stage.replica.allreduce(np.ones(2))
     stage.observer.regroup(regroup(at_step=6, is_over=True))
@@ -189,7 +189,7 @@ def test_one_that_has_used_the_quorum_is_lost_after_a_grace(stage: Stage) -> Non
     assert not stage.replica.should_commit()
 
 
-def test_one_that_is_complete_within_the_grace_is_not(stage: Stage) -> None:
+def test_a_step_that_completes_within_the_regroup_grace_period_commits(stage: Stage) -> None:
     stage.replica.start_quorum()
     stage.replica.allreduce(np.ones(2))
     stage.observer.regroup(regroup(at_step=6, is_over=True))
@@ -200,7 +200,7 @@ def test_one_that_is_complete_within_the_grace_is_not(stage: Stage) -> None:
     assert stage.pg.aborted == []
 
 
-def test_a_step_named_too_late_is_finished_by_all(stage: Stage) -> None:
+def test_a_regroup_for_a_step_in_progress_takes_effect_at_the_next_step(stage: Stage) -> None:
     stage.replica.start_quorum()
     stage.replica.allreduce(np.ones(2))
     stage.observer.regroup(regroup(at_step=6))
@@ -215,7 +215,7 @@ def test_a_step_named_too_late_is_finished_by_all(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize("cause", [{}, {"cause": LEFT, "step": 6}])
-def test_a_peer_that_ends_before_the_step_needs_it_costs_no_step(stage: Stage, cause: dict[str, Any]) -> None:
+def test_a_peer_exit_before_the_first_collective_loses_no_step(stage: Stage, cause: dict[str, Any]) -> None:
     stage.replica.start_quorum()
     stage.membership.answer(standing(2))
     stage.hear(notice("b", 2, **cause))
@@ -224,14 +224,14 @@ def test_a_peer_that_ends_before_the_step_needs_it_costs_no_step(stage: Stage, c
     assert stage.pg.aborted == []
 
 
-def test_a_peer_that_ends_in_a_collective_costs_the_step(stage: Stage) -> None:
+def test_a_peer_exit_during_a_collective_fails_the_step(stage: Stage) -> None:
     stage.replica.start_quorum()
     stage.replica.allreduce(np.ones(2))
     stage.hear(notice("b", 2))
     assert not stage.replica.should_commit()
 
 
-def test_one_that_ended_between_two_steps_is_not_trained_with(stage: Stage) -> None:
+def test_a_peer_exit_between_steps_requests_a_quorum_with_a_new_id(stage: Stage) -> None:
     stage.hear(notice("b", 2))
     stage.start(standing(2))
     failures = stage.membership.asked[-1].commit_failures
@@ -240,7 +240,7 @@ def test_one_that_ended_between_two_steps_is_not_trained_with(stage: Stage) -> N
     )
 
 
-def test_one_that_left_after_a_step_which_we_finish_is_not_trained_with_any_more(stage: Stage) -> None:
+def test_a_peer_that_leaves_after_the_current_step_triggers_a_request_for_the_next(stage: Stage) -> None:
     stage.replica.start_quorum()
     stage.replica.allreduce(np.ones(2))
     stage.hear(notice("b", 2, LEFT, step=7))
@@ -250,7 +250,7 @@ def test_one_that_left_after_a_step_which_we_finish_is_not_trained_with_any_more
     assert asked(stage) == 2
 
 
-def test_a_wedged_replica_that_is_given_up_does_not_join_by_itself(stage: Stage) -> None:
+def test_an_evicted_replica_does_not_rejoin_during_its_step(stage: Stage) -> None:
     stage.replica.start_quorum()
     stage.observer.incarnation_over(EPOCH, life(1), STOPPED)
     stage.replica.allreduce(np.ones(2))
@@ -259,7 +259,7 @@ def test_a_wedged_replica_that_is_given_up_does_not_join_by_itself(stage: Stage)
     assert asked(stage) == 1
 
 
-def test_nor_when_the_others_ask_again_or_fail_later(stage: Stage) -> None:
+def test_an_evicted_replica_does_not_rejoin_on_a_regroup_or_peer_failure(stage: Stage) -> None:
     stage.replica.start_quorum()
     stage.observer.incarnation_over(EPOCH, life(1), STOPPED)
     stage.observer.regroup(regroup(at_step=6, is_over=True, formation=2))
@@ -267,7 +267,7 @@ def test_nor_when_the_others_ask_again_or_fail_later(stage: Stage) -> None:
     assert asked(stage) == 1
 
 
-def test_nor_does_one_that_the_others_did_not_wait_for(stage: Stage) -> None:
+def test_an_excluded_replica_does_not_request_a_quorum_during_its_step(stage: Stage) -> None:
     stage.replica.start_quorum()
     stage.observer.excluded(QuorumId(EPOCH, 2))
     stage.replica.allreduce(np.ones(2))
@@ -275,13 +275,13 @@ def test_nor_does_one_that_the_others_did_not_wait_for(stage: Stage) -> None:
     assert asked(stage) == 1
 
 
-def test_our_own_end_has_the_next_step_ask(stage: Stage) -> None:
+def test_a_terminated_incarnation_triggers_a_request_at_the_next_step(stage: Stage) -> None:
     stage.observer.incarnation_over(EPOCH, life(1), LEFT)
     stage.start(standing(2, own=3))
     assert asked(stage) == 2
 
 
-def test_an_error_in_the_request_that_follows_is_the_train_loops(stage: Stage) -> None:
+def test_an_error_in_the_repeated_request_is_raised_in_the_training_loop(stage: Stage) -> None:
     stage.replica.start_quorum()
     stage.membership.answer(ProcGuardError("no more"))
     stage.observer.regroup(regroup(at_step=6, is_over=True))
@@ -289,7 +289,7 @@ def test_an_error_in_the_request_that_follows_is_the_train_loops(stage: Stage) -
         stage.replica.wait_quorum()
 
 
-def test_where_steps_have_no_collectives_no_quorum_need_stand(stage: Stage) -> None:
+def test_no_standing_quorum_is_requested_after_a_step_without_collectives(stage: Stage) -> None:
     stage.replica.start_quorum()
     assert stage.replica.should_commit()
     stage.membership.can_stand = True

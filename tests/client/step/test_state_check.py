@@ -1,4 +1,4 @@
-"""When a replica looks at its state, what it tells, and how the odd one heals in the step that shows it."""
+"""State checks: when checksums are sent, and how a diverged replica heals in the same step."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from procguard.wire.messages import Divergence, Participant
 from tests.client.step.test_replica import Stage, alike, of
 
 OTHER = with_sum(b"", StateSum(True, (1,)))
-"""What peers say whose states are alike, and not ours."""
+"""The checksum data of peers that agree with each other but not with this replica."""
 
 
 def others(*names: str, step: int = 10) -> list[Participant]:
@@ -28,13 +28,13 @@ def close(replica: Replica) -> None:
     replica.shutdown()
 
 
-def test_it_is_due_every_so_many_steps_and_never_before_the_first() -> None:
+def test_a_state_check_is_due_every_n_steps_but_not_at_step_0() -> None:
     check = StateCheck(5)
     assert [step for step in range(16) if check.sum_at(step, dict)] == [5, 10, 15]
     assert StateCheck().sum_at(5, dict) is None
 
 
-def test_a_sum_goes_out_with_the_request_and_the_next_one_has_none() -> None:
+def test_the_checksum_is_sent_only_with_the_request_of_a_checked_step() -> None:
     stage = stage_with(StateCheck(10))
     assert stage.start(of(1)).should_commit()
     assert stage.start(of(1)).should_commit()
@@ -45,7 +45,7 @@ def test_a_sum_goes_out_with_the_request_and_the_next_one_has_none() -> None:
 
 
 @pytest.mark.parametrize("use_async_quorum", [True, False])
-def test_the_odd_one_heals_in_the_step_that_shows_it(use_async_quorum: bool) -> None:
+def test_a_diverged_replica_heals_in_the_step_that_detects_it(use_async_quorum: bool) -> None:
     stage = stage_with(StateCheck(10, heals=True), use_async_quorum=use_async_quorum)
     stage.serve("b", 10)
     told: list[Divergence] = []
@@ -58,7 +58,7 @@ def test_the_odd_one_heals_in_the_step_that_shows_it(use_async_quorum: bool) -> 
     close(replica)
 
 
-def test_where_healing_fails_it_is_still_the_odd_one_when_the_step_is_tried_again() -> None:
+def test_a_diverged_replica_retries_a_failed_heal_and_reports_once() -> None:
     stage = stage_with(StateCheck(10, heals=True))
     told: list[Divergence] = []
     stage.replica.on_divergence(told.append)
@@ -73,7 +73,9 @@ def test_where_healing_fails_it_is_still_the_odd_one_when_the_step_is_tried_agai
 
 
 @pytest.mark.parametrize(("heals", "peers"), [(False, ("b", "c")), (True, ("b",))])
-def test_who_only_reports_or_has_no_majority_against_it_goes_on(heals: bool, peers: tuple[str, ...]) -> None:
+def test_a_diverged_replica_does_not_heal_in_report_mode_or_without_a_majority(
+    heals: bool, peers: tuple[str, ...]
+) -> None:
     stage = stage_with(StateCheck(10, heals=heals))
     replica = stage.start(of(1, *others(*peers)))
     assert replica.is_participating() and replica.should_commit()
@@ -81,7 +83,7 @@ def test_who_only_reports_or_has_no_majority_against_it_goes_on(heals: bool, pee
     close(replica)
 
 
-def test_the_others_serve_the_odd_one() -> None:
+def test_a_majority_replica_serves_the_diverged_one() -> None:
     stage = stage_with(StateCheck(10, heals=True))
     like_ours = stage.replica._state_check.sum_at(10, stage.replica._state.parts)
     b, c = others("b", "c")
@@ -92,7 +94,7 @@ def test_the_others_serve_the_odd_one() -> None:
     close(replica)
 
 
-def test_what_a_callback_raises_does_not_end_the_step(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_divergence_callback_error_is_logged_and_the_step_commits(caplog: pytest.LogCaptureFixture) -> None:
     stage = stage_with(StateCheck(10))
     stage.replica.on_divergence(lambda divergence: 1 / 0)
     assert stage.start(of(1, *others("b"))).should_commit()

@@ -1,4 +1,4 @@
-"""A stop that all agree on: after which step each of them stops."""
+"""Coordinated stops: the step after which each replica stops."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ from tests.client.step.test_standing import regroup, standing, take_step
 
 
 def answered(stage: Stage, *peers: Participant, own: StopScope | None = None) -> Participant:
-    """Take the next step, in a new quorum with these; ``own``: what it says of this replica, if not what was
-    asked. Returns that."""
+    """Take a step in a new quorum with these peers, and return the request that was sent.
+
+    ``own`` overrides the stop scope that the quorum reports for this replica.
+    """
     size = stage.membership.group_world_size
 
     def answer(asked: Participant) -> Quorum:
@@ -27,7 +29,7 @@ def answered(stage: Stage, *peers: Participant, own: StopScope | None = None) ->
         whole = [p._replace(world_size=size, ranks=p.ranks * size) for p in formed.participants]
         return formed._replace(participants=tuple(whole))
 
-    if stage.membership.asked:  # the lighthouse calls the last one off
+    if stage.membership.asked:  # the lighthouse invalidates the previous quorum
         stage.observer.regroup(regroup(at_step=0, formation=len(stage.membership.asked)))
     stage.start(answer)
     take_step(stage)
@@ -35,18 +37,18 @@ def answered(stage: Stage, *peers: Participant, own: StopScope | None = None) ->
 
 
 def stage_of(ranks: int = 1) -> Stage:
-    """Six steps are committed, the last in a quorum with ``b`` that stands."""
+    """Return a replica that has committed six steps, the last in a standing quorum with ``b``."""
     stage = Stage(5, FakeMembership(group_world_size=ranks))
     answered(stage, *alike("b"))
     return stage
 
 
-def test_nobody_stops_unasked() -> None:
+def test_should_stop_is_false_without_a_stop_request() -> None:
     stage = stage_of()
     assert not stage.replica.should_stop()
 
 
-def test_it_trains_on_until_all_are_told() -> None:
+def test_a_replica_keeps_training_until_a_quorum_announces_its_stop() -> None:
     stage = stage_of()
     stage.replica.request_stop(reason="new disk")
     assert stage.membership.status["stops"] is StopScope.GROUP
@@ -69,7 +71,7 @@ def test_without_a_lighthouse_a_replica_of_one_rank_stops_by_itself() -> None:
     assert len(stage.membership.asked) == 1
 
 
-def test_who_trains_on_all_the_same_disturbs_nobody() -> None:
+def test_a_replica_that_ignores_should_stop_keeps_its_standing_quorum() -> None:
     stage = stage_of()
     stage.replica.request_stop()
     answered(stage, *alike("b", step=6))
@@ -98,14 +100,14 @@ def test_the_whole_job_stops_after_one_step() -> None:
 
 
 @pytest.mark.parametrize(("scope", "stops"), [(StopScope.JOB, True), (StopScope.GROUP, False)])
-def test_another_replicas_wish(scope: StopScope, stops: bool) -> None:
+def test_a_peers_stop_request_stops_this_replica_only_with_job_scope(scope: StopScope, stops: bool) -> None:
     stage = stage_of(ranks=2)
     (other,) = alike("b", step=6)
     answered(stage, other._replace(stops=scope))
     assert stage.replica.should_stop() is stops
 
 
-def test_a_step_that_does_not_count_is_the_last_one_too() -> None:
+def test_a_replica_stops_even_if_its_last_step_does_not_commit() -> None:
     stage = stage_of()
     stage.replica.request_stop("job")
     stage.observer.regroup(regroup(at_step=0))
@@ -115,7 +117,7 @@ def test_a_step_that_does_not_count_is_the_last_one_too() -> None:
     assert stage.replica.should_stop()
 
 
-def test_who_goes_on_without_asking_whether_the_last_step_counts_stops_after_the_next() -> None:
+def test_a_job_stop_in_an_abandoned_step_applies_after_the_next_step() -> None:
     stage = stage_of()
     (other,) = alike("b", step=6)
     stage.observer.regroup(regroup(at_step=0))
@@ -126,7 +128,7 @@ def test_who_goes_on_without_asking_whether_the_last_step_counts_stops_after_the
 
 
 def stopped_while_waiting(stage: Stage, scope: Literal["group", "job"] = "group", **said: bool) -> None:
-    """It is asked to stop, and its membership gives up a quorum that might never come."""
+    """Request a stop, and let the membership abandon its wait for a quorum."""
     stage.replica.request_stop(scope)
     stage.start(QuorumForgone("too few replicas", **said))
     gradient = np.ones(2)
@@ -135,7 +137,7 @@ def stopped_while_waiting(stage: Stage, scope: Literal["group", "job"] = "group"
     assert stage.replica.should_stop()
 
 
-def test_who_waits_for_a_quorum_stops_as_an_operator_wants() -> None:
+def test_a_drain_stops_a_replica_that_waits_for_a_quorum() -> None:
     stage = stage_of()
     stage.observer.regroup(regroup(at_step=0))
     stage.start(QuorumForgone("too few replicas", StopScope.GROUP))
@@ -144,7 +146,7 @@ def test_who_waits_for_a_quorum_stops_as_an_operator_wants() -> None:
 
 
 def trained_with(first: Participant) -> Stage:
-    """The last step was taken in a quorum with this one before it."""
+    """Return a replica whose last step was in a quorum in which ``first`` precedes it."""
     stage = Stage(5, max_retries=0)
     stage.membership.can_stand = True
     stage.start(of(1, first))
@@ -152,7 +154,7 @@ def trained_with(first: Participant) -> Stage:
     return stage
 
 
-def test_of_those_who_stop_while_they_wait_for_a_quorum_the_first_that_lives_saves_the_last_step() -> None:
+def test_the_first_live_replica_saves_when_all_stop_while_waiting_for_a_quorum() -> None:
     stage = trained_with(peer("A", 2, 5, 1))
     stopped_while_waiting(stage, all_wait=True)
     assert stage.replica.participating_rank() == 1
@@ -164,29 +166,29 @@ def test_of_those_who_stop_while_they_wait_for_a_quorum_the_first_that_lives_sav
     assert stage.replica.participating_rank() == 0
 
 
-def test_where_nobody_says_who_lives_each_saves_it() -> None:
+def test_each_stopping_replica_saves_if_peer_liveness_is_unknown() -> None:
     stage = trained_with(peer("A", 2, 5, 1))
     stopped_while_waiting(stage, all_wait=False)
     assert stage.replica.participating_rank() == 0
     stage = trained_with(peer("A", 2, 5, 1))
-    stage.membership.can_stand = False  # nor are notices heard
+    stage.membership.can_stand = False  # so no failure notifications arrive either
     stopped_while_waiting(stage, all_wait=True)
     assert stage.replica.participating_rank() == 0
 
 
-def test_one_that_may_not_have_healed_is_not_left_to_save_it() -> None:
+def test_saving_is_not_left_to_a_peer_that_may_not_have_healed() -> None:
     stage = trained_with(peer("A", 2, 3, 1))
     stopped_while_waiting(stage, all_wait=True)
     assert stage.replica.participating_rank() == 0
 
 
-def test_nor_are_others_that_do_not_hear_of_a_stop_of_the_job() -> None:
+def test_saving_is_not_left_to_a_peer_that_is_unaware_of_the_job_stop() -> None:
     stage = trained_with(peer("A", 2, 5, 1))
     stopped_while_waiting(stage, "job", all_wait=True)
     assert stage.replica.participating_rank() == 0
 
 
-def test_who_has_never_had_a_quorum_has_nothing_to_save() -> None:
+def test_a_replica_that_never_had_a_quorum_has_nothing_to_save() -> None:
     stage = Stage()
     stopped_while_waiting(stage)
     assert not stage.replica.is_participating()
@@ -245,6 +247,6 @@ def test_a_stopping_replica_finishes_a_slow_step_that_all_peers_have_reached():
     assert stage.replica.should_commit()
 
 
-def test_other_scopes_are_refused() -> None:
+def test_request_stop_rejects_an_unknown_scope() -> None:
     with pytest.raises(UsageError, match=r"'all'.*'group' or 'job'"):
         stage_of().replica.request_stop("all")  # type: ignore[arg-type]

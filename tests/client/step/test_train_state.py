@@ -1,4 +1,4 @@
-"""What healing carries over, and what becomes of it when it cannot be loaded."""
+"""The state that a heal transfers, and what happens when it cannot be loaded."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from procguard.errors import CheckpointError, UsageError
 
 
 def state_of(parts: dict[str, dict[str, int]]) -> TrainState:
-    """A state whose parts are the dicts given, changed in place by a load."""
+    """Return a state whose parts are the given dicts, which a load updates in place."""
     state = TrainState()
     for key, part in parts.items():
         state.register(key, part.update, lambda part=part: dict(part))
@@ -34,7 +34,7 @@ def test_failures_in_a_row_are_counted_until_a_commit() -> None:
     assert state.progress.commit_failures == 0
 
 
-def test_another_replica_takes_over_parts_and_progress() -> None:
+def test_load_restores_another_replicas_parts_and_progress() -> None:
     source = state_of({DEFAULT_PART: {"w": 5}, "optimizer": {"lr": 2}})
     source.commit(3, 2)
     model, optimizer = {"w": 0}, {"lr": 0}
@@ -44,7 +44,7 @@ def test_another_replica_takes_over_parts_and_progress() -> None:
     assert healer.progress == source.progress
 
 
-def test_a_load_that_fails_half_way_leaves_a_replica_that_counts_as_new() -> None:
+def test_a_partially_failed_load_resets_the_progress() -> None:
     source = state_of({"a": {"w": 5}, "b": {"w": 6}})
     source.commit(3, 2)
     healer = state_of({"a": {"w": 0}})
@@ -60,7 +60,7 @@ NEGATIVE = {"step": -1, "batches_committed": 0}
 @pytest.mark.parametrize(
     "saved", [{}, {"step": 1}, {"step": "x", "batches_committed": 1}, NEGATIVE, None, [1]]
 )
-def test_what_is_no_managers_state_is_refused_and_changes_nothing(saved: object) -> None:
+def test_load_progress_rejects_an_invalid_state_without_changes(saved: object) -> None:
     state = TrainState()
     state.commit(3, 2)
     with pytest.raises(UsageError, match="not a state dict of a Manager"):
@@ -91,7 +91,7 @@ def test_a_save_waits_while_reading_is_disallowed() -> None:
     state.allow_read()
 
 
-def test_a_save_waits_for_a_train_loop_that_forgot_it_no_longer_than_it_is_told() -> None:
+def test_a_save_times_out_while_reading_is_disallowed() -> None:
     state = state_of({DEFAULT_PART: {"w": 5}})
     state.disallow_read()
     with pytest.raises(CheckpointError, match="needs its allow_state_dict_read"):
@@ -100,8 +100,8 @@ def test_a_save_waits_for_a_train_loop_that_forgot_it_no_longer_than_it_is_told(
     assert state.save(0.001)["user"] == {DEFAULT_PART: {"w": 5}}
 
 
-def test_a_reading_in_progress_is_waited_for_and_not_ended_by_another() -> None:
-    """``allow_read`` must not let go of what the reader holds."""
+def test_allow_read_does_not_interrupt_a_save_in_progress() -> None:
+    """``allow_read`` must not release the lock that the reader holds."""
     state = TrainState()
     reading, go_on = threading.Event(), threading.Event()
 
@@ -127,7 +127,7 @@ def test_a_reading_in_progress_is_waited_for_and_not_ended_by_another() -> None:
 
 
 def test_after_a_load_that_failed_the_failures_in_a_row_still_count() -> None:
-    """They make the next plan name another source."""
+    """The failure count makes the next plan choose another source."""
     healer = TrainState()
     healer.fail()
     with pytest.raises(CheckpointError):

@@ -1,4 +1,4 @@
-"""Collectives as the train loop sees them: they end, and they never raise."""
+"""Collectives as the training loop sees them: every wait is bounded, and failures are never raised."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ TimeoutErrors = (TimeoutError, concurrent.futures.TimeoutError)  # two classes i
 
 
 class PlainWork:
-    """A backend's work; ``late`` is raised by a wait for what has not ended."""
+    """A backend's work object. Waiting for it before it completes raises ``late``."""
 
     def __init__(self, late: Exception | None = None) -> None:
         self.future: Future[Any] = Future()
@@ -50,7 +50,7 @@ class PlainWork:
 
 
 class Stage:
-    """Work under management; ``phase`` counts those who wait, ``finished`` the divisions."""
+    """A ``ManagedWork``. ``waiting`` counts current waiters, and ``finished`` counts calls of ``finish``."""
 
     def __init__(self, late: Exception | None = None, finish: Callable[[], None] | None = None) -> None:
         self.inner = PlainWork(late)
@@ -84,7 +84,7 @@ class Stage:
         return waiting()
 
 
-def test_success_is_finished_before_anyone_sees_it() -> None:
+def test_finish_runs_before_the_result_becomes_visible() -> None:
     stage = Stage()
     stage.inner.future.set_result("reduced")
     assert stage.work.wait()
@@ -93,7 +93,7 @@ def test_success_is_finished_before_anyone_sees_it() -> None:
     assert stage.errors == []
 
 
-def test_who_waits_for_the_future_waits_in_the_collective() -> None:
+def test_waiting_on_the_future_counts_as_waiting_in_the_collective() -> None:
     stage = Stage()
     with pytest.raises(TimeoutErrors):
         stage.work.get_future().result(0)
@@ -119,11 +119,11 @@ def test_a_wait_that_takes_too_long_is_reported_while_the_work_is_still_in_fligh
     assert stage.work.wait(NOTHING_S)
     assert stage.errors == [late]
     assert stage.work.get_future().result() == "buffers", "who waits for the future need not wait longer"
-    stage.inner.future.set_exception(ABORTED)  # what the report brings about
+    stage.inner.future.set_exception(ABORTED)  # the abort that the report causes
     assert stage.work.get_future().result(0) == "buffers"
 
 
-def test_no_wait_is_without_an_end() -> None:
+def test_every_wait_has_a_timeout() -> None:
     stage = Stage(late=CollectiveTimeout("too long", 1))
     assert stage.work.wait(timedelta(seconds=3))
     assert stage.inner.timeouts == [timedelta(seconds=3)]
@@ -135,14 +135,14 @@ def test_no_wait_is_without_an_end() -> None:
     assert stage.inner.timeouts == [MINUTE]
 
 
-def test_seconds_without_a_unit_are_refused_before_anything_is_shared() -> None:
+def test_a_float_timeout_is_rejected_without_failing_the_step() -> None:
     stage = Stage()
     with pytest.raises(UsageError, match=r"timeout is 3\.0.*timedelta"):
         stage.work.wait(3.0)  # type: ignore[arg-type]
     assert stage.errors == []
 
 
-def test_a_wrapped_future_that_takes_too_long_is_the_default() -> None:
+def test_a_wrapped_future_returns_its_default_on_timeout() -> None:
     stage, inner = Stage(), Future[str]()
     wrapped = WrappedFuture(
         inner, "default", timeout=NOTHING_S, on_error=stage.errors.append, waiting=stage.wait
@@ -154,7 +154,7 @@ def test_a_wrapped_future_that_takes_too_long_is_the_default() -> None:
     assert len(stage.errors) == 1
 
 
-def test_buffers_that_cannot_be_divided_end_the_work_all_the_same() -> None:
+def test_an_error_in_finish_is_reported_and_completes_the_work() -> None:
     def broken() -> None:
         raise ValueError("output array is read-only")
 
@@ -164,7 +164,7 @@ def test_buffers_that_cannot_be_divided_end_the_work_all_the_same() -> None:
     assert "read-only" in str(stage.errors[0])
 
 
-def test_work_that_was_cancelled_has_failed() -> None:
+def test_canceled_work_is_reported_as_failed() -> None:
     stage = Stage()
     stage.inner.future.cancel()
     stage.inner.future.set_running_or_notify_cancel()
@@ -172,7 +172,7 @@ def test_work_that_was_cancelled_has_failed() -> None:
     assert isinstance(stage.errors[0], CancelledError)
 
 
-def test_what_need_not_be_done_is_done() -> None:
+def test_completed_work_returns_its_value_immediately() -> None:
     work = CompletedWork("buffers")
     assert work.wait(NOTHING_S)
     assert work.get_future().result(0) == "buffers"
@@ -187,23 +187,23 @@ def test_averages_are_made_in_place() -> None:
     assert floats.tolist() == [1.5, 2.5]
 
 
-def test_what_does_not_count_is_zero() -> None:
+def test_zeroed_clears_buffers_in_place() -> None:
     buffers = [np.ones((2, 2)), np.ones(())]
     zeroed(buffers)
     assert not any(buffer.any() for buffer in buffers)
 
 
 class Op(Enum):
-    """As torch's ``ReduceOp`` has them."""
+    """An enum with named members, like torch's ``ReduceOp``."""
 
     AVG = 1
 
 
-def test_ops_go_by_their_names() -> None:
+def test_op_name_normalizes_strings_and_enum_members() -> None:
     assert [op_name(op) for op in ("avg", "MAX", Op.AVG, None, 3)] == ["avg", "max", "avg", None, 3]
 
 
-def test_a_tensor_that_autograd_watches_is_changed_as_its_detached_self() -> None:
+def test_changeable_detaches_tensors() -> None:
     class Tensor:
         def detach(self) -> str:
             return "detached"
@@ -213,14 +213,14 @@ def test_a_tensor_that_autograd_watches_is_changed_as_its_detached_self() -> Non
     assert changeable(Tensor()) == "detached"
 
 
-def test_a_group_may_have_futures_of_its_own_kind() -> None:
+def test_a_process_group_can_convert_futures_to_its_own_type() -> None:
     def convert(future: Future[Any], value: Any) -> Any:
         return ("torch's", future.result(0), value)
 
     assert CompletedWork(3, convert).get_future() == ("torch's", 3, 3)
 
 
-def test_a_future_whose_result_is_called_value() -> None:
+def test_wrapped_future_supports_futures_with_a_value_method() -> None:
     class Inner:
         def add_done_callback(self, callback: Callable[[Any], None]) -> None:
             callback(self)

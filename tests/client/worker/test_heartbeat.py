@@ -1,4 +1,4 @@
-"""A worker's end: what it does with a guard, without one, and with one that comes and goes."""
+"""A worker's heartbeats with a guard, without one, and across guard restarts."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ WELCOME = Welcome(5, Incarnation(5, 1), 1, 0, Settings(1.0, 10.0, 10.0, 10.0, 0.
 
 
 class FakeLine:
-    """A connection on which the guard says what the test puts in ``incoming``."""
+    """A connection to the guard that receives whatever the test puts in ``incoming``."""
 
     def __init__(self) -> None:
         self.sent: list[GuardMessage] = []
@@ -68,14 +68,14 @@ class FakeLine:
 
 
 class Place:
-    """A heart with a clock and a line of the test's own."""
+    """A ``Heart`` with a virtual clock and a fake connection."""
 
     def __init__(self, on_command=None) -> None:
         self.clock, self.line = Clock(), FakeLine()
         self.heart = Heart(on_command, environ=ENVIRON, clock=self.clock, connect=lambda address: self.line)
 
     def beat(self, after_s: float = 1.0) -> list[GuardMessage]:
-        """Let time pass and beat; what was said."""
+        """Advance the clock, call ``beat``, and return the messages that it sent."""
         self.clock.advance(after_s)
         before = len(self.line.sent)
         assert self.heart.beat() is True
@@ -92,7 +92,7 @@ def place() -> Iterator[Place]:
 # --- without a guard
 
 
-def test_without_a_guard_it_does_nothing() -> None:
+def test_beat_does_nothing_without_a_guard() -> None:
     heart = Heart(environ={})
     assert heart.beat() is False
     assert heart.start().connected is False
@@ -108,22 +108,22 @@ def test_without_a_guard_it_does_nothing() -> None:
         ({"PROCGUARD_WORKER_ID": "a"}, "worker_id 'a' is set without PROCGUARD_GUARD"),
     ],
 )
-def test_half_a_place_is_a_mistake(environ, said) -> None:
+def test_the_guard_address_and_worker_id_must_be_set_together(environ, said) -> None:
     with pytest.raises(UsageError, match=said):
         Heart(environ=environ)
 
 
-def test_a_place_that_cannot_be_is_named() -> None:
+def test_an_invalid_guard_address_is_named_in_the_error() -> None:
     with pytest.raises(ConfigError, match="PROCGUARD_GUARD: 'nowhere:' is not an address"):
         Heart(environ={"PROCGUARD_GUARD": "nowhere:", "PROCGUARD_WORKER_ID": "a"})
     with pytest.raises(UsageError, match="guard: '' is not an address"):
         Heart(guard="", worker_id="a", environ={})
 
 
-# --- beating
+# --- heartbeats
 
 
-def test_hello_and_then_beats(place: Place) -> None:
+def test_heartbeats_follow_the_hello_and_welcome(place: Place) -> None:
     [hello] = place.beat()
     assert isinstance(hello, Hello)
     assert (hello.replica_id, hello.process.pid) == ("a", os.getpid())
@@ -134,7 +134,7 @@ def test_hello_and_then_beats(place: Place) -> None:
     assert isinstance(beat, Heartbeat)
 
 
-def test_beating_without_a_pause_costs_one_look_in_a_while(place: Place) -> None:
+def test_frequent_beat_calls_poll_the_connection_once_per_interval(place: Place) -> None:
     place.beat()
     place.line.hears(WELCOME)
     assert place.beat(EXCHANGE_INTERVAL_S / 2) == []
@@ -143,10 +143,10 @@ def test_beating_without_a_pause_costs_one_look_in_a_while(place: Place) -> None
     assert not place.line.incoming
 
 
-def test_a_beat_in_the_middle_of_another_waits_for_nobody(place: Place) -> None:
+def test_a_reentrant_beat_does_not_block(place: Place) -> None:
     inner = []
 
-    def interrupted(frame: bytes) -> bool:  # as by a signal, in the same thread
+    def interrupted(frame: bytes) -> bool:  # like a signal handler in the same thread
         place.clock.advance(1.0)
         inner.append(place.heart.beat())
         return True
@@ -157,7 +157,7 @@ def test_a_beat_in_the_middle_of_another_waits_for_nobody(place: Place) -> None:
     assert inner == [True]
 
 
-def test_a_guard_that_was_started_again_is_told_who_this_is(place: Place) -> None:
+def test_a_restarted_guard_receives_a_new_hello(place: Place) -> None:
     place.beat()
     place.line.hears(WELCOME)
     place.beat()
@@ -189,7 +189,7 @@ def test_garbage_is_dropped(place: Place, caplog: pytest.LogCaptureFixture) -> N
     assert "was dropped" in caplog.text
 
 
-def test_a_command_is_carried_out_by_the_one_who_beats() -> None:
+def test_a_command_runs_in_the_thread_that_calls_beat() -> None:
     threads = []
     place = Place(
         lambda command, arguments: threads.append(threading.current_thread()) or [command, arguments]
@@ -203,14 +203,14 @@ def test_a_command_is_carried_out_by_the_one_who_beats() -> None:
     place.heart.close()
 
 
-def test_who_takes_no_commands_says_so(place: Place) -> None:
+def test_a_command_without_a_handler_gets_an_error_response(place: Place) -> None:
     place.line.hears(WELCOME, Command(7, "save", b"{}"))
     [answer] = [said for said in place.beat() if isinstance(said, Answer)]
     assert not answer.ok
     assert "Heart(on_command=...)" in answer.error
 
 
-def test_a_result_too_long_to_send_is_a_refusal() -> None:
+def test_an_oversized_command_result_gets_an_error_response() -> None:
     place = Place(lambda command, arguments: "x" * 70_000)
     place.line.hears(Command(7, "save", b"{}"))
     [answer] = [said for said in place.beat() if isinstance(said, Answer)]
@@ -219,7 +219,7 @@ def test_a_result_too_long_to_send_is_a_refusal() -> None:
     place.heart.close()
 
 
-def test_close_drops_what_nobody_takes_and_can_be_said_again(place: Place) -> None:
+def test_close_drops_undelivered_messages_and_is_idempotent(place: Place) -> None:
     place.beat()
     place.heart.close()
     place.heart.close()
@@ -241,7 +241,7 @@ def test_last_answers_are_not_dropped_at_close(place: Place) -> None:
     assert place.line.calls == ["close"]
 
 
-def test_a_forked_child_does_not_speak_for_its_parent(place: Place) -> None:
+def test_a_forked_child_does_not_use_its_parents_connection(place: Place) -> None:
     place.heart._process = -1  # as seen from a child
     assert place.heart.beat() is False
     place.heart.close()
@@ -268,11 +268,9 @@ def test_a_long_command_does_not_stop_the_thread_from_beating() -> None:
             asking.join()
 
 
-def test_a_guard_that_starts_again_on_its_port_is_found_again() -> None:
+def test_the_worker_reconnects_to_a_guard_restarted_on_the_same_port() -> None:
     heard: list[str] = []
-    port = (
-        free_ports()
-    )  # two in a row: of a port that the kernel chooses, the next one may be taken meanwhile
+    port = free_ports()  # two consecutive ports: the one after a kernel-chosen port may be taken meanwhile
     first = ZMQCommunicationAdapter(port_base=port, heartbeat_interval_s=0.02)
     first.initialize()
     first.register_worker("a")
@@ -289,7 +287,7 @@ def test_a_guard_that_starts_again_on_its_port_is_found_again() -> None:
         second.close()
 
 
-def test_one_line_in_a_program_of_ones_own_is_enough() -> None:
+def test_calling_beat_is_all_that_a_program_needs() -> None:
     program = (
         "import sys\nfrom procguard.client import beat\nwhile beat() and sys.stdin.readable():\n    pass\n"
     )

@@ -1,4 +1,4 @@
-"""What only the ZeroMQ adapter can do, and what peers that are none of ours can do to it."""
+"""Behavior specific to the ZeroMQ adapter, including its handling of misbehaving peers."""
 
 from __future__ import annotations
 
@@ -46,9 +46,9 @@ def member(lighthouse: ZmqLighthouseTransport) -> Iterator[ZmqMemberTransport]:
 
 @pytest.fixture
 def stranger() -> Iterator[Callable[..., zmq.Socket]]:
-    """Makes ZeroMQ sockets that keep none of our rules."""
+    """Yield a factory for raw ZeroMQ sockets that ignore ProcGuard's protocol."""
     context = zmq.Context()
-    kept: list[zmq.Socket] = []  # one that is collected is closed
+    kept: list[zmq.Socket] = []  # garbage collection would close them
 
     def connect(kind: int, port: int, **options: object) -> zmq.Socket:
         opened = context.socket(kind)
@@ -65,7 +65,7 @@ def stranger() -> Iterator[Callable[..., zmq.Socket]]:
 def arrived(
     lighthouse: ZmqLighthouseTransport, wanted: Inbound | type, count_max: int = 100
 ) -> list[Inbound]:
-    """All that comes, up to something that equals ``wanted`` or is one."""
+    """Return all events until one equals ``wanted`` or is an instance of it."""
     found: list[Inbound] = []
     deadline = time.monotonic() + DEADLINE_S
     while not any(at == wanted or (isinstance(wanted, type) and isinstance(at, wanted)) for at in found):
@@ -76,7 +76,7 @@ def arrived(
 
 
 def several(lighthouse: ZmqLighthouseTransport, wanted: type, count: int) -> list[Inbound]:
-    """All that comes until so many have."""
+    """Return events until there are at least ``count``."""
     found: list[Inbound] = []
     while len(found) < count:
         found += arrived(lighthouse, wanted)
@@ -92,7 +92,7 @@ def introduce(lighthouse: ZmqLighthouseTransport, member: ZmqMemberTransport) ->
 
 
 def run(script: str) -> str:
-    """Runs a script as a process of its own; one that hangs at its exit fails here."""
+    """Run a script in a subprocess and return its output. Fail if it hangs on exit."""
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", textwrap.dedent(script)],
         capture_output=True,
@@ -109,7 +109,7 @@ def run(script: str) -> str:
 
 @pytest.fixture
 def free_port() -> int:
-    """The first of two free neighbours, below the ports that systems give to connections."""
+    """Return the first of two consecutive free ports below the ephemeral port range."""
     for port in range(20_000 + os.getpid() % 5000, 32_000, 2):
         with suppress(OSError), socket.create_server(("127.0.0.1", port)):
             socket.create_server(("127.0.0.1", port + 1)).close()
@@ -123,12 +123,12 @@ def test_the_notice_port_is_the_next_one(free_port):
     lighthouse.close()
 
 
-def test_a_port_in_use_is_named_with_the_remedy(lighthouse):
+def test_a_port_in_use_is_named_with_a_suggested_fix(lighthouse):
     with pytest.raises(UsageError, match=rf"port {lighthouse.port} on 127\.0\.0\.1 is in use.*--port"):
         ZmqLighthouseTransport("127.0.0.1", lighthouse.port)
 
 
-def test_a_port_that_any_connection_may_get_is_told_apart(tmp_path, monkeypatch, free_port):
+def test_the_port_in_use_error_mentions_the_ephemeral_range_if_it_applies(tmp_path, monkeypatch, free_port):
     monkeypatch.setattr(sockets, "LENT_PORTS_FILE", tmp_path / "range")
     told = {}
     for first in (free_port, free_port + 1):
@@ -154,13 +154,13 @@ def test_an_address_of_another_machine_is_refused(bind):
 
 
 @pytest.mark.parametrize("port", [-1, 65535, 65536, 1 << 40])
-def test_a_port_that_cannot_be_is_refused(port):
+def test_an_invalid_port_is_rejected(port):
     with pytest.raises(UsageError, match=r"--port"):
         ZmqLighthouseTransport("127.0.0.1", port)
 
 
 @pytest.mark.parametrize("host", ["", "[]", "a b", "host/path"])
-def test_a_host_that_cannot_be_is_refused(host):
+def test_an_invalid_host_is_rejected(host):
     with pytest.raises(UsageError, match="cannot connect to"):
         ZmqMemberTransport(host, 29510)
 
@@ -217,8 +217,8 @@ def test_a_name_is_tried_as_either_family_until_one_answers(lighthouse):
         member.close()
 
 
-def test_the_family_over_which_something_was_heard_is_kept(lighthouse):
-    """Also by later connections: while a lighthouse is away nothing is learned about its address."""
+def test_the_address_family_that_answered_is_kept(lighthouse):
+    """Later connections keep it too, because an outage reveals nothing about the lighthouse's address."""
     one = ZmqMemberTransport("localhost", lighthouse.port)
     lighthouse.send(introduce(lighthouse, one), b"answer")
     one.wait(DEADLINE_S)
@@ -229,14 +229,14 @@ def test_the_family_over_which_something_was_heard_is_kept(lighthouse):
             assert member._dealer.get(zmq.IPV6) == 0
 
 
-def test_a_family_that_another_process_has_heard_is_tried_first(lighthouse, monkeypatch):
+def test_an_address_family_known_to_answer_is_tried_first(lighthouse, monkeypatch):
     monkeypatch.setitem(endpoints.heard_over_ipv6, ("localhost", lighthouse.port), True)
     with closing(ZmqMemberTransport("localhost", lighthouse.port)) as member:
         assert member._dealer.get(zmq.IPV6) == 1
 
 
-def test_a_connection_that_leads_to_itself_is_given_up(lighthouse, member):
-    """The kernel makes such a one, rarely, from a port that it lends, while nobody listens there."""
+def test_a_tcp_self_connection_is_replaced(lighthouse, member):
+    """The kernel occasionally connects a socket to itself when the target is an unused ephemeral port."""
     peer = introduce(lighthouse, member)
     assert lighthouse.send(peer, b"it is me")
     member.wait(DEADLINE_S)
@@ -261,7 +261,7 @@ def test_without_a_free_descriptor_the_connection_stays_until_one_is_free(lighth
 
 
 def test_a_process_without_a_free_descriptor_outlives_an_outage():
-    """libzmq aborts where it cannot open what it thinks it must."""
+    """libzmq aborts the process if it cannot open a descriptor that it considers essential."""
     script = """
         import os, resource, zmq
         from contextlib import suppress
@@ -287,7 +287,7 @@ def test_a_process_without_a_free_descriptor_outlives_an_outage():
     assert run(script) == "lives\n"
 
 
-def test_a_name_that_does_not_resolve_is_nothing_to_raise_about():
+def test_an_unresolvable_host_does_not_raise():
     member = ZmqMemberTransport("no-such-host.invalid", 29510)
     assert member.send(b"x")
     member.listen(29511, [b"topic"])
@@ -297,7 +297,7 @@ def test_a_name_that_does_not_resolve_is_nothing_to_raise_about():
     member.close()
 
 
-# --- peers that keep none of our rules
+# --- misbehaving peers ---------------
 
 
 def test_frames_under_a_chosen_routing_id_are_dropped(lighthouse, member, stranger):
@@ -322,7 +322,7 @@ def test_the_id_of_another_peer_cannot_be_taken(lighthouse, member, stranger):
 
 
 @pytest.mark.parametrize("count_max", [1, 2, 3, 100])
-def test_messages_of_several_parts_leave_the_drain_in_step(lighthouse, member, stranger, count_max):
+def test_multipart_messages_are_dropped_without_losing_other_frames(lighthouse, member, stranger, count_max):
     peer = introduce(lighthouse, member)
     rude = stranger(zmq.DEALER, lighthouse.port)
     for parts in range(2, 30):
@@ -358,8 +358,8 @@ def test_a_member_drops_answers_of_several_parts():
         context.destroy(linger=0)
 
 
-def test_a_topic_has_one_beginning_and_one_end_however_many_hold_it(lighthouse, stranger):
-    """They come to different sockets of the notice port, which know nothing of each other."""
+def test_a_shared_topic_is_subscribed_and_unsubscribed_once(lighthouse, stranger):
+    """The subscribers reach different, independent sockets of the notice port."""
     listeners = [stranger(zmq.XSUB, lighthouse.notice_port, linger=0) for _ in range(3 * SOCKETS_COUNT)]
     for n, listener in enumerate(listeners):
         listener.send(b"\1shared")
@@ -388,7 +388,7 @@ def test_a_frame_over_the_limit_cuts_off_only_its_sender(lighthouse, member, str
     assert [at for at in arrived(lighthouse, Frame) if isinstance(at, Frame)] == [Frame(peer, b"still here")]
 
 
-def test_of_subscribers_that_talk_only_what_has_one_part_is_taken(lighthouse, stranger):
+def test_only_single_part_messages_from_subscribers_are_accepted(lighthouse, stranger):
     rude = stranger(zmq.XSUB, lighthouse.notice_port)
     rude.send_multipart([b"hello", b"there"])
     rude.send_multipart([b"one", b"two", b"three"])
@@ -400,7 +400,7 @@ def test_of_subscribers_that_talk_only_what_has_one_part_is_taken(lighthouse, st
     assert arrived(lighthouse, Unsubscribed) == [Unsubscribed(b"topic")]
 
 
-def test_an_endless_topic_is_not_subscribed(lighthouse, stranger):
+def test_an_oversized_topic_is_not_subscribed(lighthouse, stranger):
     rude = stranger(zmq.SUB, lighthouse.notice_port)
     rude.subscribe(b"x" * (SUBSCRIPTION_BYTES_MAX + 1))
     fair = stranger(zmq.SUB, lighthouse.notice_port)
@@ -470,30 +470,30 @@ def test_a_large_answer_to_many_is_held_once():
     ],
     ids=["http", "http-long", "grpc", "tls", "zeros"],
 )
-def test_who_speaks_another_protocol_is_turned_away_at_once(lighthouse, request_bytes):
+def test_a_client_of_another_protocol_is_disconnected_immediately(lighthouse, request_bytes):
     with socket.create_connection(("127.0.0.1", lighthouse.port), timeout=DEADLINE_S) as client:
         client.sendall(request_bytes)
         [failed] = arrived(lighthouse, HandshakeFailed)
         assert "HTTP or gRPC client" in failed.text
         assert f"port {lighthouse.port}" in failed.text
         with suppress(ConnectionError):
-            while client.recv(100):  # what libzmq greets everybody with, then the end
+            while client.recv(100):  # libzmq's greeting, then EOF
                 pass
 
 
-def test_who_says_nothing_and_goes_is_told_from_who_speaks_another_protocol(lighthouse):
+def test_a_client_that_closes_silently_is_reported_as_a_health_check(lighthouse):
     socket.create_connection(("127.0.0.1", lighthouse.port)).close()
     [failed] = arrived(lighthouse, HandshakeFailed)
     assert "health check" in failed.text
 
 
-def test_a_subscriber_on_the_wrong_port_is_told_of(lighthouse, stranger):
+def test_a_subscriber_on_the_wrong_port_is_reported(lighthouse, stranger):
     stranger(zmq.SUB, lighthouse.port).subscribe(b"")
-    [failed] = arrived(lighthouse, HandshakeFailed)  # which of the two ends turns away first is not given
+    [failed] = arrived(lighthouse, HandshakeFailed)  # either end may disconnect first
     assert f"port {lighthouse.port}" in failed.text
 
 
-def test_members_that_come_and_go_are_no_failed_handshakes(lighthouse):
+def test_short_lived_members_are_not_reported_as_failed_handshakes(lighthouse):
     found: list[Inbound] = []
     for _ in range(20):
         member = ZmqMemberTransport("127.0.0.1", lighthouse.port)
@@ -509,7 +509,7 @@ def monitored(event: zmq.Event, value: int) -> bytes:
     return struct.pack("=Hi", event, value)
 
 
-def test_handshakes_tell_each_failure_once():
+def test_each_handshake_failure_is_reported_once():
     handshakes = Handshakes(29510, 29511)
 
     def told(*events: tuple[zmq.Event, int]) -> list[str]:
@@ -578,7 +578,7 @@ def test_a_forked_child_closes_and_collects_without_harm():
 
 
 def test_a_forked_child_holds_no_connection_and_no_port():
-    """Else the next lighthouse would share its notice port with nobody who answers."""
+    """Otherwise the next lighthouse would share its notice port with a socket that never responds."""
     output = run(
         """
         import os, socket, stat
@@ -648,7 +648,7 @@ def test_the_limit_of_open_files_is_raised():
     assert output == "True True\n"
 
 
-def test_it_is_told_once_when_files_run_out():
+def test_descriptor_exhaustion_is_reported_once_per_episode():
     output = run(
         """
         import os, resource
@@ -675,7 +675,7 @@ def test_it_is_told_once_when_files_run_out():
     assert output == "[]\n[(94, 100)] []\n[]\n[(100, 100)]\n"
 
 
-def test_importing_it_brings_zmq_and_nothing_heavy():
+def test_the_endpoints_module_imports_nothing_heavy():
     output = run(
         """
         import sys
@@ -711,7 +711,7 @@ def test_a_wait_is_rounded_up_and_bounded():
     assert milliseconds(float("inf")) == WAIT_S_MAX * 1000
 
 
-def test_wait_ends_with_what_arrives(lighthouse, member):
+def test_wait_returns_when_a_frame_arrives(lighthouse, member):
     member.send(b"x")
     began = time.monotonic()
     lighthouse.wait(DEADLINE_S)

@@ -1,4 +1,4 @@
-"""Key files: how they are made, what is refused, and that no secret gets out."""
+"""Key files: their creation and validation, and that secrets never appear in messages."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def mode(path: Path) -> int:
     return stat.S_IMODE(path.stat().st_mode)
 
 
-def test_nobody_else_may_look_into_the_directory_or_its_files(tmp_path: Path) -> None:
+def test_key_files_and_directories_are_private_to_their_owner(tmp_path: Path) -> None:
     before = os.umask(0)
     try:
         keys = Keys(tmp_path / "far" / "keys")
@@ -51,7 +51,7 @@ def test_nobody_else_may_look_into_the_directory_or_its_files(tmp_path: Path) ->
     assert {mode(path) for path in (keys.directory, *keys.directory.iterdir()) if path.is_dir()} == {0o700}
 
 
-def test_what_is_written_is_what_is_read(keys: Keys) -> None:
+def test_keys_round_trip_through_their_files(keys: Keys) -> None:
     server, member, operator = keys.server, keys.member(), keys.operator
     assert (member.role, member.name, member.server) == (MEMBER, "a", server.public)
     assert (operator.role, operator.name, operator.server) == (OPERATOR, "op", server.public)
@@ -109,7 +109,9 @@ def test_a_key_that_could_not_be_listed_is_not_left_behind(
 
 def test_a_key_that_could_not_be_written_is_not_left_behind(keys: Keys) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (0, hard))  # as a full disk: files can be made, not filled
+    resource.setrlimit(
+        resource.RLIMIT_FSIZE, (0, hard)
+    )  # like a full disk: files can be created but stay empty
     try:
         with pytest.raises(ConfigError, match="File too large"):
             add_key(keys.directory, Listed(MEMBER, "c"))
@@ -119,7 +121,7 @@ def test_a_key_that_could_not_be_written_is_not_left_behind(keys: Keys) -> None:
     assert add_key(keys.directory, Listed(MEMBER, "c")) == keys.path("c")
 
 
-def test_several_who_add_at_once_lose_nothing(keys: Keys) -> None:
+def test_concurrent_add_key_calls_lose_no_key(keys: Keys) -> None:
     names = [f"m{n}" for n in range(8)]
     adding = [threading.Thread(target=add_key, args=(keys.directory, Listed(MEMBER, name))) for name in names]
     for thread in adding:
@@ -129,19 +131,19 @@ def test_several_who_add_at_once_lose_nothing(keys: Keys) -> None:
     assert {Listed(MEMBER, name) for name in names} <= set(read_allowed(keys.directory / "allowed").values())
 
 
-def test_a_name_belongs_to_one(tmp_path: Path) -> None:
+def test_a_duplicate_key_name_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="a: duplicate"):
         make_directory(tmp_path / "keys", ["a", "b"], ["a"])
     assert not (tmp_path / "keys").exists()
 
 
 @pytest.mark.parametrize("name", ["", "../a", "a/b", ".hidden", "-x", "a b", "a\n", "ä", "x" * 101])
-def test_a_name_is_one_of_a_file(tmp_path: Path, name: str) -> None:
+def test_a_key_name_must_be_a_safe_file_name(tmp_path: Path, name: str) -> None:
     with pytest.raises(UsageError, match="valid key name"):
         make_directory(tmp_path / "keys", [name], [])
 
 
-def test_a_revoked_name_can_be_given_anew(keys: Keys) -> None:
+def test_a_revoked_name_can_be_reused(keys: Keys) -> None:
     before = keys.member().public
     revoke_key(keys.directory, "a")
     assert not keys.path("a").exists()
@@ -156,11 +158,11 @@ def test_a_revoked_name_can_be_given_anew(keys: Keys) -> None:
     }
 
 
-# --- what is refused
+# --- validation ----
 
 
 @pytest.mark.parametrize("open_to", [0o640, 0o604, 0o660])
-def test_a_secret_that_others_may_read_is_none(keys: Keys, open_to: int) -> None:
+def test_a_secret_readable_by_others_is_rejected(keys: Keys, open_to: int) -> None:
     keys.path("a").chmod(open_to)
     with pytest.raises(ConfigError, match=f"permissions are {open_to:04o}; .*chmod 600 .*a.key"):
         keys.member()
@@ -183,7 +185,7 @@ def test_root_may_hand_a_secret_to_another_users_group(keys: Keys, monkeypatch: 
         keys.member()
 
 
-def test_a_list_that_others_may_write_is_none(keys: Keys) -> None:
+def test_an_allow_list_writable_by_others_is_rejected(keys: Keys) -> None:
     allowed = keys.directory / "allowed"
     allowed.chmod(0o644)
     assert read_server(keys.directory)
@@ -205,7 +207,9 @@ def test_what_is_not_there(keys: Keys, tmp_path: Path) -> None:
         read_server(keys.directory)
 
 
-def test_a_directory_that_this_user_may_not_enter(keys: Keys, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_inaccessible_key_directory_raises_config_error(
+    keys: Keys, monkeypatch: pytest.MonkeyPatch
+) -> None:
     close(keys.directory, monkeypatch)
     for attempt in (
         lambda: read_server(keys.directory),
@@ -218,8 +222,8 @@ def test_a_directory_that_this_user_may_not_enter(keys: Keys, monkeypatch: pytes
     assert find_person(keys.path("a")) == keys.path("a"), "who reads it says what is wrong"
 
 
-def test_the_wrong_file(keys: Keys, tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="cannot be read"):  # a member's own file is no directory
+def test_the_wrong_kind_of_key_file_raises_config_error(keys: Keys, tmp_path: Path) -> None:
+    with pytest.raises(ConfigError, match="cannot be read"):  # a member's key file is not a directory
         read_server(keys.path("a"))
     with pytest.raises(ConfigError, match="a line for each of role"):
         read_member(keys.directory / "lighthouse.key")
@@ -227,7 +231,7 @@ def test_the_wrong_file(keys: Keys, tmp_path: Path) -> None:
         read_member(keys.directory)
 
 
-def test_files_that_make_no_sense_show_nothing_of_themselves(keys: Keys) -> None:
+def test_errors_for_malformed_key_files_do_not_leak_secrets(keys: Keys) -> None:
     path = keys.path("a")
     good = path.read_text()
     (secret,) = [line.split()[1] for line in good.splitlines() if line.startswith("secret")]
@@ -263,24 +267,24 @@ def test_a_broken_list_names_its_line(keys: Keys, line: str) -> None:
         read_allowed(path)
 
 
-def test_a_key_stands_once_in_the_list(keys: Keys) -> None:
+def test_a_duplicate_key_in_the_allow_list_is_rejected(keys: Keys) -> None:
     path = keys.directory / "allowed"
     path.write_text(f"member a {'0' * 64}\noperator b {'0' * 64}\n")
     with pytest.raises(ConfigError, match="line 2: duplicate key"):
         read_allowed(path)
 
 
-def test_a_machine_without_curve_says_so(keys: Keys, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_libzmq_without_curve_raises_config_error(keys: Keys, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(zmq, "has", lambda capability: False)
     for attempt in (keys.member, lambda: keys.server, lambda: Keys(keys.directory / "more")):
         with pytest.raises(ConfigError, match="built without CURVE"):
             attempt()
 
 
-# --- which file is meant
+# --- finding a key file
 
 
-def test_a_members_variable_may_name_its_file_or_the_directory(keys: Keys) -> None:
+def test_find_member_accepts_a_key_file_or_the_key_directory(keys: Keys) -> None:
     assert find_member(keys.path("b"), "a") == keys.path("b")
     assert find_member(keys.directory, "a") == keys.path("a")
     with pytest.raises(ConfigError, match=r"no key for replica_id 'zz'.*a, b\. PROCGUARD_KEYS"):
@@ -289,7 +293,7 @@ def test_a_members_variable_may_name_its_file_or_the_directory(keys: Keys) -> No
         find_member(keys.directory, "../operators/op")
 
 
-def test_at_a_keyboard_the_directory_means_the_only_operator(keys: Keys) -> None:
+def test_find_person_resolves_a_directory_to_its_only_operator(keys: Keys) -> None:
     assert find_person(keys.path("a")) == keys.path("a")
     assert find_person(keys.directory) == keys.path("op", OPERATOR)
     second = add_key(keys.directory, Listed(OPERATOR, "ann"))
@@ -300,7 +304,7 @@ def test_at_a_keyboard_the_directory_means_the_only_operator(keys: Keys) -> None
     assert find_person(keys.directory) == keys.path("a")
 
 
-# --- a list that changes
+# --- reloading the allow list
 
 
 def test_the_list_is_read_again_when_it_has_changed(keys: Keys) -> None:
@@ -317,7 +321,7 @@ def test_the_list_is_read_again_when_it_has_changed(keys: Keys) -> None:
     assert allowed.refresh() == ""
 
 
-def test_a_list_that_broke_leaves_the_one_before_in_force(keys: Keys) -> None:
+def test_a_broken_allow_list_leaves_the_previous_one_in_effect(keys: Keys) -> None:
     path = keys.directory / "allowed"
     allowed = AllowList(path)
     path.write_text("half a li")
@@ -346,7 +350,7 @@ def test_a_list_that_cannot_be_read_for_a_moment_is_tried_again(
     assert allowed.find(a.public) is None
 
 
-def test_no_secret_is_in_any_words(keys: Keys) -> None:
+def test_key_reprs_contain_no_secrets(keys: Keys) -> None:
     shown = " ".join([repr(keys.member()), repr(keys.server), repr(keys.member().as_server())])
     assert fingerprint(keys.member().public) in shown
     assert not [secret for secret in keys.secrets() if secret in shown]

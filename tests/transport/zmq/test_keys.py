@@ -1,4 +1,4 @@
-"""Keys on real sockets: who is let in, who is turned away, and what each side is told about it."""
+"""Key authentication on real sockets: accepted peers, rejected peers, and each side's diagnostics."""
 
 from __future__ import annotations
 
@@ -55,12 +55,12 @@ def member(lighthouse: ZmqLighthouseTransport, keys: MemberKeys | None) -> Itera
     try:
         yield opened
     finally:
-        opened.reconnect()  # what nobody took need not hold up the close
+        opened.reconnect()  # drop undelivered frames so that close does not linger
         opened.close()
 
 
 def until(lighthouse: ZmqLighthouseTransport, enough: Callable[[list[Inbound]], object]) -> list[Inbound]:
-    """All that arrives until it is enough."""
+    """Return all events that arrive until they satisfy ``enough``."""
     found: list[Inbound] = []
     deadline = time.monotonic() + DEADLINE_S
     while not enough(found):
@@ -81,7 +81,7 @@ def frames(found: list[Inbound]) -> list[bytes]:
 
 @contextmanager
 def served(*lighthouses: ZmqLighthouseTransport) -> Iterator[list[Inbound]]:
-    """What arrives while another thread looks after them."""
+    """Serve the lighthouses in another thread, and yield the list of their events."""
     found: list[Inbound] = []
     over = threading.Event()
 
@@ -100,10 +100,10 @@ def served(*lighthouses: ZmqLighthouseTransport) -> Iterator[list[Inbound]]:
         thread.join()
 
 
-# --- who comes in
+# --- authentication
 
 
-def test_an_operator_is_told_from_a_member(lighthouse, keys):
+def test_operator_frames_are_distinguished_from_member_frames(lighthouse, keys):
     with member(lighthouse, keys.member()) as a, member(lighthouse, keys.operator) as operator:
         for _ in range(2):  # the second time the member is known
             a.send(b"member")
@@ -115,7 +115,7 @@ def test_an_operator_is_told_from_a_member(lighthouse, keys):
             assert (ours.payload, ours.operator) == (b"operator", "op")
 
 
-def test_an_unlisted_key_gets_in_neither_here_nor_to_the_notices(lighthouse, keys):
+def test_an_unlisted_key_is_rejected_on_both_ports(lighthouse, keys):
     b = keys.member("b")
     revoke_key(keys.directory, "b")
     lighthouse._authenticator.refresh()
@@ -132,7 +132,7 @@ def test_an_unlisted_key_gets_in_neither_here_nor_to_the_notices(lighthouse, key
         assert Subscribed(b"topic") not in found
 
 
-def test_nothing_is_kept_of_those_who_are_refused(lighthouse, keys, tmp_path):
+def test_no_state_is_kept_for_rejected_peers(lighthouse, keys, tmp_path):
     make_directory(tmp_path / "other", [f"m{n}" for n in range(5)], [])
     with served(lighthouse) as found:
         for n in range(5):
@@ -144,7 +144,7 @@ def test_nothing_is_kept_of_those_who_are_refused(lighthouse, keys, tmp_path):
     assert vars(lighthouse._authenticator).keys() == {"_allowed", "socket", "news"}
 
 
-def test_a_peer_without_a_key_is_not_listened_to(lighthouse, keys):
+def test_a_peer_without_a_key_is_rejected(lighthouse, keys):
     with member(lighthouse, None) as stranger, member(lighthouse, keys.member()) as a:
         stranger.send(b"stranger")
         assert "PROCGUARD_KEYS" in first(lighthouse, HandshakeFailed).text
@@ -152,7 +152,7 @@ def test_a_peer_without_a_key_is_not_listened_to(lighthouse, keys):
         assert frames(until(lighthouse, frames)) == [b"member"]
 
 
-def test_a_member_with_a_key_at_a_lighthouse_without(plain, keys):
+def test_a_lighthouse_without_keys_reports_a_member_with_a_key(plain, keys):
     with member(plain, keys.member()) as stranger:
         stranger.send(b"stranger")
         text = first(plain, HandshakeFailed).text
@@ -173,8 +173,8 @@ PARTS_MANY = 100
 
 
 @pytest.mark.parametrize("greeting", GREETINGS.values(), ids=GREETINGS)
-def test_what_comes_before_the_handshake_is_over_is_not_gathered(lighthouse, keys, greeting):
-    """Parts of a message that never ends: without keys libzmq would keep them all."""
+def test_frames_before_the_handshake_completes_are_not_buffered(lighthouse, keys, greeting):
+    """Without keys, libzmq would buffer every part of a multipart message that never ends."""
     part = b"\x03" + FRAME_BYTES_MAX.to_bytes(8, "big") + bytes(FRAME_BYTES_MAX)
     with socket.create_connection(("127.0.0.1", lighthouse.port), timeout=DEADLINE_S) as stranger:
         taken = 0
@@ -202,7 +202,7 @@ def test_a_key_that_was_just_added_is_let_in_at_once(lighthouse, keys):
         assert "1 added (c)" in read.text
 
 
-def test_a_revoked_key_is_not_listened_to_any_more(lighthouse, keys):
+def test_frames_from_a_revoked_key_are_dropped(lighthouse, keys):
     with member(lighthouse, keys.member()) as a, member(lighthouse, keys.member("b")) as b:
         for one in (a, b):
             one.send(b"before")
@@ -217,7 +217,7 @@ def test_a_revoked_key_is_not_listened_to_any_more(lighthouse, keys):
         assert frames(until(lighthouse, frames)) == [b"after"]
 
 
-def test_a_revoked_key_is_not_listened_to_aside_either(lighthouse, keys):
+def test_one_way_frames_from_a_revoked_key_are_dropped(lighthouse, keys):
     with member(lighthouse, keys.member()) as a, member(lighthouse, keys.member("b")) as b:
         for one, topic in ((a, b"a"), (b, b"b")):
             one.listen(lighthouse.notice_port, [topic])
@@ -232,7 +232,7 @@ def test_a_revoked_key_is_not_listened_to_aside_either(lighthouse, keys):
         assert first(lighthouse, OneWayFrame) == OneWayFrame(b"after")
 
 
-def test_a_look_at_the_list_is_taken_once_a_second(lighthouse, keys, monkeypatch):
+def test_the_allow_list_is_checked_once_per_second(lighthouse, keys, monkeypatch):
     now = time.monotonic()
     monkeypatch.setattr(time, "monotonic", lambda: now)
     lighthouse._list_seen_at = now
@@ -246,7 +246,7 @@ def test_a_look_at_the_list_is_taken_once_a_second(lighthouse, keys, monkeypatch
     assert lighthouse.drain(10) == []
 
 
-# --- why nobody answers
+# --- diagnostics ------
 
 
 def explanation(lighthouse: ZmqLighthouseTransport, keys: MemberKeys | None) -> str:
@@ -269,7 +269,7 @@ def test_each_side_of_a_mismatch_names_the_variable(lighthouse, plain, keys, tmp
         assert explanation(plain, None) == ""
 
 
-def test_where_nobody_listens_keys_are_not_the_reason(keys):
+def test_explain_does_not_blame_keys_for_a_closed_port(keys):
     with closing(ZmqMemberTransport("127.0.0.1", 1, keys.member())) as asking:
         assert asking.explain() == ""
 

@@ -1,4 +1,4 @@
-"""Rank 0's place, over real sockets: what ranks say arrives, and each is told what is meant for it."""
+"""Rank 0's server over real sockets: it receives each rank's frames and routes the responses."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def server() -> Iterator[ZmqRankServer]:
 
 
 def drained(server: ZmqRankServer, count: int) -> list[Frame]:
-    """As a loop does it: look, and wait on the descriptor only when there is nothing."""
+    """Return ``count`` frames, waiting on the descriptor only when there is no input, as a loop must."""
     frames: list[Frame] = []
     deadline = time.monotonic() + DEADLINE_S
     while len(frames) < count:
@@ -56,11 +56,11 @@ def test_each_rank_gets_its_own_answer(server: ZmqRankServer) -> None:
             one.close()
 
 
-def test_one_that_has_gone_is_no_error(server: ZmqRankServer) -> None:
+def test_send_to_an_unknown_rank_returns_false(server: ZmqRankServer) -> None:
     assert not server.send(b"\0gone", b"hello")
 
 
-def test_a_host_that_is_no_address_of_this_machine_is_served_everywhere() -> None:
+def test_a_non_local_host_binds_all_interfaces() -> None:
     server = ZmqRankServer("192.0.2.7")
     try:
         host, _, port = server.address.rpartition(":")
@@ -73,13 +73,13 @@ def test_a_host_that_is_no_address_of_this_machine_is_served_everywhere() -> Non
         server.close()
 
 
-def test_closing_twice_is_as_once() -> None:
+def test_close_is_idempotent() -> None:
     server = ZmqRankServer("127.0.0.1")
     server.close()
     server.close()
 
 
-def test_it_listens_where_and_on_what_port_it_is_told(server: ZmqRankServer) -> None:
+def test_the_server_uses_the_given_bind_address_and_port(server: ZmqRankServer) -> None:
     taken = int(server.address.rpartition(":")[2])
     with pytest.raises(UsageError, match=f"port {taken} on 127.0.0.1 is in use, by another program"):
         ZmqRankServer("elsewhere", bind="127.0.0.1", port=taken)
