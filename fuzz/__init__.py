@@ -1,1 +1,1 @@
-"""Hostile input, made from a seed: for the decoders (``codec``), and for a lighthouse at work (``live``)."""
+"""Seeded fuzzing of the decoders (``codec``) and of a running lighthouse (``live``)."""

@@ -1,7 +1,7 @@
-"""One process that attacks a lighthouse, in the ways that it is told to: ``python -m fuzz.attacker ADDRESS``.
+"""A process that sends invalid traffic to a lighthouse on command: ``python -m fuzz.attacker ADDRESS``.
 
-Takes orders on standard input, a JSON object a line, and answers each with one when it is done. Nothing that
-it does needs more than to reach the two ports; it knows no token of a member.
+It reads one JSON command per line on stdin and prints a JSON reply when the command is done. It needs only
+access to the two ports and knows no member's token.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from procguard.wire.messages import EPOCH_MAX, Ack, Incarnation, Leave, notice_t
 from procguard.wire.protocol import KIND_OF, KINDS
 
 CONNECTIONS = 16
-"""That hostile frames come over. Half of them read what is answered."""
+"""The number of connections that carry invalid frames. Half of them read the replies."""
 FRAMES_EACH = 12
 POOL_COUNT = 60_000
-"""Different frames of a flood; making one takes ten times as long as sending it."""
+"""The number of pregenerated flood frames. Generating one takes ten times as long as sending it."""
 BURST_S = 0.002
 PARTS_ONE_IN = 200
-"""Frames that come in several parts, where one is expected."""
+"""One in this many frames is sent as a multipart message, which the protocol does not expect."""
 ANSWER_TIMEOUT_S = 60.0
 CONNECT_TIMEOUT_S = 5.0
 STORM_AT_ONCE = 100
@@ -46,7 +46,7 @@ RESET = struct.pack("ii", 1, 0)
 
 
 class Attacker:
-    """What can be ordered, by name."""
+    """Implements the commands, which ``orders`` lists by name."""
 
     def __init__(self, address: str, notice_port: int, seed: int) -> None:
         host, _, port = address.rpartition(":")
@@ -70,7 +70,7 @@ class Attacker:
         }
 
     def frames(self, count: int) -> dict[str, Any]:
-        """Send so many frames, no two made alike, as fast as they go; done when the last was read."""
+        """Send ``count`` newly generated frames at full speed, and wait until they have been read."""
         dealers = self._connected()
         for dealer in islice(cycle(dealers), count):
             payload = self._mutator.hostile(self._rng)
@@ -89,7 +89,7 @@ class Attacker:
         return {"made": len(self._pool)}
 
     def flood(self, rate: int, seconds: float) -> dict[str, Any]:
-        """Send frames at this rate until another line is heard. What does not fit is lost."""
+        """Send frames at ``rate`` until a line arrives on stdin. Frames that would block are dropped."""
         while self._dealers:  # a connection that never reads eventually stalls, which would halve the rate
             self._dealers.pop().close(linger=0)
         dealers = self._connected()
@@ -112,15 +112,14 @@ class Attacker:
         return {"sent": sent, "lost": lost, "seconds": elapsed}
 
     def strangers(self, count: int) -> dict[str, Any]:
-        """Connect and say something that no member says, in the handshake or after it; some hang up, some
-        stay and are silent."""
+        """Open connections that send invalid data during or after the handshake. Some then stay idle."""
         for _ in range(count):
-            with suppress(OSError):  # refused, or cut off in the middle: as it should be
+            with suppress(OSError):  # the lighthouse may reject or close the connection
                 self._one_stranger()
         return {"connected": count}
 
     def leave(self) -> dict[str, Any]:
-        """Close what was left open, without a word."""
+        """Close all connections that were left open."""
         gone = [*self._subscribers, *self._held]
         self._subscribers, self._held = [], []
         for each in gone:
@@ -145,7 +144,7 @@ class Attacker:
             stranger.close()
 
     def storm(self, count: int) -> dict[str, Any]:
-        """So many connections, a hundred at a time, all dropped at once."""
+        """Open ``count`` connections in waves of a hundred, and close each wave immediately."""
         for _ in range(count // STORM_AT_ONCE):
             wave = []
             for port in islice(cycle(self._ports), STORM_AT_ONCE):
@@ -156,7 +155,7 @@ class Attacker:
         return {"connected": count}
 
     def subscribers(self, count: int, job_id: str) -> dict[str, Any]:
-        """So many that subscribe to a job's notices and never read one."""
+        """Open ``count`` subscribers to a job's notifications that never read."""
         for number in range(count):
             topic = notice_topic(job_id) if number % 2 else b""
             one = socket.create_connection(self._ports[1], CONNECT_TIMEOUT_S)
@@ -180,7 +179,7 @@ class Attacker:
                     dealer.recv(zmq.NOBLOCK)
 
     def _until_read(self, dealers: Sequence[Socket]) -> None:
-        """A connection keeps its order: once what was sent last is acknowledged, all before it was read."""
+        """Send a final request and wait for its ack, which proves that all earlier frames were read."""
         last = Leave(self._rng.randbytes(16), Incarnation(EPOCH_MAX, 1), 0)
         give_up_at = time.monotonic() + ANSWER_TIMEOUT_S
         for dealer in dealers[::2]:

@@ -1,12 +1,10 @@
-"""Every decoder that reads what others wrote, against frames that are nearly right.
+"""Fuzz every decoder of untrusted input with nearly valid frames.
 
-A decoder may do one of two things with whatever it is given: return something that is the same once more
-after it was encoded and decoded, or raise the one error that it promises. A hang, a crash, any other
-exception, or a message that ``fuzz.schema`` judges otherwise, is a failure; it is printed with the command
-that replays it.
+A decoder must either return a value that survives an encode and decode round trip, or raise its documented
+error. A hang, a crash, any other exception, or a disagreement with ``fuzz.schema`` is a failure, which is
+printed with the command that replays it.
 
-Input number ``n`` of a seed is the same wherever and whenever it is made, so any of ten million can be
-looked at alone.
+Input ``n`` of a seed is deterministic, so each input can be replayed alone.
 """
 
 from __future__ import annotations
@@ -54,32 +52,32 @@ MEBIBYTE = 1 << 20
 CHUNK_COUNT = 20_000
 CHUNKS_AHEAD_PER_WORKER = 2
 FRAMES_EACH = 12
-"""Right frames of each kind, of which hostile ones are made."""
+"""The number of valid frames per message kind in the corpus."""
 CORPUS_SEED = 7
 SEED_BITS = 64
 ERROR_CHARACTERS_MAX = 300
 STATE_BYTES_MAX = MEBIBYTE
 SLOW_S = 1.0
-"""Of CPU: an input that costs so much is a way to stop us."""
+"""An input that takes this much CPU time counts as a denial of service."""
 RSS_GROWTH_MIB_MAX = 64
 FAILURES_SHOWN_MAX = 10
 
 
 class Broken(Exception):
-    """A promise that was not kept; says which."""
+    """A decoder violated its contract."""
 
 
 class Decoder(NamedTuple):
-    """One that is tried."""
+    """A decoder under test."""
 
     hostile: Callable[[Random], bytes]
     """Makes an input."""
     judge: Callable[[bytes], bool]
-    """Whether it was taken for something; raises ``Broken``, or whatever the decoder should not have."""
+    """Returns whether the input was accepted. Raises ``Broken`` or the decoder's unexpected exception."""
 
 
 def same(one: Any, other: Any) -> bool:
-    """Equal, and of the same types: tuples of different classes are equal, and so are True and 1."""
+    """Compare values and types. ``==`` ignores tuple classes and treats True as 1."""
     if type(one) is not type(other):
         return False
     if not isinstance(one, tuple):
@@ -113,7 +111,7 @@ def judge_message(codec: Codec[Any], payload: bytes) -> bool:
 
 
 def judge_link(payload: bytes) -> bool:
-    """As a trainer takes what stands in its link, until it takes the link for over."""
+    """Read the payload from a listener link as a trainer does, until the link closes."""
     ours, theirs = link_pair()
     with ours, theirs:
         theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MEBIBYTE)
@@ -133,11 +131,11 @@ def judge_link(payload: bytes) -> bool:
 
 
 class Cut(Exception):
-    """The stream ended; what a connection would raise."""
+    """The stream ended early. This stands in for a connection error."""
 
 
 class State(NamedTuple):
-    """A right stream, and its header's values."""
+    """A valid state stream, split into its header and body."""
 
     head: Frame
     body: bytes
@@ -152,7 +150,7 @@ def states() -> Iterator[Any]:
 
 
 class StateStreams:
-    """Streams whose checksums are right though they are not: an honest line from a hostile source."""
+    """Generates invalid state streams with valid checksums, as a malicious source would send."""
 
     def __init__(self) -> None:
         self._states = [self._state(state) for state in states()]
@@ -195,11 +193,11 @@ def decoded_state(stream: bytes) -> Any:
     return state_stream.decode(read_into, len(stream), STATE_BYTES_MAX)
 
 
-# --- sums of states -----------------------------------------------------------------------------------
+# --- State checksums ---
 
 
 def hostile_sum(rng: Random) -> bytes:
-    """The ``data`` of a participant who says a sum, with some bytes of it changed or lost."""
+    """Return a participant's ``data`` with a state checksum in which some bytes are changed or missing."""
     said = StateSum(rng.random() < 0.5, tuple([rng.getrandbits(64) for _ in range(rng.randint(1, 3))]))
     text = rng.randbytes(rng.randint(0, 20))
     payload = bytearray(with_sum(text, said))
@@ -216,11 +214,11 @@ def judge_sum(payload: bytes) -> bool:
     return said is not None
 
 
-# --- all of them --------------------------------------------------------------------------------------
+# --- All decoders ---
 
 
 def decoders() -> dict[str, Decoder]:
-    """By name. What they are given depends on nothing but the ``Random`` that they are given it with."""
+    """Return the decoders by name. Their inputs depend only on the ``Random`` passed to ``hostile``."""
     rng = Random(CORPUS_SEED)
     wire = Mutator(frames_of(WIRE, KINDS.values(), rng, FRAMES_EACH))
     link_kinds = (FromTrainer | FromListener).__args__
@@ -244,7 +242,7 @@ def decoders() -> dict[str, Decoder]:
 
 
 TURNS = ("wire",) * 5 + ("sum", "guard", "group", "link", "state", "control", "manager")
-"""Whose turn input ``n`` is, by ``n`` modulo their number."""
+"""Input ``n`` goes to the decoder ``TURNS[n % len(TURNS)]``."""
 
 
 class Failure(NamedTuple):
@@ -254,7 +252,7 @@ class Failure(NamedTuple):
 
 
 class Chunk(NamedTuple):
-    """What came of some inputs."""
+    """The results of a range of inputs."""
 
     pid: int
     inputs: int
@@ -268,7 +266,7 @@ class Chunk(NamedTuple):
 
 
 def payload_of(tried: Mapping[str, Decoder], seed: int, number: int, rng: Random) -> tuple[str, bytes]:
-    """The decoder whose turn it is, and its input."""
+    """Return the decoder name and the payload of input ``number``."""
     rng.seed(number << SEED_BITS | seed)
     name = TURNS[number % len(TURNS)]
     return name, tried[name].hostile(rng)
@@ -278,8 +276,8 @@ _TRIED: dict[str, Decoder] = {}
 
 
 def try_some(seed: int, first: int, count: int) -> Chunk:
-    """Inputs ``first`` to ``first + count - 1`` of a seed."""
-    if not _TRIED:  # once a process
+    """Run inputs ``first`` to ``first + count - 1`` of a seed."""
+    if not _TRIED:  # once per process
         _TRIED.update(decoders())
     taken: Counter[str] = Counter()
     refused: Counter[str] = Counter()
@@ -289,7 +287,7 @@ def try_some(seed: int, first: int, count: int) -> Chunk:
     slowest_s, slowest = 0.0, first
     for number in range(first, first + count):
         name, payload = payload_of(_TRIED, seed, number, rng)
-        before = time.thread_time()  # the clock of the wall counts how crowded the machine is
+        before = time.thread_time()  # wall time would depend on the machine's load
         try:
             (taken if _TRIED[name].judge(payload) else refused)[name] += 1
         except BaseException as error:  # noqa: BLE001  whatever a decoder raises is what is looked for
@@ -306,7 +304,7 @@ def try_some(seed: int, first: int, count: int) -> Chunk:
 
 
 def try_all(seed: int, first: int, count: int, workers: int) -> Iterator[Chunk]:
-    """Spread over so many processes. Raises ``Broken`` when one of them dies."""
+    """Run the inputs in ``workers`` processes. Raise ``Broken`` if one of them dies."""
     orders = iter(range(first, first + count, CHUNK_COUNT))
     under_way: deque[tuple[int, Future[Chunk]]] = deque()
     with ProcessPoolExecutor(workers, mp_context=get_context("spawn")) as pool:
@@ -325,7 +323,7 @@ def try_all(seed: int, first: int, count: int, workers: int) -> Iterator[Chunk]:
 
 
 class Total:
-    """What came of all inputs so far."""
+    """The accumulated results of all chunks."""
 
     def __init__(self) -> None:
         self.chunks: list[Chunk] = []
@@ -343,7 +341,7 @@ class Total:
 
     @property
     def rss_growth_mib(self) -> float:
-        """Of all workers together, since each has ended its first chunk."""
+        """The total RSS growth of all workers, each measured from the end of its first chunk."""
         return sum(self._rss_last[pid] - first for pid, first in self._rss_first.items())
 
     def report(self, seconds: float) -> Report:
@@ -370,7 +368,7 @@ class Total:
 
 
 def replay(seed: int, number: int) -> None:
-    """One input, and whatever is raised."""
+    """Print and run one input, and let any exception propagate."""
     tried = decoders()
     name, payload = payload_of(tried, seed, number, Random())
     shown = payload.hex() if len(payload) <= ERROR_CHARACTERS_MAX else f"{payload[:64].hex()}..."
@@ -386,7 +384,7 @@ def replay(seed: int, number: int) -> None:
 @click.option("--workers", default=os.cpu_count() or 1, show_default=True, help="Processes.")
 @click.option("--json", "as_json", is_flag=True, help="One JSON object instead of tables.")
 def main(*, inputs: int, seed: int, first: int, only: int | None, workers: int, as_json: bool) -> None:
-    """Try the decoders on hostile input; exit code 1 if a promise is broken."""
+    """Fuzz the decoders. Exits with 1 if one violates its contract."""
     if only is not None:
         replay(seed, only)
         return

@@ -1,7 +1,7 @@
-"""What a guard is asked and what it answers, nearly right: lines for ``codec`` to try both ends with.
+"""Nearly valid requests and replies of the guard's control protocol, for ``fuzz.codec``.
 
-A guard must do what a line asks, or refuse it as its asker's mistake; who asked must understand an answer
-or refuse it. Nothing else may come of any line, to either.
+The guard must either perform a request or reject it as a usage error. The client must either parse a reply or
+reject it. Any other outcome is a failure.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ ODD: tuple[object, ...] = (
 
 
 class Nobody:
-    """A guard of two workers that does nothing."""
+    """A stub guard with two workers."""
 
     def status(self) -> GuardSnapshot:
         return GuardSnapshot(GuardStatus(1, 2.5, "guard.yaml", GuardState.RUNNING), (), None)
@@ -80,7 +80,7 @@ class Nobody:
 
 
 def hostile(rng: Random) -> bytes:
-    """A line whose values or bytes are not all right."""
+    """Return a line that may have invalid values or bytes."""
     make = rng.choice((_request, _request, _answer))
     line = bytearray(make(rng))
     for _ in range(rng.choice((0, 0, 1, EDITS_MAX))):
@@ -120,9 +120,9 @@ def _edit(line: bytearray, rng: Random) -> None:
 
 
 def judge(payload: bytes) -> bool:
-    """Whether something was done because of it; raises what neither end should."""
+    """Return whether a request was performed. Unexpected exceptions from either side propagate."""
     done = False
-    with contextlib.suppress(ProtocolError):  # longer than a line may be
+    with contextlib.suppress(ProtocolError):  # the line exceeds the length limit
         for line in lines(io.BytesIO(payload).read, LINE_BYTES_MAX):
             done |= _is_done(line)
             with contextlib.suppress(UsageError, GuardError, ProtocolError):

@@ -1,12 +1,11 @@
-"""A running lighthouse under attack, while a real job trains beside it.
+"""Fuzz a running lighthouse while a real job trains on it.
 
-Everybody here is a real process: the lighthouse, the trainers with their listeners, and the attackers, who
-reach the ports and know nothing else. First everything at once: hostile frames, strangers in the middle of a
-handshake, connect storms, subscribers that never read. Then trainers are killed during a flood of hostile
-frames.
+The lighthouse, the trainers and the attackers are real processes, and the attackers know only the ports. The
+first phase combines invalid frames, broken handshakes, connection storms and subscribers that never read. The
+second kills trainers during a flood of invalid frames.
 
-The lighthouse must stay alive and keep its size, the job beside it must lose no step, and only real failures
-may be reported. ``benchmarks.flood`` measures the speed under the same conditions.
+The lighthouse must stay alive with bounded memory, the job must lose no step, and only real failures may be
+reported. ``benchmarks.flood`` measures the speed under the same conditions.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ from procguard.wire.snapshot_messages import Snapshot
 
 MEBIBYTE = 1 << 20
 JOB_ID = "default"
-"""Also in the hostile frames: whoever can reach the port can be a member of it, if not of a known name."""
+"""The fuzzed frames use this job ID too: any client can join the job, though not under an ID in use."""
 DETECTION_JOB_ID = "detection"
 TRAINERS = 3
 STEPS_PROVING_LIFE = 5
@@ -48,7 +47,7 @@ OWN_ERROR = "errors of the lighthouse itself"
 
 
 class JobTrainer:
-    """One trainer of the job beside, and what it said."""
+    """A trainer of the bystander job, and the events that it printed."""
 
     def __init__(self, name: str, address: str) -> None:
         self.name = name
@@ -96,7 +95,7 @@ class JobTrainer:
 
 
 class BesideJob:
-    """The job that trains beside the attack; nothing is done to it."""
+    """The bystander job, which trains during the attack and gets no injected faults."""
 
     def __init__(self, address: str) -> None:
         self.trainers = [JobTrainer(f"innocent-{n}", address) for n in range(TRAINERS)]
@@ -105,7 +104,7 @@ class BesideJob:
         self._lost_before = self.steps_lost
 
     def goes_on(self) -> None:
-        """Return when all of it has trained some more. Raises ``TimeoutError``."""
+        """Wait until every trainer has committed more steps, or raise ``TimeoutError``."""
         wanted = [trainer.steps + STEPS_PROVING_LIFE for trainer in self.trainers]
         give_up_at = time.monotonic() + DEADLINE_S
         while any(t.steps < steps for t, steps in zip(self.trainers, wanted, strict=True)):
@@ -119,7 +118,7 @@ class BesideJob:
 
     @property
     def steps_lost(self) -> int:
-        """Not committed, by any of them, since all train together; or of different weights."""
+        """The count of uncommitted steps since startup, steps with unequal weights, and dead trainers."""
         unequal = 0
         for step in set.intersection(*[set(trainer.weights) for trainer in self.trainers]):
             unequal += len({trainer.weights[step] for trainer in self.trainers}) > 1
@@ -137,7 +136,7 @@ class BesideJob:
 
 
 class Size:
-    """How large the lighthouse became, looked at all the time."""
+    """Samples the lighthouse's RSS in the background."""
 
     def __init__(self, process: psutil.Process) -> None:
         self._process = process
@@ -160,7 +159,7 @@ class Size:
 
 
 class Attack:
-    """A lighthouse, the job beside, and those who attack."""
+    """The lighthouse, the bystander job and the attacker processes."""
 
     def __init__(self, lighthouse: Lighthouse, hired: Hands, job: BesideJob, seed: int) -> None:
         self.lighthouse = lighthouse
@@ -174,7 +173,7 @@ class Attack:
         self._noise = hired.hire("fuzz.attacker", *flags)
 
     def everything(self, frames: int, strangers: int, storm: int, subscribers: int) -> None:
-        """All ways at once, until each has come to its end."""
+        """Run all kinds of attack concurrently, and wait until they finish."""
         self.done["subscribers that never read"] = subscribers
         self._noise.order(do="subscribers", count=subscribers, job_id=JOB_ID)
         order(self._frames, do="frames", count=frames)
@@ -193,15 +192,17 @@ class Attack:
 
     @contextmanager
     def flood(self, rate: int, *, elsewhere: bool = False) -> Iterator[list[dict[str, Any]]]:
-        """While it lasts, hostile frames arrive at this rate, at the lighthouse or at the bare ROUTER. What
-        was sent stands in the list at the end."""
+        """Flood the lighthouse, or the bare ROUTER if ``elsewhere``, while the context is active.
+
+        On exit, the yielded list holds the sender's statistics.
+        """
         told: list[dict[str, Any]] = []
         hand = self._elsewhere if elsewhere else self._frames
         order(hand, do="flood", rate=rate, seconds=FLOOD_S_MAX)
         try:
             yield told
         finally:
-            hand.say("{}")  # any line ends it
+            hand.say("{}")  # any line stops the flood
             told.append(hand.hear())
             if not elsewhere:
                 self.sent += told[0]["sent"]
@@ -212,7 +213,7 @@ class Attack:
 
 
 def order(hand: Hand, **what: Any) -> None:
-    """Tell it, and do not wait until it is done."""
+    """Send a command without waiting for its reply."""
     hand.say(json.dumps(what))
 
 

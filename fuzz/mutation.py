@@ -1,11 +1,10 @@
-"""Frames that are nearly right, made from a seed.
+"""Generate nearly valid frames from a seed.
 
-A mutator that only flips bits is stopped by the first length that does not fit; one that only builds trees
-never meets a length that lies. So a frame is known here both as bytes and as the places of its msgpack
-values: a value can be taken out, doubled, put in the place of another or replaced by one of ``ODD``, and the
-bytes of whatever came of that can be changed once more.
+Bit flips alone are rejected at the first invalid length, and structural mutations alone never produce one. A
+frame is therefore kept both as bytes and as the positions of its msgpack values. A value can be removed,
+duplicated, or replaced with another value or one from ``ODD``, and the resulting bytes can be mutated again.
 
-The same ``Random`` gives the same frames; nothing else goes in.
+The output depends only on the ``Random``.
 """
 
 from __future__ import annotations
@@ -24,32 +23,32 @@ from procguard.wire.codec import Codec
 
 MUTATIONS_MAX = 3
 HEAVY_ONE_IN = 1_000
-"""A heavy value costs a hundred times what others do, and says no more the second time."""
+"""Heavy values are rare, because they cost a hundred times more and repeating them finds nothing new."""
 ITEMS_MAX = 3
 INT_BITS_MAX = 63
 INSERTED_BYTES_MAX = 12
 TOKENS = tuple([bytes([letter]) * 16 for letter in b"abcd"])
-"""Few, so that one frame speaks of the same process as another."""
+"""A small set, so that different frames refer to the same process."""
 TEXTS = ("", "a", "r0", "default", "nä", "127.0.0.1:29511", "x" * 200)
 
 
 def nested(opening: bytes, depth: int) -> bytes:
-    """A value so deep: arrays in arrays, maps in maps."""
+    """Return arrays or maps nested ``depth`` levels deep."""
     return opening * depth + b"\xc0"
 
 
 ODD: tuple[bytes, ...] = (
     b"\xc0",
-    b"\xc1",  # the one byte that msgpack has no meaning for
+    b"\xc1",  # the only byte that msgpack leaves undefined
     b"\xc2",
     b"\xc3",
     *map(msgpack.packb, [0, 1, 5, 6, 31, 99, -1, -33, 255, 1 << 16, (1 << 42) - 1, 1 << 42]),
     *map(msgpack.packb, [(1 << 63) - 1, 1 << 63, (1 << 64) - 1, -(1 << 63)]),
     *map(msgpack.packb, [0.0, -0.0, 1.0, -1.0, 5e-324, 1e308, float("inf"), -float("inf"), float("nan")]),
-    b"\xca\x7f\xc0\x00\x00",  # not a number, in four bytes
+    b"\xca\x7f\xc0\x00\x00",  # float32 NaN
     *map(msgpack.packb, ["", "a", "t" * 16, "x" * 255, "x" * 256, "\0", b"", b"t" * 16, b"t" * 17]),
     b"\xa1\xff",
-    b"\xa2\xc0\x80",  # a zero in two bytes
+    b"\xa2\xc0\x80",  # an overlong encoding of NUL
     b"\xa3\xed\xa0\x80",  # half of a surrogate pair
     b"\xa4\xf4\x90\x80\x80",  # beyond Unicode
     msgpack.packb(msgpack.ExtType(5, b"ab")),
@@ -57,14 +56,14 @@ ODD: tuple[bytes, ...] = (
     b"\xc7\x0c\xff" + b"\xff" * 12,  # a time with too many nanoseconds
     b"\xc7\x00\xff",
     b"\x80",
-    b"\x82\xa1a\x01\xa1a\x02",  # a key twice
+    b"\x82\xa1a\x01\xa1a\x02",  # a duplicate key
     b"\x81\x90\x01",
     b"\x81\x80\x01",
     b"\x81\xcb\x7f\xf8\0\0\0\0\0\0\x01",
     b"\x90",
     b"\x91\x90",
     b"\x9f" + b"\x01" * 15,
-    b"\xdd\xff\xff\xff\xff",  # and no item follows
+    b"\xdd\xff\xff\xff\xff",  # huge lengths with no content
     b"\xdf\xff\xff\xff\xff",
     b"\xdb\xff\xff\xff\xff",
     b"\xc6\xff\xff\xff\xff",
@@ -85,7 +84,7 @@ HEAVY: tuple[bytes, ...] = (
 
 
 class Frame(NamedTuple):
-    """A right one, and where its values begin and end, those inside others included."""
+    """A valid frame, and the start and end offsets of all its values, including nested ones."""
 
     payload: bytes
     places: tuple[tuple[int, int], ...]
@@ -111,7 +110,7 @@ def frame_of(payload: bytes) -> Frame:
 
 
 def frames_of(codec: Codec[Any], kinds: Iterable[type], rng: Random, each: int) -> list[Frame]:
-    """So many right frames of each kind."""
+    """Return ``each`` valid frames per kind."""
     return [frame_of(codec.encode(sample(kind, rng))) for kind in kinds for _ in range(each)]
 
 
@@ -149,7 +148,7 @@ def sample(kind: Any, rng: Random) -> Any:
 
 
 class Mutator:
-    """Makes hostile frames of right ones."""
+    """Mutates valid frames into invalid ones."""
 
     def __init__(self, frames: Sequence[Frame]) -> None:
         self._frames = frames
@@ -165,13 +164,13 @@ class Mutator:
         )
 
     def hostile(self, rng: Random, frame: Frame | None = None) -> bytes:
-        """This frame, or one of any kind, wrong in one to some ways; by chance it may still be right."""
+        """Mutate ``frame``, or a random one, in up to three ways. The result may still be valid."""
         payload = rng.choice(self._first)(rng, frame or rng.choice(self._frames))
         for _ in range(rng.randrange(MUTATIONS_MAX)):
             payload = rng.choice(_BYTEWISE)(rng, payload)
         return payload
 
-    # --- of values ----------------------------------------------------------------------------------
+    # --- Mutations of values ---
 
     def _replace_by_odd(self, rng: Random, frame: Frame) -> bytes:
         odd = rng.choice(ODD if rng.randrange(HEAVY_ONE_IN) else HEAVY)
@@ -190,7 +189,7 @@ class Mutator:
         return frame.payload[:end] + frame.payload[start:]
 
     def _lie_about_length(self, rng: Random, frame: Frame) -> bytes:
-        """Of a value's first byte, which says what follows and how much."""
+        """Change a value's first byte, which encodes its type and length."""
         start, _ = rng.choice(frame.places)
         lie = frame.payload[start] + rng.choice((-2, -1, 1, 2)) if rng.random() < 0.5 else rng.randrange(256)
         return _replaced(frame.payload, (start, start + 1), bytes([lie % 256]))

@@ -1,8 +1,8 @@
-"""The schema of messages, read a second time: plain Python that says whether a frame is a right message.
+"""An independent, plain Python implementation of the message schema, used as a fuzzing oracle.
 
-``procguard.wire.codec`` leaves the checks to msgspec. This module decides the same from what the msgpack
-package unpacks, and shares no code with it. A frame on which the two differ is a bug in one of them. The
-bounds of numbers stand here once more, so that a field whose annotation lacks them is found.
+``procguard.wire.codec`` leaves validation to msgspec. This module makes the same decision from the output of
+the msgpack package and shares no code with it, so any disagreement is a bug in one of them. It repeats the
+numeric bounds in order to find fields whose annotations lack them.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ BYTES_MAX = 1 << 16
 
 
 def is_message(codec: Codec[Any], frame: bytes) -> bool:
-    """Whether the codec should take this frame."""
+    """Return whether the codec should accept this frame."""
     try:
         # An ignored field of a later version may hold any extension type, including reserved ones.
         array = msgpack.unpackb(frame, use_list=False, strict_map_key=False, ext_hook=lambda *_: object())
@@ -35,7 +35,7 @@ def is_message(codec: Codec[Any], frame: bytes) -> bool:
 
 
 def fits(value: Any, kind: Any) -> bool:
-    """Whether an unpacked value is right for an annotation."""
+    """Return whether an unpacked value is valid for a type annotation."""
     bounds = Meta()
     if get_origin(kind) is Annotated:
         kind, bounds = get_args(kind)

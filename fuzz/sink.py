@@ -1,6 +1,6 @@
-"""A bare ROUTER that reads all that comes and makes nothing of it: the floor under a flood.
+"""A bare ROUTER socket that discards all input, as the baseline for flood measurements.
 
-What a flood costs beside it, it costs the machine: the sender, the kernel and ZeroMQ.
+It shows what a flood costs in the sender, the kernel and ZeroMQ alone.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ WAIT_MS = 100
 
 
 def main() -> None:
-    """Say where it listens, and read until stdin ends."""
+    """Print the port, and read frames until stdin closes."""
     context = crowd_context()
     router = open_socket(context, zmq.ROUTER, ROUTER)
     port = router.bind_to_random_port("tcp://127.0.0.1")

@@ -1,7 +1,6 @@
-"""One trainer of the job that trains beside an attack: ``python -m fuzz.trainer``, until it is killed.
+"""A trainer of the bystander job in ``fuzz.live``: ``python -m fuzz.trainer``. It runs until killed.
 
-A real Manager with its real listener, and a real all-reduce. Says each step on standard output, a JSON object
-a line, and each notice that it was told.
+It uses a real Manager, listener and all-reduce, and prints each step and failure notification as a JSON line.
 """
 
 from __future__ import annotations

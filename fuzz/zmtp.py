@@ -1,6 +1,6 @@
-"""The first bytes of a ZeroMQ connection (ZMTP 3.0, https://rfc.zeromq.org/spec/23/), made by hand.
+"""Raw bytes for the start of a ZeroMQ connection (ZMTP 3.0, https://rfc.zeromq.org/spec/23/).
 
-libzmq's own sockets cannot be made to stop in the middle, to lie, or never to read.
+libzmq's own sockets cannot stop mid-handshake, send invalid data, or never read.
 """
 
 from __future__ import annotations
@@ -15,32 +15,32 @@ SHORT_BYTES_MAX = 255
 
 
 def frame(payload: bytes, flags: int = 0) -> bytes:
-    """One frame with its length in front."""
+    """Return a frame with its flags and length prefix."""
     if len(payload) <= SHORT_BYTES_MAX:
         return bytes([flags, len(payload)]) + payload
     return bytes([flags | LONG]) + len(payload).to_bytes(8, "big") + payload
 
 
 def ready(socket_type: bytes) -> bytes:
-    """The command that ends a handshake without keys."""
+    """Return the READY command that completes a handshake without keys."""
     name = b"Socket-Type"
     properties = bytes([len(name)]) + name + len(socket_type).to_bytes(4, "big") + socket_type
     return frame(b"\x05READY" + properties, COMMAND)
 
 
 def shake_hands(peer: socket.socket, socket_type: bytes) -> None:
-    """Become what a socket of this type is to libzmq. It takes nothing further before it has answered."""
+    """Complete the handshake as ``socket_type``. libzmq accepts no more data until it has replied."""
     peer.sendall(GREETING + ready(socket_type))
     unread = len(GREETING)
     while unread:
         unread -= len(_some(peer, unread))
-    _, unread = _some(peer, 1) + _some(peer, 1)  # of its own READY, which is short
+    _, unread = _some(peer, 1) + _some(peer, 1)  # the length of the peer's READY, which is a short frame
     while unread:
         unread -= len(_some(peer, unread))
 
 
 def _some(peer: socket.socket, bytes_max: int) -> bytes:
-    """Raises ``ConnectionError`` at the end."""
+    """Receive up to ``bytes_max`` bytes, or raise ``ConnectionError`` at EOF."""
     said = peer.recv(bytes_max)
     if not said:
         raise ConnectionError("turned away in the handshake")
@@ -48,7 +48,7 @@ def _some(peer: socket.socket, bytes_max: int) -> bytes:
 
 
 def stranger(rng: Random) -> bytes:
-    """What something says that is no member: half a handshake, one with a mistake, or another protocol."""
+    """Return a partial or invalid handshake, or the start of another protocol."""
     whole = GREETING + ready(rng.choice([b"DEALER", b"SUB", b"ROUTER", b"REQ", b"nonsense"]))
     whole += frame(rng.randbytes(rng.randint(0, 300)), rng.choice([0, MORE, COMMAND, LONG, 0x80]))
     kinds = (
@@ -70,7 +70,7 @@ def stranger(rng: Random) -> bytes:
 
 
 def guest(rng: Random) -> bytes:
-    """What something says after a right handshake: frames that lie, commands out of place, halves."""
+    """Return data to send after a valid handshake: wrong lengths, misplaced commands or partial messages."""
     words = rng.randbytes(rng.randint(0, 300))
     length = rng.choice([0, 1, 1 << 16, 1 << 20, (1 << 20) + 1, 1 << 40, (1 << 63) - 1, (1 << 64) - 1])
     kinds = (
@@ -86,7 +86,7 @@ def guest(rng: Random) -> bytes:
         frame(b"\x04PONG" + words, COMMAND),
         frame(b"\x05ERROR\xff" + words, COMMAND),
         frame(b"\x05READY" + words, COMMAND),
-        frame(b"\0" + words),  # the end of a topic that it never had
+        frame(b"\0" + words),  # unsubscribe from a topic that was never subscribed
         frame(b"\1" + words) * rng.randint(1, 20),
     )
     return rng.choice(kinds)

@@ -1,4 +1,4 @@
-"""``python -m sim``: many schedules, and the line that replays one that fails."""
+"""``python -m sim``: run many schedules, and print the replay command for each that fails."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from sim.many import Range, replay_line, run_seed, run_seeds
 from sim.schedule import mass_death
 
 SHOWN_MAX = 20
-"""Failing seeds that are printed; the rest is counted."""
+"""The number of failing seeds to print. The rest are only counted."""
 SURVIVORS = 20
 
 
@@ -48,10 +48,10 @@ def main(
     combined: bool,
     trace: bool,
 ) -> None:
-    """Drive lighthouse and trainers through schedules of faults in virtual time, and check what they promise.
+    """Run the lighthouse and trainers through fault schedules in virtual time, and check the invariants.
 
-    The code under test is the real one; virtual are the clock, the network and the processes. The same seed
-    gives the same run. Exit code 1 if any promise was broken.
+    The code under test is real. The clock, network and processes are simulated. The same seed gives the same
+    run. Exits with 1 if an invariant is violated.
     """
     if dying is not None:
         sys.exit(_die_at_once(dying, seed, as_json))
@@ -99,7 +99,7 @@ def main(
 
 
 def _die_at_once(dying: int, seed: int, as_json: bool) -> bool:
-    """Whether any promise was broken."""
+    """Run the mass failure schedule, and return whether an invariant was violated."""
     began_at = time.monotonic()
     result = run(mass_death(dying + SURVIVORS, dying, seed))
     report = {

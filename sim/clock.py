@@ -1,7 +1,6 @@
-"""Virtual time: a heap of what is to happen. Nothing here, or under here, looks at a real clock.
+"""Virtual time, implemented as a heap of scheduled calls. No real clock is read.
 
-Two things due at the same moment happen in the order in which they were asked for, so a run is the same each
-time, bit for bit.
+Calls that are due at the same time run in the order in which they were scheduled, so runs are deterministic.
 """
 
 from __future__ import annotations
@@ -12,20 +11,20 @@ from itertools import count
 from typing import Any
 
 Alarm = list[Any]
-"""``[when, order, call, args]``; ``call`` is None once it is cancelled, or has been made."""
+"""``[when, order, call, args]``. ``call`` is None once the alarm was canceled or has fired."""
 EVENTS_MAX = 1 << 20
-"""Pending at once. More than that is an avalanche: something asks for ever more of itself."""
+"""The limit on pending calls. Exceeding it means that something reschedules itself without bound."""
 EVENTS_AT_ONCE_MAX = 50_000
-"""In one moment. After so many it is certain that somebody's loop spins, and time stands still."""
+"""The limit on calls at one instant. Exceeding it means that a loop spins without advancing time."""
 
 
 class VirtualClock:
-    """Monotonic seconds that pass when nobody has anything left to do."""
+    """A monotonic clock, in seconds, that advances only when no call is due."""
 
     def __init__(self) -> None:
         self.now = 0.0
         self.events = 0
-        """Made so far."""
+        """The number of calls made so far."""
         self._heap: list[Alarm] = []
         self._order = count()
         self._at_once = 0
@@ -34,23 +33,23 @@ class VirtualClock:
         return self.now
 
     def at(self, when: float, call: Callable[..., object], *args: Any) -> Alarm:
-        """Make the call then, or now if that is past."""
+        """Schedule a call at ``when``, or now if that time has passed."""
         alarm = [max(when, self.now), next(self._order), call, args]
         heapq.heappush(self._heap, alarm)
         assert len(self._heap) <= EVENTS_MAX
         return alarm
 
     def after(self, delay_s: float, call: Callable[..., object], *args: Any) -> Alarm:
-        """Make the call so many seconds from now."""
+        """Schedule a call ``delay_s`` seconds from now."""
         return self.at(self.now + delay_s, call, *args)
 
     def cancel(self, alarm: Alarm | None) -> None:
-        """Do not make that call; fine if it was made."""
+        """Cancel a call. This has no effect if it was already made."""
         if alarm is not None:
             alarm[2] = None
 
     def run_until(self, end: float) -> None:
-        """Let everything happen that is due by then."""
+        """Make all calls that are due by ``end``."""
         heap = self._heap
         while heap and heap[0][0] <= end:
             alarm = heapq.heappop(heap)

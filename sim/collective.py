@@ -1,8 +1,8 @@
-"""Collectives and transfers between trainers, as they look from a train loop.
+"""Simulated collectives and state transfers between trainers.
 
-A collective waits until all have come, hangs when one never does (as NCCL does: only an abort or the timeout
-ends it), and may be complete at one replica when another one loses it. What a peer's death does to it is
-therefore the lighthouse's and the fence's affair, which is what is tested.
+A collective waits for all participants. As with NCCL, it hangs until an abort or a timeout if one never
+arrives. It may also complete on one replica and fail on another. Handling a peer's crash is therefore left to
+the lighthouse and the fence, which are under test.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ from sim.tasks import Computer, Task
 COMPLETION_S = 0.002
 TRANSFER_S = 0.08
 LOST_AT_DEATH = 0.5
-"""How likely one replica loses what another has got, when a peer dies as it completes."""
+"""The probability that a replica misses a collective's result if a peer crashes during completion."""
 
 
 class Gradient:
-    """One number, which can be reduced. Never zero, but where a replica contributes nothing."""
+    """A reducible number. It is zero only if the replica contributes nothing."""
 
     def __init__(self, value: int) -> None:
         self.value = value
@@ -51,7 +51,7 @@ class _Operation:
 
 
 class _Room:
-    """Where the members of one quorum meet."""
+    """The rendezvous and pending collectives of one quorum."""
 
     def __init__(self, handles: tuple[str, ...]) -> None:
         self.handles = handles
@@ -64,12 +64,12 @@ class _Room:
 
 
 class Fabric:
-    """All that connects trainers with each other."""
+    """The simulated data network between trainers."""
 
     def __init__(self, clock: VirtualClock, random: Random, condition: Condition | None = None) -> None:
         self.condition = condition or Condition()
         self.groups: dict[str, SimGroup] = {}
-        """By handle."""
+        """The process groups by handle."""
         self.clock = clock
         self.random = random
         self.rooms: dict[int, _Room] = {}
@@ -82,7 +82,7 @@ class Fabric:
         return room
 
     def is_split(self, room: _Room) -> bool:
-        """Whether a cut lies between members of this quorum."""
+        """Return whether a network fault separates members of this quorum."""
         return self.condition.is_active and self.condition.splits([self.groups[h].name for h in room.handles])
 
     def unreachable(self, name: str, handles: Sequence[str]) -> tuple[str, ...]:
@@ -124,11 +124,11 @@ class SimWork:
 
 
 class SimGroup:
-    """One trainer's process group.
+    """A trainer's simulated process group.
 
     Attributes:
-        aborting: told of each abort that the fence orders, before it is carried out.
-        configuring: told of each quorum that is about to be used.
+    aborting: Called before each abort that the fence orders.
+    configuring: Called before each quorum is configured.
     """
 
     checks_steps = accepts_probes = True
@@ -181,7 +181,7 @@ class SimGroup:
             raise CollectiveError("a peer cannot be reached", quorum_id)
 
     def stir(self) -> None:
-        """Look again whether all have come."""
+        """Wake a pending ``configure`` to check whether all members have arrived."""
         if self._waiting is not None:
             self._waiting.wake()
 
@@ -218,7 +218,7 @@ class SimGroup:
             self.fabric.clock.after(delay_s, room.there[rank].receive, room, buffer, work, total)
 
     def receive(self, room: _Room, buffer: Gradient, work: SimWork, total: int) -> None:
-        """The result arrives here, or is lost with a peer that has died meanwhile."""
+        """Deliver the result, which may be lost if a peer has crashed or was cut off meanwhile."""
         bereft = any(peer.computer.dead and not peer.has_left for peer in room.there.values())
         bereft = bereft or self.fabric.is_split(room)
         if work.future.done() or (bereft and self.fabric.random.random() < LOST_AT_DEATH):
@@ -231,7 +231,7 @@ class SimGroup:
         self.aborted.add(quorum_id)
         room = self.fabric.rooms.get(quorum_id)
         for operation in room.operations.values() if room else ():
-            operation.parts.pop(self.rank, None)  # it does not pass on what it had begun with
+            operation.parts.pop(self.rank, None)  # withdraw this rank's contribution
         for work in tuple(self._works):
             if work.quorum_id == quorum_id:
                 work.fail(CollectiveAborted(f"quorum {quorum_id} was aborted", quorum_id))
@@ -241,7 +241,7 @@ class SimGroup:
         return None
 
     def shutdown(self) -> None:
-        """Its process is about to end, and what it has sent will arrive."""
+        """Mark a graceful exit, after which data that was already sent still arrives."""
         self.has_left = True
 
 
@@ -273,7 +273,7 @@ class SimCheckpoints:
         self._fabric.served[self._where()] = step, state_dict, self
 
     def disallow_checkpoint(self) -> None:
-        """Returns once nobody reads."""
+        """Wait up to ``TRANSFER_S`` for active readers, then stop serving the state."""
         task = Task.current
         assert task is not None
         self._waiting = task

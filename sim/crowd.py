@@ -1,10 +1,9 @@
-"""Very many members in their simplest form before the real core: each says Hello, and beats.
+"""Run the real lighthouse core with many minimal members, which only join and send heartbeats.
 
-For questions of number: how many are failed in thousands of hours though they live, and what a hundred
-thousand cost. Everybody beats once a tick (a heartbeat interval), by each of a listener's two connections in
-turn; which of them are blocked in a tick is what chance decides. Beats are taken in at the beginning of the
-tick in which they arrive and deadlines judged at its end, so a lease is up to one tick shorter here than it
-is in truth. The transport is left out, and so are the sessions.
+This measures false failures over thousands of hours and the cost of 100,000 members. Each member sends one
+heartbeat per tick (a heartbeat interval), alternating between a listener's two connections, which are blocked
+at random. Heartbeats are processed at the start of their tick and deadlines at its end, so leases are up to
+one tick shorter than in reality. The transport and the sessions are not simulated.
 """
 
 from __future__ import annotations
@@ -54,17 +53,17 @@ DEFAULTS = Settings(
     join_timeout_s=60.0,
     standing_lease_s=45.0,
 )
-"""As a lighthouse has them that was not told otherwise."""
+"""The lighthouse's default settings."""
 EPOCH = 1_700_000_000_000
 _KILLED = Cause(CauseKind.PROCESS_EXIT, signal=9)
 
 
 class Crowd:
-    """``size`` members, in as many jobs as that takes, who have joined at time 0.
+    """``size`` members that joined at time 0, in as many jobs as needed.
 
     Attributes:
-        events: taken in by the core so far.
-        notices: published so far.
+    events: The number of events that the core has processed.
+    notices: The notifications published so far.
     """
 
     def __init__(self, size: int, settings: Settings) -> None:
@@ -78,13 +77,13 @@ class Crowd:
         self._index = {name: number for number, (_, name) in enumerate(self._names)}
         self._beat_of: list[MessageReceived | None] = [None] * size
         self._heard: tuple[list[MessageReceived | None], ...] = tuple([None] * size for _ in WAYS)
-        """By way: what comes in a tick that is its turn."""
+        """For each connection, the heartbeats that arrive in a tick that uses it."""
         for number in range(size):
             self.join(number)
         self._step(TurnEnded())
 
     def join(self, number: int) -> None:
-        """A new process of that member, with its listener; both its connections are new."""
+        """Join as a new process of this member, with a listener and new connections."""
         job_id, name = self._names[number]
         token, topic = number.to_bytes(16, "big"), listener_topic(number.to_bytes(16, "big"))
         process = Process("host", "boot", number + 1, 1)
@@ -97,21 +96,21 @@ class Crowd:
             self.speak(number, way)
 
     def hush(self, number: int, way: int) -> None:
-        """What it says that way is not heard for now."""
+        """Block the member's heartbeats on one connection."""
         self._heard[way][number] = None
 
     def speak(self, number: int, way: int) -> None:
-        """It is heard again that way."""
+        """Unblock the member's heartbeats on one connection."""
         self._heard[way][number] = self._beat_of[number]
 
     def hear_now(self, number: int) -> None:
-        """A beat that was held back arrives."""
+        """Deliver a delayed heartbeat."""
         beat = self._beat_of[number]
         if beat is not None:
             self._step(beat)
 
     def die(self, number: int) -> None:
-        """Killed; its listener lives to tell."""
+        """Kill the member's trainer, and deliver its listener's exit report."""
         self._beat_of[number] = None
         for way in WAYS:
             self.hush(number, way)
@@ -120,7 +119,7 @@ class Crowd:
         self._step(MessageReceived(b"l" + token, Obituary(self._names[number][0], token, process, _KILLED)))
 
     def tick(self) -> list[int]:
-        """One heartbeat interval passes. Who was failed in it."""
+        """Advance one heartbeat interval, and return the members that were marked as failed."""
         step, now = self.core.step, self.now
         count = 0
         for beat in self._heard[self._tick % len(WAYS)]:
@@ -154,13 +153,12 @@ class Crowd:
 
 
 class Luck:
-    """Which connection is blocked for how long: packets lost and sent again, and processes not scheduled.
+    """A random model of packet loss and scheduling pauses, which block connections.
 
-    A packet is lost with the probability ``loss``; it comes 200 ms later, or 400 ms after that if it is lost
-    again, and so on, and what is sent after it in the same connection waits behind it. Every
-    ``pause_every_s`` on average a process is held up for 300 ms, and both its connections with it. Of delay
-    and jitter (20 ms, more or less by up to 20) the most is added to each loss; otherwise they are less than
-    the tick that the crowd takes from each lease.
+    A packet is lost with probability ``loss``. It is retransmitted after 200 ms, then 400 ms, and so on, and
+    blocks later packets on its connection. On average every ``pause_every_s``, a process pauses for 300 ms,
+    which blocks both of its connections. The maximum of delay and jitter (20 ms, plus or minus 20) is added
+    to each loss. Otherwise they are smaller than the tick by which ``Crowd`` shortens each lease.
     """
 
     def __init__(self, random: Random, loss: float, pause_every_s: float, tick_s: float) -> None:
@@ -172,15 +170,15 @@ class Luck:
         self.longest_s = 0.0
 
     def until_loss(self) -> int:
-        """Ticks until one connection, which carries a packet in each second tick, loses one."""
+        """Return the ticks until the next loss on a connection that is used every second tick."""
         return self._until(self._loss_rate)
 
     def until_pause(self) -> int:
-        """Ticks until a process is held up."""
+        """Return the ticks until a process next pauses."""
         return self._until(self._pause_rate)
 
     def loss(self) -> int:
-        """For how many ticks a connection is blocked that has lost a packet."""
+        """Return for how many ticks a lost packet blocks its connection."""
         outage_s, retry_s = 0.2, 0.2
         while self._random.random() < self._loss:
             retry_s *= 2
@@ -189,7 +187,7 @@ class Luck:
         return -int(-(outage_s + JITTER_S_MAX) // self._tick_s)
 
     def pause(self) -> int:
-        """For how many ticks a process is held up."""
+        """Return the length of a pause in ticks."""
         return round(PAUSE_S / self._tick_s)
 
     def _until(self, rate: float) -> int:
@@ -197,7 +195,7 @@ class Luck:
 
 
 class _Blocked:
-    """How often each connection of each member is blocked right now, for whatever reason."""
+    """Counts the faults that currently block each connection of each member."""
 
     def __init__(self, crowd: Crowd, size: int) -> None:
         self._crowd = crowd
@@ -214,12 +212,12 @@ class _Blocked:
             self._reasons[way][number] -= 1
         for way in free:
             self._crowd.speak(number, way)
-        if free and len(ways) == 1:  # the packet that was lost; a process held up has sent nothing
+        if free and len(ways) == 1:  # deliver the lost packet; a paused process sent none
             self._crowd.hear_now(number)
 
 
 def soaked(crowd: Crowd, luck: Luck, ticks: int) -> Iterator[int]:
-    """Let so many ticks pass under such luck; yields the number of those failed in each. They join again."""
+    """Run ``ticks`` ticks of random faults, and yield the failure count of each. Failed members rejoin."""
     size = len(crowd._beat_of)
     blocked = _Blocked(crowd, size)
     calendar: dict[int, list[tuple[bool, int, Sequence[int]]]] = {}
@@ -244,7 +242,7 @@ def soaked(crowd: Crowd, luck: Luck, ticks: int) -> Iterator[int]:
 
 
 def graveyard(size: int = 1_500) -> list[Violation]:
-    """So many of one job die, and an hour goes by: what the bounds on the memory of the dead say to that."""
+    """Kill ``size`` members, advance an hour, and check that the lighthouse has forgotten them."""
     clock = VirtualClock()
     findings = Findings(clock)
     bounded = Bounded(findings)
@@ -253,7 +251,7 @@ def graveyard(size: int = 1_500) -> list[Violation]:
         crowd.die(number)
     for hour in (0.0, member_list.ENDED_KEPT_S):
         crowd.now += hour
-        for _ in range(20):  # beacons, at which the dead are forgotten
+        for _ in range(20):  # failed members are pruned at beacons
             crowd.tick()
         clock.now = crowd.now
         bounded.look(crowd.core)

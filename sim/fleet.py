@@ -1,4 +1,4 @@
-"""One run of one schedule: everybody on stage, the faults, and the end that must come to a good one."""
+"""Run one schedule: start all processes, inject the faults, and check that training recovers."""
 
 from __future__ import annotations
 
@@ -25,27 +25,28 @@ from sim.schedule import OLDEST, UNANNOUNCED, Fault, Kind, Schedule
 
 SLICE_S = 0.5
 RESTART_S = 0.5
-"""After a trainer has ended by itself."""
+"""The delay before a trainer that exited on its own is restarted."""
 LAUNCHER_S = 5.0
-"""When one rank of a group has ended, the others end by themselves, or are ended by what has started them."""
+"""After one rank of a group exits, the launcher terminates the remaining ranks after this delay."""
 STUCK_S = 40.0
-"""After the last fault is over, everyone who lives must have committed again by then: a collective timed out,
-a join_timeout or two, a standing lease, a connection whose retransmission had backed off."""
+"""Every live replica must commit again within this time after the last fault. It allows for a collective
+timeout, one or two join timeouts, a standing lease and retransmission backoff.
+"""
 COMMITS_OWED = 2
 GRAY_COMMITS = 6
-"""Further commits that are owed during a gray failure, so that its victim gets quarantined and probed."""
+"""Extra commits required during a gray failure, so that its victim gets quarantined and probed."""
 GRAY_S = 70.0
 """Extra time for three failed steps, or for a quarantine's longest backoff."""
 GRAY_UNOWED_S = 10.0
 AFTERMATH_S = 1.5
-"""Three beacons: by then each notice has been heard by everyone."""
+"""Three beacon intervals, by which time every member has received every notification."""
 SLACK_S = 0.6
-"""By so much a step may be late in a gentle schedule: a newcomer heals."""
+"""How late a step may be in a gentle schedule, to allow a joining replica to heal."""
 GROUP_SLACK_S = 1.6
-"""The same for groups, whose server moves twice when a listener dies: their ranks look for it."""
+"""The slack for groups, whose ranks must find their server again: it moves twice when a listener dies."""
 FORCED_KILL_S = 0.5
 STRIKE_ALL_RANKS = frozenset({Kind.GONE, Kind.PARTITION})
-"""Of a group; else it is any one, and the others have to end by themselves."""
+"""Faults that hit every rank of a group. Others hit one rank, and the rest must exit on their own."""
 DEAF_S = 0.05
 
 
@@ -61,7 +62,7 @@ class Result(NamedTuple):
 
 
 class Fleet:
-    """Members with their lighthouse and their network; most of them are of one job."""
+    """The members, lighthouse and network of one run. Most runs have a single job."""
 
     def __init__(self, schedule: Schedule, trace: Callable[[str], None] | None = None) -> None:
         self.schedule = schedule
@@ -95,13 +96,13 @@ class Fleet:
             self._turned,
         )
         self.machines: dict[str, Machine] = {}
-        """Each rank of a group has its own, and all dicts here are by the rank's key."""
+        """One machine per rank. This dict and ``processes`` are indexed by the rank's key."""
         self.processes: dict[str, TrainerProcess] = {}
         self.retired: list[TrainerProcess] = []
         self.wanted = set(schedule.names)
         self.commits = 0
         self._delays: dict[str, float] = {}
-        """By name, until a member that ended is started again."""
+        """The restart delay of each member, by name."""
         self._runs = 0
         self._random = Random(f"fleet {seed}")
         self._quiet_at = 0.0
@@ -117,10 +118,10 @@ class Fleet:
         for watch in self.watches.values():
             watch.turned(core)
 
-    # --- the run
+    # --- Running ---
 
     def run(self) -> Result:
-        """From the first start to the end, or to the first violation."""
+        """Run the schedule to its end or to the first violation."""
         schedule, clock = self.schedule, self.clock
         self.findings.line(f"{len(schedule.names)} members, min_replicas {schedule.min_replicas}")
         self.lighthouse.start()
@@ -185,9 +186,10 @@ class Fleet:
         self.condition.is_active = is_active
 
     def _outlast(self, gray: GrayFault) -> None:
-        """A healthy, connected majority commits while the gray failure lasts. Then lift the failure.
+        """Check that a healthy, connected majority commits during the gray failure, then lift the failure.
 
-        Owed if the healthy replicas number at least ``min_replicas`` and hold the job's state.
+        This is required only if the healthy replicas number at least ``min_replicas`` and hold the job's
+        state.
         """
         job = [n for n in sorted(self.wanted) if self.schedule.job_of(n) == self.schedule.job_of(gray.victim)]
         healthy = [name for name in job if name not in gray.culprits]
@@ -249,10 +251,10 @@ class Fleet:
         for process in list(self.processes.values()):
             process.die()
 
-    # --- members
+    # --- Members ---
 
     def _keys_of(self, name: str) -> list[str]:
-        """Of a replica's ranks."""
+        """Return the keys of a replica's ranks."""
         return [key_of(name, rank, self.schedule.ranks) for rank in range(self.schedule.ranks)]
 
     def _path(self) -> Path:
@@ -260,7 +262,7 @@ class Fleet:
         return Path(schedule.delay_s, schedule.jitter_s, schedule.loss, self.network.random)
 
     def _start(self, name: str) -> None:
-        """Start a replica, all its ranks, unless one of them is still there."""
+        """Start all ranks of a replica, unless one of them is still running."""
         keys = self._keys_of(name)
         if name not in self.wanted or any(key in self.processes for key in keys):
             return
@@ -289,7 +291,7 @@ class Fleet:
         if not others:
             self.clock.after(self._delays.pop(name, RESTART_S), self._start, name)
 
-    # --- faults
+    # --- Faults ---
 
     def _strike(self, fault: Fault) -> None:
         self.findings.line(f"FAULT {fault}")
@@ -342,7 +344,7 @@ class Fleet:
             held = connections[0] if fault.mode == OLDEST else self._random.choice(connections)
             held.hold(length_s)
             process.machine.hold(1)
-            # Until the packet is sent again, at intervals that double.
+            # The connection stays blocked until the next retransmission, whose interval doubles.
             self.clock.after(RETRANSMIT_FIRST_S + 2 * length_s, process.machine.hold, -1)
 
     def _end(self, fault: Fault, name: str, process: TrainerProcess) -> None:
@@ -387,7 +389,7 @@ class Fleet:
             self.clock.after(period_s, self._flap, machine, mode, period_s, until, -change)
 
     def _cut(self, fault: Fault, process: TrainerProcess) -> None:
-        """Each connection of the machine dies with the probability ``amount``, one of them for certain."""
+        """Cut one of the machine's connections, and each other one with probability ``amount``."""
         alive = self._connections(process)
         process.machine.disturb()
         certain = self._random.choice(alive) if alive else None
@@ -433,11 +435,11 @@ class Fleet:
 
 
 def run(schedule: Schedule, trace: Callable[[str], None] | None = None) -> Result:
-    """Run a schedule by itself: no log line is written, and nothing of it stays."""
+    """Run a schedule with logging and garbage collection disabled."""
     level = logging.root.manager.disable
     logging.disable(logging.CRITICAL)
     collects = gc.isenabled()
-    gc.disable()  # what a run leaves is gone in one sweep after it
+    gc.disable()  # one collection after the run is enough
     try:
         return Fleet(schedule, trace).run()
     finally:

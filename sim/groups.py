@@ -1,7 +1,7 @@
-"""Replica groups of several ranks: the place where rank 0's session serves them, and the way there.
+"""Simulated transport for replica groups with several ranks, whose server runs in rank 0's session.
 
-The server, its core and the ranks' client are the real ones. Their network is one of its own for each place:
-what cuts a machine off from the lighthouse does not part the ranks of a group.
+The server, its core and the ranks' client are real. Each server has its own network, so partitioning a
+machine from the lighthouse does not separate the ranks of a group.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ HOST = "group"
 
 
 class Places:
-    """All places at which groups are served, by address, and the way to them."""
+    """The group servers' networks, by address."""
 
     def __init__(self, clock: VirtualClock, random: Random, path: Callable[[], Path]) -> None:
         self._clock = clock
@@ -29,13 +29,13 @@ class Places:
         self._networks: dict[str, Network] = {}
 
     def open(self, on_input: Callable[[], None]) -> SimRankServer:
-        """A session begins to serve its group."""
+        """Open a group server at a new address."""
         address = f"{HOST}:{len(self._networks) + 1}"
         network = self._networks[address] = Network(self._clock, self._random)
         return SimRankServer(address, network, on_input)
 
     def connect(self, host: str, port: int, on_input: Callable[[], None]) -> MemberEnd:
-        """A rank calls its group's server."""
+        """Connect a rank to its group's server."""
         return MemberEnd(self._networks[f"{host}:{port}"], self._path(), on_input)
 
 
@@ -47,7 +47,7 @@ class SimRankServer:
         self._end = network.open(on_input)
 
     def fileno(self) -> int:
-        """Its loop is woken by the input itself."""
+        """Return a dummy descriptor, because input wakes the loop directly."""
         return -1
 
     def has_input(self) -> bool:
@@ -60,15 +60,14 @@ class SimRankServer:
         return self._end.send(peer, frame)
 
     def close(self) -> None:
-        """Also what the kernel does when the process dies."""
+        """Close all connections. This also simulates a process exit."""
         self._end.hang_up()
 
 
 class GroupEnd:
-    """One rank's talk with its group, by tasks that wait in virtual time.
+    """A rank's connection to its group, for tasks that wait in virtual time.
 
-    Args:
-        lookup: as for ``GroupClient``.
+    ``lookup`` is passed to ``GroupClient``.
     """
 
     def __init__(
@@ -95,17 +94,17 @@ class GroupEnd:
         self._wake()
 
     def lost(self, error: Exception) -> None:
-        """The group is over."""
+        """Report that the group has failed."""
         self._is_woken = True
         self.client.lost(error)
         self._wake()
 
     def close(self) -> None:
-        """In good order."""
+        """Close the connection gracefully."""
         self.client.close()
 
     def hang_up(self) -> None:
-        """Its process has died."""
+        """Close the connections after the process has died."""
         for end in self._ends:
             end.close()
         self.client._wakeup.close()

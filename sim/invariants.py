@@ -1,8 +1,8 @@
-"""What must hold in every schedule, looked at after every step.
+"""Invariants that must hold in every schedule, checked after every step.
 
-Each class below is one promise, and its docstring says under which premise it is owed. They know the truth
-(which process lives, what the network did), which the lighthouse and the trainers do not. What they find is
-reported, not raised: the code under test has ``except Exception`` of its own.
+Each invariant is a class whose docstring states when it applies. The checks see the ground truth (which
+processes are alive, what the network did), unlike the lighthouse and the trainers. Violations are recorded
+instead of raised, because the code under test catches ``Exception``.
 """
 
 from __future__ import annotations
@@ -44,17 +44,19 @@ from sim.lighthouse import WatchedCore
 from sim.member import TrainerProcess
 
 RECOVERY_S = 1.5
-"""After whatever befell it, a member needs so long to be heard again: a retransmission that had backed off, a
-connection to be made, a Hello to be repeated."""
+"""The time that a member needs to be heard again after a fault: retransmission backoff, reconnecting, and
+repeating its Hello.
+"""
 ANSWER_SLACK_S = 0.15
 DEPARTURE_S = 0.35
 LET_IN_S = 3.0
-"""The first steps of a replica may take so much longer: a lighthouse may be away for 2 s meanwhile."""
+"""Extra time for a replica's first steps, during which the lighthouse may be unreachable for 2 s."""
 STOP_S = 5.0
-"""A replica that is asked to stop does so within so many seconds, or two of the steps here."""
+"""A replica that is asked to stop must do so within this time, which covers two steps."""
 EXPIRES_S = 45.0
-"""A request is dropped without an answer when the ``quorum_timeout`` is over, 60 s here. It may have waited
-for a part of that on another connection."""
+"""A request is dropped without a reply after ``quorum_timeout`` (60 s here). Part of that time may have
+passed on another connection.
+"""
 OWN_ERRORS = "errors of the lighthouse itself"
 
 Life = tuple[str, Incarnation]
@@ -70,7 +72,7 @@ class Violation(NamedTuple):
 
 
 class Findings:
-    """What was found, and a digest of all that was seen: the same for the same run."""
+    """The violations of a run, and a digest of its trace that is equal for identical runs."""
 
     def __init__(self, clock: VirtualClock, trace: Callable[[str], None] | None = None) -> None:
         self.violations: list[Violation] = []
@@ -85,7 +87,7 @@ class Findings:
         self.line(f"VIOLATION {violation}")
 
     def line(self, text: str) -> None:
-        """Something worth telling."""
+        """Add a line to the trace and the digest."""
         self.lines += 1
         said = f"{self._clock.now:9.4f}  {text}"
         self._digest.update(said.encode())
@@ -93,7 +95,7 @@ class Findings:
             self._trace(said)
 
     def mute(self) -> None:
-        """Trace nothing more."""
+        """Stop tracing."""
         self._trace = None
 
     def digest(self) -> str:
@@ -101,10 +103,10 @@ class Findings:
 
 
 class OneMembership:
-    """One ``(epoch, quorum_id)`` never names two memberships, and ids strictly grow across any restart.
+    """One ``(epoch, quorum_id)`` never names two memberships, and IDs strictly increase across restarts.
 
-    Owed as long as a lighthouse has its state *or* a wall clock that was not set back; without both, nothing
-    on earth remembers before the first member is heard.
+    This applies if the lighthouse has its state *or* a wall clock that was not set back. With neither, it
+    cannot know earlier IDs until a member connects.
     """
 
     def __init__(self, findings: Findings) -> None:
@@ -114,7 +116,7 @@ class OneMembership:
         self.formed_at: dict[QuorumId, float] = {}
 
     def formed(self, quorum_id: QuorumId, members: tuple[Life, ...], now: float) -> bool:
-        """Whether it is new."""
+        """Record a quorum, and return whether it is new."""
         known = self.members.get(quorum_id)
         if known is not None:
             if known != members:
@@ -129,11 +131,13 @@ class OneMembership:
 
 
 class RightMembers:
-    """A quorum has at least ``min_replicas`` members, more than half of those who live and have asked lately,
-    and none that is over; a live member of the quorum before is in it or is told that it was left out. Who
-    knows that its last step was the last one does not count, nor does a quarantined member.
+    """A quorum has the right members.
 
-    Owed for what is decided (when a batch or a turn ends), not for an old answer given again.
+    It has at least ``min_replicas`` members, more than half of the live members that requested one recently,
+    and no ended incarnation. A live member of the previous quorum is either included or notified of its
+    exclusion. Members that are leaving or quarantined do not count.
+
+    This applies to new decisions (at the end of a batch or turn), not to repeated replies.
     """
 
     def __init__(self, findings: Findings, settings: Settings) -> None:
@@ -178,7 +182,7 @@ class RightMembers:
                 report("right-members", f"{replica_id} {incarnation} was left out, and not told")
 
     def _shrinks(self, job: Job, members: tuple[Life, ...]) -> bool:
-        """Then only members of the quorum before are counted."""
+        """Return whether the quorum is shrink-only, in which case only previous members count."""
         answers = [job.members[name].answer for name, _ in members if name in job.members]
         return any(p.shrink_only for answer in answers if answer for p in answer.participants)
 
@@ -208,16 +212,15 @@ class FairQuarantine:
 
 
 class OneQuorum:
-    """No two live quorums of a job train at once.
+    """No two quorums of a job train concurrently.
 
-    A quorum is over when a later one forms. A member of it that was in the middle of a step cannot know that
-    at once, and finishes at most that one step: a replica commits at most once more in a quorum after a later
-    one has formed.
+    A quorum ends when a later one forms. A member that is mid-step cannot know that immediately, so it may
+    commit at most one more step in the old quorum.
 
-    Not owed while a member is out of reach of a lighthouse that was started after its quorum had formed: who
-    may be standing is what such a lighthouse learns from them. ``min_replicas`` is the promise there.
-    A lighthouse that lost its state cannot know that there are members to wait for, so it is exempt until
-    they have had time to reconnect.
+    This does not apply while a member cannot reach a lighthouse that started after its quorum formed, because
+    such a lighthouse learns of standing quorums only from their members. Only ``min_replicas`` protects that
+    case. A lighthouse that lost its state cannot know that there are members to wait for, so it is exempt
+    until they have had time to reconnect.
     """
 
     def __init__(self, findings: Findings) -> None:
@@ -239,16 +242,16 @@ class OneQuorum:
 
 
 class Standing:
-    """Nobody begins a step in a quorum that was called off a standing lease ago, nor with somebody to heal.
+    """No step reuses a quorum that was invalidated over a lease ago, or one in which a replica heals.
 
-    Called off: a later quorum has formed, or the lighthouse has said that this one is over.
+    A quorum is invalidated when a later one forms or the lighthouse announces its end.
     """
 
     def __init__(self, findings: Findings, lease_s: float) -> None:
         self._findings = findings
         self._lease_s = lease_s
         self._over: list[tuple[tuple[int, int], float]] = []
-        """Formations that are over, with the time; those before them are, too."""
+        """Invalidated formations and their times. Each entry also invalidates all earlier formations."""
 
     def formed(self, quorum: Quorum, formations: int, now: float) -> None:
         before = formations - bool(quorum.formation)
@@ -270,8 +273,11 @@ class Standing:
 
 
 class NothingLost:
-    """In a gentle schedule no step is lost, nor waits for the lighthouse, once its replica has trained; and
-    who comes anew is soon let in, whatever the others are at."""
+    """A gentle schedule loses no step.
+
+    Once a replica has trained, none of its steps fails or waits for the lighthouse. A joining replica is
+    admitted promptly, whatever its peers are doing.
+    """
 
     def __init__(self, findings: Findings, limit_s: float) -> None:
         self._findings = findings
@@ -292,13 +298,15 @@ class NothingLost:
 
 
 class FencedAborts:
-    """No abort is applied outside the quorum that it names, none without a reason (a member of that quorum
-    is over, or we are, or were left out, or a step failed, or its members ask again), and none is missed,
-    whichever of notice and quorum came first.
+    """Aborts hit only the quorum that they name, always have a reason, and are never missed.
 
-    Missed: a notice names a member of the quorum in use, or of one about to be, and comes from a lighthouse
-    that is not older than it. One that left needs an abort only where its last step is not beyond ours, and
-    after a grace.
+    Valid reasons are a member's exit, this replica's eviction or exclusion, a failed step, or a request to
+    regroup.
+
+    An abort is required if a notification names a member of the current or upcoming quorum and comes from a
+    lighthouse that is not older than the quorum, whichever of the two arrives first. A member that left
+    gracefully requires an abort only after a grace period, and only if its last step is not ahead of this
+    replica's.
     """
 
     def __init__(self, findings: Findings, clock: VirtualClock) -> None:
@@ -306,7 +314,7 @@ class FencedAborts:
         self._clock = clock
         self._heard: dict[TrainerProcess, dict[str, tuple[int, Incarnation]]] = {}
         self._failed: dict[TrainerProcess, dict[str, tuple[int, Incarnation]]] = {}
-        """The same without those that left in good order."""
+        """Like ``_heard``, but without graceful departures."""
 
     def aborts(self, process: TrainerProcess, quorum_id: int, over: dict[str, Incarnation]) -> None:
         current = process.fence_current
@@ -360,8 +368,11 @@ class FencedAborts:
         self._must_be_whole(process, current, self._heard.get(process, {}))
 
     def contributes(self, process: TrainerProcess) -> None:
-        """No error has been told it so far: a collective of its quorum begins. That may be an old quorum,
-        used again, which nobody configured. Of those that left it may not have been told."""
+        """Check the quorum when a collective starts with no error reported.
+
+        The quorum may be reused without ``configure``. Graceful departures are ignored, because the replica
+        may not have been notified of them.
+        """
         if process.fence_current is not None:
             self._must_be_whole(process, process.fence_current, self._failed.get(process, {}))
 
@@ -377,8 +388,11 @@ class FencedAborts:
 
 
 class SameState:
-    """Replicas that commit the same ``(step, committed_in)`` hold the same state, and those who contribute
-    to one step of one quorum began it with the same; each rank of a group the same as that rank of others."""
+    """Replicas that commit the same ``(step, committed_in)`` hold the same state.
+
+    Replicas that contribute to the same step of a quorum also start it with the same state. In groups, each
+    rank is compared with the same rank of the other replicas.
+    """
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
@@ -406,7 +420,7 @@ class SameState:
 
 
 class OneVerdict:
-    """The ranks of a group commit the same rounds. A replica of one rank takes many steps in a round."""
+    """The ranks of a group commit the same rounds. Single-rank replicas, which reuse rounds, are exempt."""
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
@@ -423,8 +437,10 @@ class OneVerdict:
 
 
 class StopsTogether:
-    """The ranks of a group that stop do so after the same step. In a gentle schedule so do all replicas of a
-    job that stops, and whoever is asked to stop does so soon."""
+    """The ranks of a stopping group stop after the same step.
+
+    In a gentle schedule, so do all replicas of a stopping job, and every stop request takes effect promptly.
+    """
 
     def __init__(self, findings: Findings, *, is_gentle: bool) -> None:
         self._findings = findings
@@ -432,11 +448,11 @@ class StopsTogether:
         self._last_steps: dict[tuple[object, ...], tuple[int, str]] = {}
 
     def stops(self, process: TrainerProcess, quorum: Quorum, step: int) -> None:
-        """Its last step is over, which it took in that quorum."""
+        """Record that a process has taken its last step, in ``quorum``."""
         reached = max(p.step for p in quorum.participants)
         was_behind = any(p.replica_id == process.name and p.step < reached for p in quorum.participants)
         if was_behind and step <= reached:
-            return  # that step was lost, and so perhaps the state that some of its ranks were to take over
+            return  # the step failed, so some ranks may not have loaded the healed state
         keys: list[tuple[object, ...]] = [(process.name, process.hello.group_run)]
         if self._is_gentle and any(p.stops is StopScope.JOB for p in quorum.participants):
             keys.append((quorum.quorum_id, reached))
@@ -458,11 +474,11 @@ def _verb(committed: bool) -> str:
 
 
 class ToldOnce:
-    """Each survivor applies each ``(replica_id, incarnation)`` failure exactly once, whatever PUB lost.
+    """Each survivor applies each ``(replica_id, incarnation)`` failure exactly once, despite PUB losses.
 
-    At most once: always. At least once: owed by the lighthouse that is there at the end, for all that it
-    published, to all who were members before that and live at the end; a lighthouse that dies takes with it
-    what it had not yet told. The last end of a standing quorum is told to all of them, too.
+    At most once always applies. At least once applies to everything that the last lighthouse published, for
+    processes that were members before that and are alive at the end. A lighthouse that dies loses its
+    undelivered notifications. The last invalidation of a standing quorum must also reach all of them.
     """
 
     def __init__(self, findings: Findings) -> None:
@@ -472,7 +488,7 @@ class ToldOnce:
         self._regroup: tuple[float, Regroup] | None = None
 
     def started(self) -> None:
-        """Another lighthouse."""
+        """Reset for a new lighthouse."""
         self._published.clear()
         self._regroup = None
 
@@ -490,7 +506,7 @@ class ToldOnce:
         told.add(life)
 
     def at_end(self, processes: list[TrainerProcess], until: float) -> None:
-        """Look at what was published until then."""
+        """Check that the published notifications were delivered, and the last regroup if before ``until``."""
         for process in processes:
             if self._regroup is not None and process.first_born_at < self._regroup[0] < until:
                 when, regroup = self._regroup
@@ -507,19 +523,19 @@ class ToldOnce:
 
 
 class NeverFailed:
-    """A member that is alive, scheduled and connected within the declared delay bound is never failed.
+    """A member that is alive, scheduled and connected within the delay bound is never marked as failed.
 
-    Scheduled: neither it nor its listener was stopped, nor held up for longer than 300 ms. Connected: no
-    frame of its machine took longer than ``network.DELAY_BOUND_S``, no connection of it was cut, no partition
-    lay between. All that since as long as the verdict looks back, and ``RECOVERY_S`` more. A lighthouse's
-    death, restart or stall is no excuse; nor is the death of a listener, unless its trainer, which has to
-    speak in its place, is held up at that very time. A life that an earlier lighthouse had ended is not
-    failed when the next one learns of that.
+    Scheduled means that neither the trainer nor its listener was suspended or paused for more than 300 ms.
+    Connected means that no frame of its machine took longer than ``network.DELAY_BOUND_S``, and that there
+    was no disconnect or partition. Both must hold for the window of the failure decision plus ``RECOVERY_S``.
+    A lighthouse crash, restart or stall does not justify a failure. Neither does a listener crash, unless the
+    trainer, which must then send the heartbeats, is paused at the same time. It is not a new failure when a
+    lighthouse learns of an incarnation that an earlier one ended.
 
-    A lost connection must be replaced within ``disconnect_grace``. That is less than a handshake and a
-    retransmission take on a slow network, so there a packet lost meanwhile is an excuse. A listener drops its
-    connections by itself when it has heard nothing for 2 s. To come back to a restarted lighthouse it needs
-    both: there one that is held up is an excuse.
+    A lost connection must be replaced within ``disconnect_grace``. That is shorter than a handshake plus a
+    retransmission on a slow network, so a packet loss in that window justifies a failure. A listener drops
+    its connections after 2 s of silence. It needs both to return to a restarted lighthouse, so one blocked
+    connection justifies a failure there.
     """
 
     def __init__(self, findings: Findings, settings: Settings) -> None:
@@ -534,7 +550,7 @@ class NeverFailed:
         self.false = 0
 
     def published(self, notice: Notice, ranks: Sequence[TrainerProcess], now: float) -> None:
-        """``ranks``: the processes that were this member. All of its ranks must have joined, and be well."""
+        """Report a false failure if all ``ranks`` (the member's processes) have joined and are healthy."""
         is_whole = bool(ranks) and len(ranks) == ranks[0].plan.ranks
         if is_whole and all(self._is_false(notice, process, now) for process in ranks):
             self.false += 1
@@ -565,21 +581,22 @@ class NeverFailed:
 
 
 class Answered:
-    """Every waiter is answered, or told why not, within one beacon of its conditions holding.
+    """Every quorum request gets a quorum or a reason for waiting within one beacon interval.
 
-    Told why: something was sent to each waiting connection in the last beacon interval. Answered: when all
-    live members ask (or all live ones of the quorum before, and they are most of those who ever asked), none
-    is suspect, and they are enough, they form a quorum by the next beacon. A request that was taken in stays
-    until it is answered, expires, or its member is over or is to stop. Not owed while a lighthouse that
-    has just been restarted waits for those of an earlier quorum, or one for a quorum that may stand out of
-    its reach, nor for time in which it was not scheduled.
+    Each waiting connection must have received a message in the last interval. A quorum must form by the next
+    beacon if enough members wait, none is suspect, and either all live members wait or all live members of
+    the previous quorum do and the waiting members are a majority of those that ever asked. An accepted
+    request stays until it is answered or expires, or its member ends or is stopping.
+
+    This does not apply while a restarted lighthouse waits for the members of an earlier quorum, while a
+    lighthouse waits for an unreachable standing quorum, or while it is not scheduled.
     """
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
         self._spoken: dict[bytes, float] = {}
         self._since: dict[tuple[str, bytes], float] = {}
-        """By member and the connection on which it asks: one on a new connection has just begun to wait."""
+        """When each wait began, by member and connection. A request on a new connection starts a new wait."""
         self._held_since: float | None = None
         self._asking: dict[str, tuple[Member, int]] = {}
         self.excused_until = 0.0
@@ -633,7 +650,7 @@ class Answered:
         incumbents = [m for m in live if (m.replica_id, m.incarnation) in was_in]
         if not incumbents and (job.claimed or core.timers.runs(Timer.SETTLE)):
             return False
-        if any(m.request.shrink_only for m in incumbents if m.request):  # then nobody else can be in it
+        if any(m.request.shrink_only for m in incumbents if m.request):  # then no new member can join
             live, asking = incumbents, sum(m.request is not None for m in incumbents)
             if asking < job.min_replicas:
                 return False
@@ -653,7 +670,7 @@ class Answered:
 
 
 class Bounded:
-    """No queue, table or heap grows past its named limit; the dead are forgotten after theirs."""
+    """No queue, table or heap exceeds its limit, and failed members are eventually forgotten."""
 
     def __init__(self, findings: Findings) -> None:
         self._findings = findings
@@ -693,7 +710,7 @@ class Bounded:
 
 
 class Watch:
-    """All of them together, told of everything that happens in one job."""
+    """Passes every event of one job to all invariants."""
 
     def __init__(
         self,
@@ -722,20 +739,20 @@ class Watch:
         self.one_verdict = OneVerdict(findings)
         self.stops_together = StopsTogether(findings, is_gentle=step_limit_s < inf)
         self.processes: dict[Life, list[TrainerProcess]] = {}
-        """The ranks of each."""
+        """The rank processes of each incarnation."""
         self._over: dict[str, Incarnation] = {}
-        """By replica id, the greatest incarnation that any lighthouse has said is over."""
+        """By replica ID, the latest incarnation that any lighthouse has reported as ended."""
         self._over_here: dict[str, Incarnation] = {}
-        """The same of the present lighthouse alone."""
+        """Like ``_over``, but for the current lighthouse only."""
         self._before: tuple[Life, ...] = ()
         self._core: WatchedCore | None = None
         self._looked_at = 0.0
         self._look_now = False
 
-    # --- the lighthouse
+    # --- Lighthouse events ---
 
     def stepped(self, core: WatchedCore, event: Event, effects: tuple[Effect, ...], now: float) -> None:
-        """The core has decided something, and nothing of it has left yet."""
+        """Check a step of the core before its effects are performed."""
         if core is not self._core:
             self._core = core
             self._over_here, self._before = {}, ()
@@ -762,7 +779,7 @@ class Watch:
                     self.answered.spoke(effect.peers, now)
 
     def turned(self, core: WatchedCore) -> None:
-        """The lighthouse's loop has done a turn."""
+        """Run the periodic checks after an iteration of the lighthouse's loop."""
         now = self._clock.now
         if now - self._looked_at < BEACON_INTERVAL_S / 5 and not self._look_now:
             return
@@ -817,7 +834,7 @@ class Watch:
             self.fair_quarantine.formed(job, quorum, len(self._before))
             self._before = members
 
-    # --- the trainers
+    # --- Trainer events ---
 
     def born(self, process: TrainerProcess, incarnation: Incarnation) -> None:
         self.findings.line(f"{process.label}: joined as {incarnation}")
@@ -832,7 +849,7 @@ class Watch:
             ranks.append(process)
 
     def look_at(self, process: TrainerProcess) -> None:
-        """Now and then."""
+        """Run the periodic checks of a trainer."""
         self.bounded.look_at(process)
         self.stops_together.look_at(process, self._clock.now)
 
@@ -889,7 +906,7 @@ class Watch:
         self.findings.report("same-state", f"{process.label} was told that {divergence}")
 
     def raised(self, process: TrainerProcess, error: Exception) -> None:
-        if isinstance(error, ProcGuardError):  # which tells its user what has happened
+        if isinstance(error, ProcGuardError):  # an expected error, meant for the user
             self.nothing_lost.gave_up(process, error)
         else:
             self.findings.report("no-bug", f"{process.label} raised {error!r}")

@@ -1,7 +1,7 @@
-"""A lighthouse that can be killed anywhere and started again: the real service over the real core.
+"""The real lighthouse service and core in a simulated process that can be killed and restarted.
 
-What is simulated is its process: when it is scheduled, where it dies (before or after its epoch is on the
-disk, between any two frames that it sends), and what the next start finds on the disk.
+The simulation controls when the process is scheduled, where it dies (before or after persisting its epoch, or
+between any two sent frames), and what the next start finds on disk.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 WALL_CLOCK_MS = 1_700_000_000_000
 UNSENT_S = 0.001
-"""What was handed to the socket so shortly before a SIGKILL may not have left the process."""
+"""Data sent this shortly before a SIGKILL may not have left the process."""
 
 
 class Disk(Enum):
-    """What a start finds."""
+    """The state that a starting lighthouse finds on disk."""
 
     OWN = "own"
     OLDER = "older"
@@ -37,11 +37,11 @@ class Disk(Enum):
 
 
 class LighthouseKilled(BaseException):
-    """Its process has died in the middle of a turn."""
+    """Raised to kill the lighthouse in the middle of a loop iteration."""
 
 
 class WatchedCore(Core):
-    """The core, with somebody who sees each step and its effects before they are performed."""
+    """A core that passes each step and its effects to ``watch`` before they are performed."""
 
     watch: Callable[[WatchedCore, Event, tuple[Effect, ...], float], None]
 
@@ -52,11 +52,11 @@ class WatchedCore(Core):
 
 
 class Lighthouse:
-    """One lighthouse through all its starts.
+    """A lighthouse across all of its restarts.
 
     Args:
-        watch: sees each step of each start's core.
-        seen: called at the end of each turn.
+    watch: Called for each step of the core.
+    seen: Called at the end of each loop iteration.
     """
 
     def __init__(
@@ -77,12 +77,12 @@ class Lighthouse:
         self._clock = clock
         self._network = network
         self.settings = settings
-        """Of the next start."""
+        """The settings for the next start."""
         self._min_replicas = min_replicas
         self._watch = watch
         self._seen = seen
         self._stored: list[int] = []
-        """All epochs that were ever made durable, the last one last."""
+        """All persisted epochs, oldest first."""
         self._service: Service | None = None
         self._turned_at = 0.0
         self._alarm: Alarm | None = None
@@ -95,7 +95,7 @@ class Lighthouse:
         return self.core is not None
 
     def start(self, disk: Disk = Disk.OWN) -> None:
-        """A new process. On a disk that an earlier one used it is a restart."""
+        """Start a new process. It counts as a restart if it finds a stored epoch."""
         if self.core is not None:
             return
         stored = {Disk.OWN: self._stored[-1:], Disk.OLDER: self._stored[-2:-1], Disk.NONE: []}[disk]
@@ -118,13 +118,13 @@ class Lighthouse:
         self._turn()
 
     def drain(self, process: TrainerProcess, scope: StopScope) -> None:
-        """An operator asks for its end, if it is a member and the lighthouse there."""
+        """Drain a replica as an operator, if it has joined and the lighthouse is up."""
         if self.core is not None and process.lives:
             asks = Drain(process.hello.job_id, process.name, process.lives[-1], scope, "")
             self.core.step(MessageReceived(b"operator", asks, "ann"), self._clock.now)
 
     def kill(self) -> None:
-        """SIGKILL, between two turns."""
+        """Simulate SIGKILL between two loop iterations."""
         self.core = self._service = None
         self._is_paused = False
         self._frames_left, self._dies_at_persist = inf, ""
@@ -133,19 +133,19 @@ class Lighthouse:
         self.end = None
 
     def kill_after(self, frames: int) -> None:
-        """SIGKILL once it has sent so many more frames, with the rest of what it decided unsaid."""
+        """Simulate SIGKILL after ``frames`` more frames, which loses the remaining effects."""
         self._frames_left = frames
 
     def kill_at_persist(self, when: str) -> None:
-        """SIGKILL ``before`` or ``after`` it next makes an epoch durable."""
+        """Simulate SIGKILL ``before`` or ``after`` the next epoch is persisted."""
         self._dies_at_persist = when
 
     def pause(self) -> None:
-        """It is not scheduled: stopped, suspended, starved."""
+        """Stop scheduling the process, as in a suspension or CPU starvation."""
         self._is_paused = True
 
     def go_on(self, deaf_s: float) -> None:
-        """It is scheduled again; after a suspension its network comes back a moment later than itself."""
+        """Resume the process. Its network returns ``deaf_s`` later, as after a machine suspension."""
         self._is_paused = False
         if deaf_s and self.end is not None:
             self.end.is_deaf = True
@@ -177,7 +177,7 @@ class Lighthouse:
             raise LighthouseKilled
 
     def _waited(self, timeout_s: float) -> None:
-        """The wait is over: only now does the loop see what time it is."""
+        """Update the time that the loop sees, which happens only after a wait."""
         self._turned_at = self._clock.now
 
     def _input(self) -> None:

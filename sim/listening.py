@@ -1,7 +1,7 @@
-"""A trainer's listeners in virtual time: links, sessions in a thread or a process, the failure thread.
+"""A trainer's listeners in virtual time: links, thread and process sessions, and the failure thread.
 
-The loop, the session and the keeper are the real ones. What is simulated is what the kernel does for them:
-which descriptor is readable, which process runs, and when a death shows.
+The loop, the session and the keeper are real. The kernel is simulated: which descriptors are readable, which
+processes run, and when an exit becomes visible.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ from sim.tasks import Computer, Task
 
 LINK_S = 0.00005
 BOOT_FIRST_S, BOOT_LAST_S = 0.03, 0.45
-"""A listener process takes so long to start, idle or crowded."""
+"""The range of a listener's startup time, from an idle to a loaded machine."""
 LINK_BACKLOG_MAX = 10_000
 _NONCE_BYTES = 16
 
 
 class Link:
-    """One end of a link; what is said arrives in order, a moment later."""
+    """One end of a link. Messages arrive in order after a short delay."""
 
     def __init__(self, clock: VirtualClock, number: int, on_readable: Callable[[], None]) -> None:
         self.other: Link | None = None
@@ -49,7 +49,7 @@ class Link:
 
     @property
     def readable(self) -> bool:
-        """Whether there is something that its reader has not yet taken."""
+        """Whether a message or the end of the link is unread."""
         return bool(self._inbox) or (self._is_ended and not self._end_is_known)
 
     def fileno(self) -> int:
@@ -87,7 +87,7 @@ class Link:
 
 
 class Status:
-    """What the trainer shows of itself, as in the shared page."""
+    """The trainer's status, normally kept in shared memory."""
 
     def __init__(self) -> None:
         self.phase, self.progress, self.step, self.stops = Phase.STARTING, 0, 0, StopScope.NONE
@@ -114,11 +114,11 @@ class Watched(Protocol):
     status: Status
     is_stopped: bool
     cause: Cause | None
-    """Of its death, once that shows."""
+    """The cause of the exit, once it is visible."""
 
 
 class _ThreadWatch:
-    """From inside, it is neither dead nor stopped."""
+    """The view from a thread of the trainer, which never sees it exited or suspended."""
 
     def __init__(self, trainer: Watched) -> None:
         self._trainer = trainer
@@ -134,7 +134,7 @@ class _ThreadWatch:
 
 
 class _ProcessWatch:
-    """The watcher."""
+    """The view from a listener process, which also sees exits and suspensions."""
 
     def __init__(self, trainer: Watched, number: int) -> None:
         self.number = number
@@ -157,12 +157,11 @@ class _ProcessWatch:
 
 
 class SimListener:
-    """A session with its loop: in a process of its own, or in a thread of the trainer.
+    """A session and its loop, in a separate process or in a thread of the trainer.
 
     Args:
-        heard: of the trainer's end of the link: something can be read there.
-        open_server: opens a place at which the trainer's group is served, and which calls when it has input.
-        ended: the session has run to its end, or its process was killed.
+    heard: Called when the trainer's end of the link becomes readable.
+    open_server: Opens the group's server, given a callback for input.
     """
 
     def __init__(
@@ -180,7 +179,7 @@ class SimListener:
         clock = network.clock
         self.computer = trainer.computer if threaded else Computer(clock)
         self.pid = None if threaded else numbers()
-        self.end_fd: int | None = None  # its link ends with it
+        self.end_fd: int | None = None  # closing the link signals the exit
         self.is_over = False
         ours, self._theirs = Link(clock, numbers(), heard), Link(clock, numbers(), self.wake)
         ours.other, self._theirs.other = self._theirs, ours
@@ -198,7 +197,7 @@ class SimListener:
         clock.after(boot_s, self.computer.do, self._boot)
 
     def close(self) -> None:
-        """From the trainer: go."""
+        """Stop the listener from the trainer's side."""
         self.link.send(Stop())
         self.link.close()
 
@@ -206,18 +205,18 @@ class SimListener:
         return "its simulated end"
 
     def kill(self) -> None:
-        """SIGKILL, of a listener process."""
+        """Simulate SIGKILL of a listener process."""
         self.computer.die()
         self._end()
         self._group_service.close()
 
     def hang_up(self) -> None:
-        """The trainer's process, whose thread this is, has died."""
+        """End a listener thread because its trainer has died."""
         self._end()
         self._group_service.close()
 
     def wake(self) -> None:
-        """Something may have come."""
+        """Schedule a loop iteration to check for input."""
         if not self._is_due:
             self._is_due = True
             self._clock.after(0.0, self.computer.do, self._turn)
@@ -297,7 +296,7 @@ class _Links(selectors.BaseSelector):
 
 
 class AtOnce:
-    """Starting and ending a listener takes no time of its own here."""
+    """An executor that runs jobs inline, so starting and stopping a listener takes no time."""
 
     def submit(self, job: Callable[[], None]) -> Future[None]:
         job()
@@ -344,13 +343,13 @@ class SimListenerKeeper(ListenerKeeper):
         self.drop()
 
     def drop(self) -> None:
-        """Its process has died: the descriptors go, nothing is said."""
+        """Close the descriptors without sending anything, because the process has died."""
         self._closing = True
         self._computer.clock.cancel(self._alarm)
         self._wakeup.close()
 
     def listeners(self) -> list[SimListener]:
-        """Those that are there."""
+        """Return the current listeners."""
         return [listener for listener in self._listeners() if isinstance(listener, SimListener)]
 
     def _wake(self) -> None:
@@ -365,7 +364,7 @@ class SimListenerKeeper(ListenerKeeper):
         self.run_once()
         self._fill_slots()  # as its loop does before it waits again
         if any(listener.link.readable for listener in self.listeners()):
-            self._wake()  # descriptors stay readable until all is read, and the end as well
+            self._wake()  # descriptors stay readable until all data and the EOF are read
         self._computer.clock.cancel(self._alarm)
         due_at = self.next_deadline()
         self._alarm = self._computer.clock.at(due_at, self._wake) if due_at < inf else None
@@ -377,6 +376,6 @@ class SimListenerKeeper(ListenerKeeper):
 
 
 def numbering() -> Callable[[], int]:
-    """Descriptors and pids, none of them twice."""
+    """Return a function that generates unique descriptors and PIDs."""
     numbers = count(1)
     return lambda: next(numbers)

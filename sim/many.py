@@ -1,4 +1,4 @@
-"""Many schedules over the cores, and the line that replays one of them."""
+"""Run many schedules in parallel, and build the command that replays one."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Range(click.ParamType[Any]):
 def run_seed(
     members: tuple[int, int] | None, seed: int, trace: Callable[[str], None] | None = None
 ) -> Result:
-    """Run one schedule, and collect its garbage. Without ``members``, it is that of a whole job."""
+    """Run one schedule and collect its garbage. If ``members`` is None, simulate a whole job."""
     try:
         return run(schedule_of(seed, *members), trace) if members else cluster.run(plan_of(seed), trace)
     finally:
@@ -61,7 +61,7 @@ def _prepare_worker(started: Any) -> None:
 
 
 def run_seeds(seeds: range, members: tuple[int, int] | None, jobs: int) -> Iterator[Result]:
-    """All of them, in the order of their seeds, over so many processes."""
+    """Run the seeds in ``jobs`` processes, and yield the results in seed order."""
     spawn = multiprocessing.get_context("spawn")
     started = spawn.Value("i", 0)
     with ProcessPoolExecutor(jobs, spawn, _prepare_worker, (started,)) as pool:
@@ -69,7 +69,7 @@ def run_seeds(seeds: range, members: tuple[int, int] | None, jobs: int) -> Itera
 
 
 def replay_line(seed: int, members: tuple[int, int] | None) -> str:
-    """The command that shows what happened."""
+    """Return the command that replays a seed with a trace."""
     if members is None:
         return f"python -m sim --combined --seed {seed} --trace"
     low, high = members

@@ -1,8 +1,8 @@
-"""One rank of a replica: its machine, and the trainer's processes that run on it one after the other.
+"""One rank of a replica: its machine and the trainer processes that run on it in succession.
 
-A trainer is the real ``Replica`` with its formation, fence, requests and keeper, under a train loop whose
-model is one number: each committed step mixes the reduced gradient into it. Two replicas hold the same state
-if and only if their numbers are the same.
+A trainer is the real ``Replica``, with its formation, fence, requests and keeper. The model is one number,
+into which each committed step mixes the reduced gradient. Two replicas hold the same state if and only if
+their numbers are equal.
 """
 
 from __future__ import annotations
@@ -56,9 +56,9 @@ LATE_TIMEOUTS = 1.5
 SLOWER_S_MAX = 0.5
 """A slow step stays within the progress timeout."""
 SAVING_S = 2.5
+"""The time that a replica takes to write its last checkpoint."""
 EVALUATION_S = 0.2
-"""So long the train loop does something else before its next step, now and then."""
-"""So long a replica takes for its last checkpoint."""
+"""The duration of the occasional evaluation between steps."""
 KILLED = Cause(CauseKind.PROCESS_EXIT, signal=9)
 TERMINATED = Cause(CauseKind.PROCESS_EXIT, signal=15)
 RAISED = Cause(CauseKind.PROCESS_EXIT, exit_code=1)
@@ -66,7 +66,7 @@ _MODULUS = (1 << 61) - 1
 
 
 class Plan(Protocol):
-    """What a schedule says of every trainer."""
+    """The trainer settings of a schedule."""
 
     @property
     def min_replicas(self) -> int: ...
@@ -98,7 +98,7 @@ class Plan(Protocol):
 
 
 class Sees(Protocol):
-    """Who watches the trainers: the invariants."""
+    """The observer of trainer events, implemented by the invariants."""
 
     def begins(self, process: TrainerProcess, quorum: Quorum) -> None: ...
 
@@ -130,11 +130,11 @@ class Sees(Protocol):
 
 
 class World:
-    """What all share.
+    """The state that all trainers of a job share.
 
     Args:
-        fabrics: that of each group rank: it meets the same rank of other replicas only.
-        places: where groups of several ranks are served.
+    fabrics: One per group rank, because a rank communicates only with the same rank of its peers.
+    places: The servers of groups with several ranks.
     """
 
     def __init__(
@@ -155,7 +155,7 @@ class World:
 
 
 class Machine:
-    """Where a replica runs. It knows since when nothing has kept it from being heard in time."""
+    """The host of a rank. It tracks when a fault last could have delayed its heartbeats."""
 
     def __init__(self, clock: VirtualClock, path: Path) -> None:
         self.path = path
@@ -174,23 +174,23 @@ class Machine:
         self.lossless_since = self._clock.now
 
     def disturb(self) -> None:
-        """Something short happened to it."""
+        """Record a momentary fault."""
         self._disturbed_at = self._clock.now
 
     def held_up(self, length_s: float) -> None:
-        """Nothing is scheduled for so short a time that it does not matter, unless nobody was listening."""
+        """Record a short pause, which counts as a fault only while the listener is down."""
         self._held_up_until = self._clock.now + length_s
         if self._clock.now < self._speechless_until:
             self.disturb()
 
     def listener_died(self) -> None:
-        """The trainer speaks in its place, if it can."""
+        """Record a listener crash, which counts as a fault only while the trainer is paused."""
         self._speechless_until = self._clock.now + 2 * BOOT_LAST_S
         if self._clock.now < self._held_up_until:
             self.disturb()
 
     def hold(self, change: int) -> None:
-        """One connection of it is held up from now on (1), or no longer (-1). One excuses nothing, two do."""
+        """Record that a connection is blocked (1) or released (-1). Only two at once count as a fault."""
         if self._held == 1 and change > 0:
             self.trouble(1)
         self._held += change
@@ -200,23 +200,23 @@ class Machine:
 
     @property
     def free_since(self) -> float:
-        """No connection of it is held up."""
+        """The time since which no connection has been blocked."""
         return self._clock.now if self._held else self._free_since
 
     def trouble(self, change: int) -> None:
-        """Something begins (1) or ends (-1)."""
+        """Record the start (1) or end (-1) of a fault."""
         self._troubles += change
         self.disturb()
 
     @property
     def well_since(self) -> float:
-        """Alive, scheduled, and connected within the declared delay bound."""
+        """The time since which the machine has been scheduled and connected within the delay bound."""
         troubled = self._troubles or self.path.stuck_streams
         return self._clock.now if troubled else self._disturbed_at
 
 
 class SimMembership:
-    """As ``client.membership``, on simulated parts: the same client, the same keeper."""
+    """``client.membership`` on simulated parts, with the real client and keeper."""
 
     def __init__(self, process: TrainerProcess, observer: FailureObserver) -> None:
         self.replica_id = process.name
@@ -339,7 +339,7 @@ class SimMembership:
         self._client.close()
 
     def detach(self) -> None:
-        """Nothing forks here."""
+        """Do nothing, because simulated processes do not fork."""
 
     def peers_over(self, epoch: int, notices: tuple[Notice, ...]) -> None:
         self._observer.peers_over(epoch, notices)
@@ -375,7 +375,7 @@ class SimMembership:
         return (host, int(port)) if host else None
 
     def hang_up(self) -> None:
-        """Its process has died."""
+        """Close the group connection after the process has died."""
         if self._group is not None:
             self._group.hang_up()
 
@@ -402,12 +402,12 @@ class SimMembership:
 
 
 class TrainerProcess:
-    """One process of a trainer, from its start to its end.
+    """One trainer process, from start to exit.
 
     Attributes:
-        key: its name and, in a group of several, its rank.
-        given_up: it was told so: that its life is over, or that the others went on without it.
-        weights: what the train loop trains.
+    key: The replica's name, plus the rank in a group of several.
+    given_up: Whether it was notified of its eviction, its exclusion or an abort.
+    weights: The model, as one number.
     """
 
     def __init__(
@@ -435,12 +435,12 @@ class TrainerProcess:
         self.has_left = False
         self.departure = DepartureFile(None, None)
         self.regrouped = (0, 0)
-        """The last formation of a standing quorum whose members were told to ask again."""
+        """The last standing quorum formation whose members were told to request a new quorum."""
         self.stops = ""
-        """What is to end after a step of it, by its own wish: "group" or "job"."""
+        """The scope of the stop that this process requested: "group" or "job"."""
         self.asked_to_stop_at = inf
         self.last_step = inf
-        """After which its train loop ends by itself, and tells nobody before."""
+        """The step after which the training loop ends without announcing it."""
         self.hangs_until = 0.0
         self.shrinks_until = 0.0
         self.extra_collectives = 0
@@ -484,24 +484,24 @@ class TrainerProcess:
 
     @property
     def loop_is_over(self) -> bool:
-        """Its train loop has ended by itself, and nobody was told before."""
+        """Whether the training loop has reached ``last_step``."""
         return self.replica is not None and self.replica.current_step() >= self.last_step
 
     @property
     def state(self) -> tuple[int, int]:
-        """Its step, and the quorum in which that was committed."""
+        """The current step, and the quorum in which it was committed."""
         progress = self.replica._state.progress if self.replica is not None else None
         return (progress.step, progress.committed_in) if progress else (0, 0)
 
     @property
     def fence_current(self) -> Quorum | None:
-        """The quorum that the fence holds to be in use."""
+        """The quorum that the fence considers current."""
         return self.replica._abort._fence.current if self.replica is not None else None
 
-    # --- what happens to it
+    # --- Faults ---
 
     def die(self, cause: Cause = KILLED, *, vanished: bool = False) -> None:
-        """Its process ends; unless the machine went with it, the kernel hangs up and the watcher sees it."""
+        """End the process. Unless the machine vanished, its sockets close and its listener sees the exit."""
         if self._is_gone:
             return
         self._is_gone = True
@@ -531,7 +531,7 @@ class TrainerProcess:
                 listener.kill()
 
     def stop(self, *, listeners: bool, by_signal: bool = True) -> None:
-        """Not scheduled any more, by SIGSTOP or by the machine's being busy."""
+        """Stop scheduling the process, because of SIGSTOP or an overloaded machine."""
         self._holds += 1
         self.is_stopped = self.is_stopped or by_signal
         self.computer.stop()
@@ -549,21 +549,21 @@ class TrainerProcess:
             listener.computer.go_on()
 
     def shrink(self, until: float) -> None:
-        """The train loop wants no newcomer."""
+        """Request shrink-only quorums until the given time."""
         self.shrinks_until = until
 
     def ask_to_stop(self, scope: str) -> None:
-        """A signal comes that is to end it in good order, or all of its job."""
+        """Simulate a signal that gracefully stops the group or the whole job."""
         self.stops = scope
         if self.replica is not None:
             self.replica.request_stop(cast("Any", scope))
 
     def end_at(self, step: int) -> None:
-        """The train loop has nothing to do after so many steps."""
+        """End the training loop after ``step`` steps."""
         self.last_step = min(self.last_step, step)
 
     def hang(self, until: float) -> None:
-        """The train loop computes on and on; its other threads live."""
+        """Block the training loop until the given time, while the other threads keep running."""
         self.hangs_until = until
 
     def _show_death(self, cause: Cause) -> None:
@@ -572,7 +572,7 @@ class TrainerProcess:
             if listener.pid is not None:
                 listener.wake()
 
-    # --- its train loop
+    # --- Training loop ---
 
     def _create_replica(self) -> Replica:
         rules = StepOptions(
@@ -604,7 +604,7 @@ class TrainerProcess:
                 self.task.sleep(EVALUATION_S)
             self._step(replica)
         self.sees.stops(self)
-        if not self.loop_is_over:  # else the others, who have begun another step, would wait for it
+        if not self.loop_is_over:  # otherwise peers that began another step would wait for it
             self.task.sleep(SAVING_S)
         replica.shutdown()
         self.has_left = True
@@ -689,7 +689,7 @@ class TrainerProcess:
             self.membership.report_uncaught(error)
         self.world.clock.after(0.0, self.die, RAISED)
 
-    # --- its own connection to the lighthouse
+    # --- The trainer's connection to the lighthouse ---
 
     def _frames_came(self) -> None:
         if self._waits is not None:
@@ -706,10 +706,10 @@ class TrainerProcess:
 
 
 def key_of(name: str, group_rank: int, ranks: int) -> str:
-    """What a rank is called here: as its replica, if that has no other."""
+    """Return a rank's key, which is just the replica's name if it has one rank."""
     return name if ranks == 1 else f"{name}.{group_rank}"
 
 
 def _mixed(weights: int, value: int) -> int:
-    """Another number, as good as never the same for two different pairs; never 0."""
+    """Hash two numbers into a nonzero one, with a negligible chance of collision."""
     return (weights * 6364136223846793005 + value * 1442695040888963407 + 1) % _MODULUS or 1

@@ -1,9 +1,8 @@
-"""``python -m sim.mutants``: break the code in known ways, one at a time; each must be noticed.
+"""``python -m sim.mutants``: inject known bugs one at a time, and check that the simulator catches each.
 
-A mutant is a function of ProcGuard with one piece of its text replaced. It is made in a fresh process and
-driven through schedules until an invariant is broken; the unbroken code passes the same ones. A mutant that
-nobody notices means that the simulator does not hold what it says it holds. A text that is no longer there
-means that the code has changed, and the mutant must follow.
+A mutant is a ProcGuard function with one piece of its source replaced. It is applied in a fresh process and
+run through schedules until an invariant fails. The unmodified code must pass. A surviving mutant shows a gap
+in the simulator's checks. If the text to replace no longer exists, update the mutant to match the code.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ from sim.schedule import (
 SCHEDULES_MAX = 200
 UNBROKEN_SCHEDULES = 50
 SEEDS = 6
-"""Tried until chance has a collective complete at one and not at the other, or newcomers come one by one."""
+"""Seeds to try for rare timings, such as a partly completed collective or replicas joining one by one."""
 ROUND_SCHEDULES = 60
 GROUP_SCHEDULES = 100
 MEMBERS = (2, 8)
@@ -57,14 +56,14 @@ PACKAGE = "procguard"
 
 
 class Mutant(NamedTuple):
-    """``where`` is a module under ``procguard`` and a function in it; ``text`` becomes ``instead`` there."""
+    """Replaces ``text`` with ``instead`` in ``where``, a ``module:function`` under ``procguard``."""
 
     name: str
     where: str
     text: str
     instead: str
     scenario: Callable[[], list[Violation]] | None = None
-    """Where it shows, if not in any few schedules; they say what was violated."""
+    """A scenario that exposes the mutant and returns the violations, if random schedules rarely do."""
 
 
 def _mass_death() -> list[Violation]:
@@ -101,9 +100,10 @@ def _extra_collective() -> list[Violation]:
 
 
 def _split_commit() -> list[Violation]:
-    """One commits a step which another loses and does again; they meet at one step, with different states.
+    """Make one replica commit a step that another fails and retries, so their states differ at one step.
 
-    A third dies as the collective completes, and the one that commits is lost to the lighthouse at once.
+    A third replica crashes as the collective completes, and the one that commits is immediately cut off from
+    the lighthouse.
     """
     for seed in range(1, SEEDS + 1):
         calm = replace(undisturbed(3, seed), step_s=1.5)
@@ -121,7 +121,7 @@ def _split_commit() -> list[Violation]:
 
 
 def _late_answer() -> list[Violation]:
-    """The answer to one that asks for a quorum is held up, and a member of it dies meanwhile."""
+    """Delay a quorum reply, and crash a member of that quorum meanwhile."""
     calm = undisturbed(3)
     for when, first in _first_commits(calm)[4:-8:2]:
         victim = next(name for name in calm.names if name != first)
@@ -136,7 +136,7 @@ def _late_answer() -> list[Violation]:
 
 
 def _leaves_between_steps() -> list[Violation]:
-    """One leaves without a word, while the others evaluate before their next step or are in it."""
+    """Make a replica leave unannounced while its peers evaluate or are in their next step."""
     calm = replace(undisturbed(3), evaluate_every=EVALUATE_EVERY)
     for nth in range(EVALUATE_EVERY):
         leaves = Fault(4.0 + nth * calm.step_s, Kind.LEAVE, calm.names[:1], 2.0, 0.0, UNANNOUNCED)
@@ -147,7 +147,7 @@ def _leaves_between_steps() -> list[Violation]:
 
 
 def _out_of_reach() -> list[Violation]:
-    """Members that cannot be reached train on; their lease ends meanwhile, or it does not."""
+    """Let unreachable members keep training, with a lease that expires and one that does not."""
     return run(out_of_reach(2.0)).violations + run(out_of_reach(20.0)).violations
 
 
@@ -159,7 +159,7 @@ def _forgotten() -> list[Violation]:
 
 
 def _gentle() -> list[Violation]:
-    """Only what costs no step: members leave and come back, and the lighthouse is away or out of reach."""
+    """Inject only faults that must cost no step: departures, lighthouse restarts and a full partition."""
     kinds = Kind.LEAVE, Kind.LIGHTHOUSE_KILL, Kind.LEAVE, Kind.PARTITION, Kind.LEAVE
     calm = replace(undisturbed(4), is_gentle=True, check_state_every=0)
     faults = []
@@ -171,8 +171,7 @@ def _gentle() -> list[Violation]:
 
 
 def _groups_stop() -> list[Violation]:
-    """Groups of two ranks end one after the other, by a signal to one rank or by an operator, and nobody else
-    loses a step or waits."""
+    """Stop two-rank groups in turn, by signal or drain. No peer may lose a step or wait."""
     calm = replace(undisturbed(3), is_gentle=True, check_state_every=0, ranks=2)
     calm = replace(calm, settings=calm.settings._replace(join_timeout_s=60.0))
     modes = "", "drain", ""
@@ -183,7 +182,7 @@ def _groups_stop() -> list[Violation]:
 
 
 def _groups() -> list[Violation]:
-    """Any schedules, but replicas have several ranks in all of them."""
+    """Run random schedules with two ranks per replica."""
     for seed in range(1, GROUP_SCHEDULES + 1):
         violations = run(replace(schedule_of(seed, *MEMBERS), ranks=2, is_gentle=False)).violations
         if violations:
@@ -192,7 +191,7 @@ def _groups() -> list[Violation]:
 
 
 def _newcomers() -> list[Violation]:
-    """Many want to join a job of quick steps, so that within each step one of them asks anew."""
+    """Let many replicas join a job with short steps, so that a new request arrives in every step."""
     for seed in range(1, SEEDS + 1):
         quick = replace(undisturbed(12, seed), step_s=0.05, length_s=5.0, check_state_every=0, is_gentle=True)
         violations = run(quick).violations
@@ -202,7 +201,7 @@ def _newcomers() -> list[Violation]:
 
 
 def _first_commits(schedule: Schedule) -> list[tuple[float, str]]:
-    """For each step, when it was committed first, and by whom."""
+    """Return the time and the replica of each step's first commit."""
     told: list[str] = []
     run(schedule, told.append)
     commits = [line.split() for line in told if "commits step" in line]
@@ -211,7 +210,7 @@ def _first_commits(schedule: Schedule) -> list[tuple[float, str]]:
 
 
 def _held_up() -> list[Violation]:
-    """One connection after another is held up for longer than a lease."""
+    """Block one connection after another for longer than a lease."""
     calm = undisturbed(3)
     whom = [(name,) for name in calm.names] * 4
     faults = tuple([Fault(4.0 + 3 * n, Kind.HOLD, who, 1.8, 0.0, "") for n, who in enumerate(whom)])
@@ -219,12 +218,12 @@ def _held_up() -> list[Violation]:
 
 
 def _rounds() -> list[Violation]:
-    """Agents and their lighthouse, through faults of their own."""
+    """Run the rendezvous simulation with random faults."""
     return violations_of_rounds(range(1, ROUND_SCHEDULES + 1))
 
 
 def _rounds_of_cut_off() -> list[Violation]:
-    """Rounds form again and again while connections are lost."""
+    """Form rounds repeatedly while connections are cut."""
     return violations_of_rounds(range(1, ROUND_SCHEDULES + 1), "cut", "cut", "fail")
 
 
@@ -714,14 +713,14 @@ MUTANTS = (
 class Caught(NamedTuple):
     name: str
     invariant: str
-    """Which one noticed; empty if none did."""
+    """The invariant that caught the mutant, or an empty string."""
     text: str
     schedules: int
     seconds: float
 
 
 def make(mutant: Mutant) -> None:
-    """Put it in the place of the function, wherever that is known by name."""
+    """Replace the original function with the mutant, including in modules that imported it by name."""
     module_name, _, qualified = mutant.where.partition(":")
     module = importlib.import_module(f"{PACKAGE}.{module_name}")
     *owners, name = qualified.split(".")
@@ -743,7 +742,7 @@ def make(mutant: Mutant) -> None:
 
 
 def hunt(name: str) -> Caught:
-    """In a process of its own: make the mutant, and run schedules until somebody notices."""
+    """Apply the mutant and run schedules until an invariant fails. Call this in a fresh process."""
     began_at = time.monotonic()
     mutant = next((each for each in MUTANTS if each.name == name), None)
     if mutant is not None:
@@ -791,7 +790,7 @@ def _violations(seed: int) -> list[Violation]:
 )
 @click.option("--json", "as_json", is_flag=True, help="One JSON object instead of text.")
 def main(only: str, jobs: int, as_json: bool) -> None:
-    """Break the code on purpose, and say which invariant noticed. Exit code 1 if one was not noticed."""
+    """Inject known bugs and print which invariant catches each. Exits with 1 if one is missed."""
     began_at = time.monotonic()
     names = [UNBROKEN, *[mutant.name for mutant in MUTANTS if only in mutant.name]]
     spawn = multiprocessing.get_context("spawn")

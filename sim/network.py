@@ -32,25 +32,25 @@ RECONNECT_FIRST_S = 0.02
 RECONNECT_LAST_S = 0.25
 SYN_AGAIN_S = 1.0
 QUEUE_COUNT_MAX = 1_000
-"""Frames held at a member, unsent or unread, of each kind."""
+"""The limit on a member's unsent frames, and on its unread frames."""
 DELAY_BOUND_S = 0.5
-"""The declared one: a frame that takes longer excuses whoever is called dead for its lack."""
+"""The delay bound. A slower frame justifies marking its member as failed."""
 UP, DOWN = 0, 1
 _END = b""
-"""No frame is empty, so this one is the other side's hanging up."""
+"""Marks the end of a connection. Real frames are never empty."""
 
 
 class Weather(Counter[str]):
-    """What the network did, for the trace and for tests: by name."""
+    """Counts of network events by name, for traces and tests."""
 
 
 class Path:
-    """The way between one machine and the lighthouse's, in its two directions: ``UP`` is to the lighthouse.
+    """The route between a machine and the lighthouse. ``UP`` is toward the lighthouse.
 
     Attributes:
-        blocked: partitions in force, by direction.
-        vanished: the machine is gone: nothing comes from it or goes to it, and nobody is told.
-        disturb: called when a stream did not keep to the declared delay bound.
+    blocked: The number of active partitions in each direction.
+    vanished: Whether the machine is gone, so that all traffic is silently dropped.
+    disturb: Called when a stream exceeds the delay bound.
     """
 
     def __init__(self, delay_s: float, jitter_s: float, loss: float, random: Random) -> None:
@@ -61,18 +61,18 @@ class Path:
         self.vanished = False
         self.disturb: Callable[[], None] = lambda: None
         self.lost_packet: Callable[[], None] = lambda: None
-        """Called for each that chance has taken."""
+        """Called for each randomly lost packet."""
         self.stuck_streams = 0
-        """Of those, how many hold frames that have been lost more than once by now."""
+        """The number of streams with frames that were lost more than once."""
         self._random = random
 
     @property
     def is_open(self) -> bool:
-        """Both ways."""
+        """Whether both directions are open."""
         return not (self.blocked[UP] or self.blocked[DOWN] or self.vanished)
 
     def transit_s(self) -> float:
-        """How long one packet takes that gets through."""
+        """Return the transit time of a packet that is not lost."""
         return self.delay_s + self.jitter_s * self._random.random()
 
     def swallows(self, direction: int) -> bool:
@@ -100,13 +100,13 @@ class Stream:
         self._is_stuck = False
         self._last_at = 0.0
         self.lost_from = float("inf")
-        """What was sent from then on never arrives."""
+        """Frames sent at or after this time never arrive."""
         self._held_until = 0.0
         self._blameless_until = 0.0
-        """What was sent until then may be late, and the path is not to blame."""
+        """Frames sent until this time may be late without counting as a fault of the path."""
 
     def hold(self, length_s: float) -> None:
-        """Nothing gets through for so long. That is its own trouble, and excuses nobody's silence."""
+        """Block this stream for ``length_s``. That alone does not justify failing the member."""
         self._held_until = self._blameless_until = self._clock.now + length_s
 
     def send(self, frame: bytes) -> None:
@@ -120,7 +120,7 @@ class Stream:
             self._go(now, frame)
 
     def close(self) -> None:
-        """Nothing that is under way arrives."""
+        """Drop all frames in flight."""
         self.lost_from = 0.0
         self._stuck.clear()
         self._note_stuck(False)
@@ -162,13 +162,13 @@ class Stream:
 
 
 class Connection:
-    """One connection of a member, as both sides have it."""
+    """A connection between a member and the lighthouse, shared by both sides."""
 
     def __init__(self, network: Network, end: LighthouseEnd, socket: MemberSocket) -> None:
         self.peer = network.next_peer()
         self.path = socket.path
         self.topics: tuple[bytes, ...] = ()
-        """Subscribed here, as far as the lighthouse knows."""
+        """The subscriptions that have reached the lighthouse."""
         self._network = network
         self._end = end
         self._socket: MemberSocket | None = socket
@@ -177,7 +177,7 @@ class Connection:
         end.connections[self.peer] = self
 
     def cut(self, lighthouse_hears_s: float | None, member_hears_s: float) -> None:
-        """It is dead at once. Each side learns it after so long; None: never."""
+        """Break the connection now. Each side notices after its delay, or never if that is None."""
         clock = self._network.clock
         self.up.close()
         self.down.close()
@@ -189,18 +189,18 @@ class Connection:
             clock.after(member_hears_s, self._socket.lost, self)
 
     def hold(self, length_s: float) -> None:
-        """Some switch on the way drops what is its, and what is no other connection's."""
+        """Block both directions of this connection only, as a faulty switch might."""
         self.up.hold(length_s)
         self.down.hold(length_s)
 
     def hang_up(self) -> None:
-        """The member's process closes it, or dies: what it has sent arrives first."""
+        """Close the member's side. Frames that it already sent still arrive."""
         self._socket = None
         self.down.close()
         self.up.send(_END)
 
     def orphan(self, lost_from: float) -> None:
-        """The lighthouse's process has died: what it had not sent before is lost."""
+        """Handle a lighthouse crash, which loses the frames sent since ``lost_from``."""
         self.up.close()
         self.down.lost_from = min(self.down.lost_from, lost_from)
         if self._socket is not None:
@@ -224,10 +224,10 @@ class Connection:
 
 
 class LighthouseEnd:
-    """A ``LighthouseTransport``, from one start of a lighthouse to its end.
+    """A ``LighthouseTransport`` for one lighthouse process.
 
     Args:
-        on_input: called when something has arrived that was not there before.
+    on_input: Called when new input arrives.
     """
 
     port = DEFAULT_PORT
@@ -236,16 +236,16 @@ class LighthouseEnd:
     def __init__(self, network: Network, on_input: Callable[[], None]) -> None:
         self.connections: dict[bytes, Connection] = {}
         self.notice_loss = 0.0
-        """Share of what is published that a subscriber does not get."""
+        """The probability that a subscriber misses a published frame."""
         self.sending: Callable[[], None] = lambda: None
         """Called before each frame that is sent or published."""
         self.waiting: Callable[[float], None] = lambda timeout_s: None
         self.is_deaf = False
-        """Frames have arrived at the machine, and are not handed to the process yet."""
+        """Whether arrived frames are withheld from the process."""
         self._network = network
         self._on_input = on_input
         self._inbox: deque[tuple[bytes, Inbound]] = deque()
-        """With the connection on which it came."""
+        """Unread input, each item with the connection that it came from."""
         self._holders: Counter[bytes] = Counter()
 
     def wait(self, timeout_s: float) -> None:
@@ -280,26 +280,26 @@ class LighthouseEnd:
                     connection.down.send(frame)
 
     def wake(self) -> None:
-        """Nobody waits in real time."""
+        """Do nothing, because no thread waits in real time."""
 
     def close(self) -> None:
-        """Its process has died."""
+        """Unbind from the network, as when the process dies."""
         if self._network.lighthouse is self:
             self._network.lighthouse = None
 
     def hang_up(self) -> None:
-        """It ends in good order: what it has sent arrives first."""
+        """Close gracefully. Frames that were already sent still arrive."""
         self.close()
         for connection in self.connections.values():
             connection.down.send(_END)
         self.connections.clear()
 
-    # --- what happens on the other side
+    # --- Events from connections ---
 
     def arrived(self, connection: Connection, frame: bytes) -> None:
         if connection.peer not in self.connections:
             return
-        if frame[:1] == b"\1":  # a subscription: libzmq's own form
+        if frame[:1] == b"\1":  # a subscription, in libzmq's format
             self._hold(connection, frame[1:])
         elif connection.topics:
             self._put(connection.peer, OneWayFrame(frame))
@@ -307,7 +307,7 @@ class LighthouseEnd:
             self._put(connection.peer, Frame(connection.peer, frame))
 
     def forget(self, connection: Connection) -> None:
-        """It is known to be dead here."""
+        """Remove a connection that the lighthouse knows to be closed."""
         if self.connections.pop(connection.peer, None) is None:
             return
         for topic in connection.topics:
@@ -317,7 +317,7 @@ class LighthouseEnd:
                 self._put(b"", Unsubscribed(topic))
 
     def lose_unread(self, peer: bytes) -> None:
-        """What the socket had accepted of a connection goes with it."""
+        """Drop the unread frames of a connection."""
         kept = deque(at for at in self._inbox if at[0] != peer)
         self._network.weather["frames lost though accepted"] += len(self._inbox) - len(kept)
         self._inbox = kept
@@ -334,12 +334,11 @@ class LighthouseEnd:
 
 
 class MemberSocket:
-    """One socket of a member, always connected or about to be.
+    """A member's socket, which reconnects automatically and queues frames while disconnected.
 
     Args:
-        greeting: what it says first on each new connection.
-        keeps: what is sent while there is no connection waits for one.
-        on_input: called for each frame that arrives.
+    greeting: The frames to send first on each new connection.
+    on_input: Called for each frame that arrives.
     """
 
     def __init__(
@@ -378,7 +377,7 @@ class MemberSocket:
         self._dial()
 
     def close(self) -> None:
-        """Also what the kernel does when the process dies."""
+        """Close the socket. This also simulates a process exit."""
         self.is_closed = True
         self._attempt += 1
         if self.connection is not None:
@@ -387,7 +386,7 @@ class MemberSocket:
         if self in self._network.sockets:
             self._network.sockets.remove(self)
 
-    # --- what happens to it
+    # --- Events from the connection ---
 
     def arrived(self, connection: Connection, frame: bytes) -> None:
         if connection is not self.connection or self.is_closed:
@@ -397,7 +396,7 @@ class MemberSocket:
             self._on_input()
 
     def lost(self, connection: Connection) -> None:
-        """The connection is known to be dead here: dial again, as libzmq does by itself."""
+        """Reconnect after a lost connection, as libzmq does automatically."""
         if connection is self.connection and not self.is_closed:
             self.connection = None
             self._dial_later()
@@ -436,10 +435,10 @@ class MemberSocket:
 
 
 class MemberEnd:
-    """A ``MemberTransport``: one socket to talk on, and on demand one to hear notices.
+    """A ``MemberTransport`` with a request socket and, on demand, a notification socket.
 
     Args:
-        on_input: called when a frame or a notice has arrived.
+    on_input: Called when a frame or a notification arrives.
     """
 
     def __init__(self, network: Network, path: Path, on_input: Callable[[], None]) -> None:
@@ -449,7 +448,7 @@ class MemberEnd:
         self.talking = MemberSocket(network, path, (), on_input)
         self.hearing: MemberSocket | None = None
         self.waiting: Callable[[float, tuple[int, ...]], list[int]] = lambda timeout_s, fds: []
-        """What ``wait`` does: the owner knows what its descriptors are."""
+        """The implementation of ``wait``, set by the owner of the descriptors."""
 
     def send(self, frame: bytes) -> bool:
         return self.talking.send(frame)
@@ -504,17 +503,17 @@ class Network:
         self._peers = count(1)
 
     def next_peer(self) -> bytes:
-        """An address that no connection had before."""
+        """Return a new, unique peer address."""
         return b"\0" + next(self._peers).to_bytes(4, "big")
 
     def open(self, on_input: Callable[[], None]) -> LighthouseEnd:
-        """A lighthouse binds its ports."""
+        """Bind a lighthouse to the network."""
         assert self.lighthouse is None
         self.lighthouse = LighthouseEnd(self, on_input)
         return self.lighthouse
 
     def kill_lighthouse(self, unsent_s: float) -> None:
-        """Its process dies; of what it sent in the last ``unsent_s`` seconds, some connections lose all."""
+        """Kill the lighthouse. Some connections lose what it sent in the last ``unsent_s`` seconds."""
         end = self.lighthouse
         if end is None:
             return

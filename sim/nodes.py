@@ -1,7 +1,7 @@
-"""Agents of one run in virtual time: each a process with a real listener, real requests and a real session.
+"""Elastic agents in virtual time, each with a real listener, real requests and a real session.
 
-Simulated is what an agent does between them: it starts workers, which finish or fail, and stops them when a
-round is called off.
+The rest of the agent is simulated: it starts workers, which finish or fail, and stops them when the round is
+canceled.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from sim.tasks import Computer
 JOB = "rdzv/run"
 WITNESS_FIRST_S, WITNESS_LAST_S = 0.0002, 0.002
 STOPPING_LAST_S = 3.0
-"""For which workers may take to end."""
+"""The maximum time that workers take to stop."""
 RECEIVE_MAX = 1_000
 
 
@@ -41,7 +41,7 @@ class Doing(Enum):
 
 
 class Sees(Protocol):
-    """Who watches the agents."""
+    """The observer of agent events."""
 
     def line(self, text: str) -> None: ...
 
@@ -53,7 +53,7 @@ class Sees(Protocol):
 
 
 class SimNode:
-    """One agent from its start to its end."""
+    """One agent, from start to exit."""
 
     def __init__(
         self,
@@ -88,15 +88,15 @@ class SimNode:
 
     @property
     def believes_in_round(self) -> RoundId:
-        """The round in which its workers run, unless it cannot know better; else (0, 0)."""
+        """The round in which its workers run, or (0, 0) if none does or the agent is cut off or paused."""
         can_hear = self.computer.running and self.path.is_open
         works = self.doing in (Doing.WORKING, Doing.FINISHED)
         return self.place.id if self.place and works and can_hear else RoundId(0, 0)
 
-    # --- what happens to it
+    # --- Faults and worker events ---
 
     def kill(self, *, vanished: bool = False) -> None:
-        """SIGKILL, or the end of its machine, of which nobody is told."""
+        """Simulate SIGKILL or, if ``vanished``, a silent host failure."""
         self.doing = Doing.GONE
         self.computer.die()
         self._asks.close()
@@ -119,14 +119,14 @@ class SimNode:
         self.computer.go_on()
 
     def fail(self) -> None:
-        """Its workers fail."""
+        """Simulate a worker failure."""
         if self.doing is Doing.WORKING and self._session is not None and self.computer.running:
             self._session.workers_failed("exit code 1", self._clock.now)
             self._stop_workers("its workers have failed")
             self.wake()
 
     def finish(self) -> None:
-        """Its workers end well."""
+        """Simulate the workers finishing successfully."""
         if self.doing is Doing.WORKING and self._session is not None and self.computer.running:
             self._session.finished(Finish.FOR_NOW, self._clock.now)
             self.doing = Doing.FINISHED
@@ -134,7 +134,7 @@ class SimNode:
             self.wake()
 
     def wake(self) -> None:
-        """Something may have come, or is due."""
+        """Schedule a loop iteration to check for input and deadlines."""
         if not self._is_due:
             self._is_due = True
             self._clock.after(0.0, self.computer.do, self._turn)
@@ -143,10 +143,10 @@ class SimNode:
         self.cause = Cause(CauseKind.PROCESS_EXIT, signal=9)
         self.listener.wake()
 
-    # --- what it does
+    # --- Agent logic ---
 
     def _become_member(self) -> None:
-        """As ``Membership`` does it: a token, a Hello, and a listener that beats."""
+        """Join as ``Membership`` does, with a new token, a Hello and a listener."""
         number = self._numbers()
         hello = Hello(JOB, self.name, self._random.randbytes(16), Process(self.name, "boot", number, number))
         self._requests = Requests(hello)
@@ -159,7 +159,7 @@ class SimNode:
         self.wake()
 
     def _hear(self) -> None:
-        """Something can be read from the listener."""
+        """Handle input from the listener."""
         self.computer.do(self._read_listener)
 
     def _read_listener(self) -> None:

@@ -1,8 +1,8 @@
-"""``python -m sim.rounds``: rendezvous of elastic agents through schedules of faults, in virtual time.
+"""``python -m sim.rounds``: run the rendezvous of elastic agents through faults in virtual time.
 
-Real are the lighthouse, each agent's session, requests and listener; see ``nodes`` for what is not. What must
-hold is checked at each step, and once more when all faults are long over: then every living node works in one
-round, but for the spares.
+The lighthouse and each agent's session, requests and listener are real. ``nodes`` describes what is
+simulated. Invariants are checked at each step and again well after the last fault, when all live nodes except
+spares must work in the same round.
 """
 
 from __future__ import annotations
@@ -37,16 +37,16 @@ LAST_FAULT_S = 15.0
 LAST_CALL_S = 2.0
 KEEP_ALIVE_S = 15.0
 CALM_S = STOP_S + 15.0
-"""After the last fault: one that is waited for in vain is so for no longer."""
+"""The time after the last fault by which every wait for a missing node has timed out."""
 
 
 class Rounds:
-    """One run of some agents, and everything that goes wrong with it."""
+    """One simulated elastic run and its faults."""
 
     def __init__(
         self, seed: int, trace: Callable[[str], None] | None = None, faults: tuple[str, ...] = ()
     ) -> None:
-        """``faults``: of these kinds, all that may happen; else it is any."""
+        """Create a run. ``faults`` restricts the kinds of faults, which default to ``ANY``."""
         self._faults = [getattr(self, kind) for kind in faults or ANY]
         self.random = Random(f"rounds {seed}")
         self.clock = VirtualClock()
@@ -56,15 +56,15 @@ class Rounds:
         least = self.random.randint(1, 3)
         self.limits = RunLimits(least, self.random.randint(least, 5), LAST_CALL_S, None)
         self.keep_alive_s = 0.0 if seed % 2 else KEEP_ALIVE_S
-        """With it, no stall or partition of these schedules may evict a node of a running round."""
+        """If it is nonzero, no stall or partition in these schedules may evict a node of a running round."""
         self.nodes: dict[str, SimNode] = {}
         self._numbers = numbering()
         self._formed: dict[RoundId, Round] = {}
         self._unwell: set[str] = set()
-        """Nodes that may be taken for lost."""
+        """The nodes that may legitimately be reported as lost."""
 
     def run(self) -> list[Violation]:
-        """Let it all happen. Returns what was not as it must be."""
+        """Run the schedule and return its violations."""
         level = logging.root.manager.disable
         logging.disable(logging.CRITICAL)
         try:
@@ -85,7 +85,7 @@ class Rounds:
             self.lose_last_node()
         self.finish()
 
-    # --- what happens
+    # --- Faults ---
 
     def start_node(self) -> None:
         name = f"n{self._numbers()}"
@@ -122,7 +122,7 @@ class Rounds:
             node.fail()
 
     def cut(self) -> None:
-        """Connections are lost, and made anew."""
+        """Cut about half of the connections, which then reconnect."""
         end = self.network.lighthouse
         for connection in list(end.connections.values()) if end else []:
             if self.random.random() < 0.5:
@@ -148,14 +148,14 @@ class Rounds:
             self.clock.after(self.random.uniform(0.02, 3.0), self.lighthouse.start, Disk.OWN)
 
     def some_node(self) -> list[SimNode]:
-        """One of those that live, if any does."""
+        """Return a list with one random live node, or an empty list."""
         living = self.living()
         return [self.random.choice(living)] if living else []
 
     def living(self) -> list[SimNode]:
         return [node for node in self.nodes.values() if node.doing is not Doing.GONE]
 
-    # --- what must hold
+    # --- Invariants ---
 
     def line(self, text: str) -> None:
         self.findings.line(text)
@@ -170,9 +170,9 @@ class Rounds:
             self.findings.report("bug", "the lighthouse has raised an error")
 
     def check_formed(self, core: WatchedCore, formed: Round) -> None:
-        """A new round has the right size, each node once, and nobody who is known to be dead."""
+        """Check that a new round has a valid size and no duplicate or known-dead node."""
         if self._formed.get(formed.id) == formed:
-            return  # said again to one that had not heard of it
+            return  # resent to a node that missed it
         names = [node.name for node in formed.nodes]
         self.line(f"round {formed.id.number} of {', '.join(names)}")
         for node in self.nodes.values():
@@ -191,12 +191,12 @@ class Rounds:
                 self.findings.report("known-dead", f"{each.name} has a rank, and is {member.state.name}")
 
     def works(self, node: SimNode, place: Round) -> None:
-        """A node starts its workers: in the round that all know by this number."""
+        """Check that a node starts its workers in a round that the lighthouse formed."""
         if self._formed.get(place.id) != place:
             self.findings.report("one-rank", f"{node.name} works in a round {place.id.number} of its own")
 
     def stops(self, node: SimNode, why: str) -> None:
-        """A node stops its workers: not for one that is well, whatever befalls the lighthouse."""
+        """Check that no healthy node is reported as lost, whatever happens to the lighthouse."""
         self.line(f"{node.name} stops its workers: {why}")
         lost, is_gone, _ = why.partition(" was lost")
         if is_gone and lost not in self._unwell:
@@ -226,7 +226,7 @@ class Rounds:
         self.check_calm()
 
     def check_calm(self) -> None:
-        """Nobody waits for ever: as many as may work do so, in one round."""
+        """Check that as many nodes as allowed are working, all in the same round."""
         living = self.living()
         working = [node for node in living if node.doing is Doing.WORKING]
         enough = len(living) >= self.limits.min_nodes
@@ -237,7 +237,7 @@ class Rounds:
             self.findings.report("stuck", f"{len(working)} of {expected} work, in rounds {rounds}: {doing}")
 
     def finish(self) -> None:
-        """The workers of all end well, one after the other, and so does the run, also for the spares."""
+        """Let all workers finish, and check that every node exits, including the spares."""
         working = [node for node in self.living() if node.doing is Doing.WORKING]
         for node in working:
             self.clock.after(self.random.uniform(0.0, 2.0), node.finish)
@@ -248,7 +248,7 @@ class Rounds:
 
 
 def violations(seeds: range, *faults: str) -> list[Violation]:
-    """Of the first schedule in which something is not as it must be."""
+    """Return the violations of the first failing schedule."""
     return next(filter(None, (Rounds(seed, faults=faults).run() for seed in seeds)), [])
 
 
@@ -257,7 +257,7 @@ def violations(seeds: range, *faults: str) -> list[Violation]:
 @click.option("--seed", type=int, default=1, show_default=True, help="Of the first; the others follow.")
 @click.option("--trace", is_flag=True, help="Tell all that happens in it.")
 def main(*, schedules: int, seed: int, trace: bool) -> None:
-    """Drive agents and their lighthouse through faults. Exit code 1 if any promise was broken."""
+    """Run agents and their lighthouse through faults. Exits with 1 if an invariant is violated."""
     failed = 0
     for each in range(seed, seed + schedules):
         found = Rounds(each, click.echo if trace else None).run()

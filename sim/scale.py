@@ -1,4 +1,4 @@
-"""``python -m sim.scale``: a hundred thousand members before the real core, some of them dying."""
+"""``python -m sim.scale``: run the real lighthouse core with 100,000 members, some of which crash."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from sim.crowd import DEFAULTS, Crowd
 
 
 def crowded(members: int, seconds: float, dying: float, seed: int) -> tuple[Crowd, int]:
-    """So many beat for so long, and that share of them dies meanwhile: the crowd, and how many died."""
+    """Run for ``seconds`` while the fraction ``dying`` crashes. Return the crowd and the crash count."""
     crowd = Crowd(members, DEFAULTS)
     random = Random(f"scale {seed}")
     ticks = round(seconds / DEFAULTS.heartbeat_interval_s)
@@ -38,7 +38,7 @@ def crowded(members: int, seconds: float, dying: float, seed: int) -> tuple[Crow
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option("--json", "as_json", is_flag=True, help="One JSON object instead of text.")
 def main(members: int, seconds: float, dying: float, seed: int, as_json: bool) -> None:
-    """What it costs. Exit code 1 unless exactly those who died were told of, each once."""
+    """Measure time and memory. Exits with 1 unless each crash is reported exactly once."""
     began_at = time.monotonic()
     crowd, died = crowded(members, seconds, dying, seed)
     told = len({notice.replica_id for notice in crowd.notices})

@@ -1,9 +1,9 @@
-"""A schedule from a seed: who is there, what the network is like, and which faults strike when.
+"""Generate a schedule from a seed: the members, the network conditions and the timed faults.
 
-Every schedule lasts 20 virtual seconds or more and has three faults or more. Faults overlap freely. What they
-leave standing is always enough for a quorum, so that training must go on once they are over.
+A schedule lasts at least 20 virtual seconds and has at least three faults, which may overlap. Enough members
+always remain for a quorum, so training must resume after the faults.
 
-Some schedules are gentle: two things happen in them, one after the other, and must cost nobody a step.
+The exception is a "gentle" schedule, which has two consecutive faults that must not cost any replica a step.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ LENGTH_S = 20.0
 FAULTS_MIN, FAULTS_MAX = 3, 8
 FIRST_FAULT_S, LAST_FAULT_S = 1.5, 11.0
 SIZES = ((150, 2, 4), (40, 5, 8), (9, 9, 16), (1, 17, 64))
-"""Weight, and the range of members: most faults need few members, and many cost time."""
+"""(weight, minimum, maximum) member counts. Most faults need few members, and large runs are slow."""
 LEASES_S = (0.0, 2.0, 5.0, 45.0)
 """Standing leases: none, one that ends within a fault, one that ends within a run, and the default."""
 OTHER_LEASE = 0.3
-"""So often an operator gives the lighthouse another one before it starts again."""
+"""The probability that the lighthouse restarts with a newly drawn standing lease."""
 ASKS_ALWAYS = 0.1
-"""So often one member cannot go on in a standing quorum."""
+"""The probability that one member cannot reuse a standing quorum."""
 STEPS_S = (0.4, 1.0)
 QUICK_STEPS_S = (0.02, 0.1)
-"""Within several of them a newcomer asks anew, and a heartbeat tells of another step each time."""
+"""Step times so short that a joining replica's retry spans several, and each heartbeat has a new step."""
 QUICK = 0.2
 EVALUATES, EVALUATE_EVERY = 0.5, 5
 GROUPS = 0.2
@@ -39,25 +39,25 @@ GRAY = 0.3
 """The share of schedules, other than gentle ones, that also have a gray failure."""
 RANKS_MAX = 3
 FEW = 8
-"""So many members at most have quick steps or several ranks: each step of each costs time here."""
+"""The maximum member count for short steps or several ranks, both of which are slow to simulate."""
 SEVERAL_JOBS = 0.3
 JOBS_MAX = 3
 MEMBERS_A_JOB_MIN = 2
 GENTLE = 0.2
-"""In so many schedules nothing may cost a step."""
+"""The fraction of schedules that are gentle, so that no step may be lost."""
 GENTLE_AT_S = (6.0, 18.0)
 OUT_OF_REACH_S_MIN = 1.3
-"""After less than a heartbeat timeout, one may be heard again in time and another one not."""
+"""A partition shorter than the heartbeat timeout could let one member return in time and another not."""
 GENTLE_S = 2.0
-"""What happens then lasts so long at most. Meanwhile a newcomer joins, heals and has asked once more."""
+"""The maximum duration of a gentle fault. A replica joins, heals and asks again in the meantime."""
 
 ALONE, WITH_ITS_JOB = ("", "drain"), ("job", "drain job")
-"""How a member leaves: by a signal to one of its ranks, or by an operator's wish."""
+"""Ways to leave: a signal to one rank or an operator's drain, for one group or the whole job."""
 UNANNOUNCED = "at the end of its loop"
-"""Or by itself. That costs groups of several ranks a step."""
+"""Leaving without announcement, which costs groups of several ranks a step."""
 
 OLDEST = "the trainer's own"
-"""Of the connections to hold up; otherwise it is any."""
+"""The mode that blocks the trainer's own connection instead of a random one."""
 KILLED_WHEN = ("at once", "while sending", "before persisting", "after persisting")
 
 
@@ -106,12 +106,12 @@ WEIGHTS = {
 
 
 class Fault(NamedTuple):
-    """One thing that goes wrong.
+    """One injected fault.
 
     Attributes:
-        length_s: how long it lasts, or until what it ended is started again.
-        amount: a share, a number of frames, a period; what its kind makes of it.
-        mode: which variant of its kind.
+    length_s: Its duration, or the delay before the killed process restarts.
+    amount: A fraction, a frame count or a period, depending on the kind.
+    mode: The variant of the kind.
     """
 
     at: float
@@ -129,7 +129,7 @@ class Fault(NamedTuple):
 
 @dataclass(frozen=True)
 class Schedule:
-    """All that a run depends on; ``seed`` also seeds every chance within it."""
+    """All inputs of a run. ``seed`` also seeds every random choice within it."""
 
     seed: int
     names: tuple[str, ...]
@@ -145,17 +145,17 @@ class Schedule:
     faults: tuple[Fault, ...]
     length_s: float = LENGTH_S
     asks_always: tuple[str, ...] = ()
-    """Members that ask for each step, as a trainer without a listener does."""
+    """Members that request a quorum for each step, as a trainer without a listener does."""
     check_state_every: int = 5
     evaluate_every: int = 0
-    """After so many steps the train loops do something else; 0: never."""
+    """The number of steps between evaluations, or 0 for none."""
     is_gentle: bool = False
-    """Nothing in it may cost a step, nor be waited for."""
+    """Whether no fault may cost or delay a step."""
     jobs: int = 1
     ranks: int = 1
-    """Of each replica."""
+    """The number of ranks per replica."""
     next_lease_s: float | None = None
-    """Standing lease of the lighthouse's later starts, if it is another."""
+    """The standing lease after a lighthouse restart, if it changes."""
     gray: GrayFault | None = None
 
     @property
@@ -164,11 +164,11 @@ class Schedule:
         return max(self.settings.standing_lease_s, self.next_lease_s or 0.0)
 
     def can_stand(self, name: str) -> bool:
-        """Whether a member goes on in a standing quorum."""
+        """Return whether a member can reuse a standing quorum."""
         return name not in self.asks_always
 
     def job_of(self, name: str) -> str:
-        """The job that a member is of. All share the lighthouse, and one's name begins like the other's."""
+        """Return a member's job ID. All jobs share the lighthouse, and their IDs share a prefix."""
         nth = self.names.index(name) % self.jobs
         return f"train{nth}" if nth else "train"
 
@@ -228,7 +228,7 @@ def schedule_of(seed: int, low: int = 2, high: int = 64) -> Schedule:
 
 
 def with_gray(schedule: Schedule, ailment: Ailment, random: Random) -> Schedule:
-    """The same, with a gray failure. A replica that cannot heal also crashes, so that it has to."""
+    """Add a gray failure to a schedule. A replica that cannot heal also crashes, so that it must try."""
     victim, peer = random.sample(schedule.names, 2)
     gray = GrayFault(random.uniform(FIRST_FAULT_S, LAST_FAULT_S), ailment, victim, peer)
     faults = schedule.faults
@@ -240,7 +240,7 @@ def with_gray(schedule: Schedule, ailment: Ailment, random: Random) -> Schedule:
 
 
 def with_stops(schedule: Schedule, ways: tuple[str, ...]) -> Schedule:
-    """The same, with these ways to leave."""
+    """Assign one of these ways to leave to each departure in the schedule."""
     random = Random(f"stops {schedule.seed}")
     faults = [
         fault._replace(mode=random.choice(ways)) if fault.kind is Kind.LEAVE else fault
@@ -250,8 +250,10 @@ def with_stops(schedule: Schedule, ways: tuple[str, ...]) -> Schedule:
 
 
 def gentle(schedule: Schedule, random: Random) -> Schedule:
-    """The same members on a good network, with a lighthouse that is away now and then, or out of reach of
-    all, and members that leave, join and heal."""
+    """Return a gentle variant of a schedule, on a reliable network.
+
+    Its faults are lighthouse restarts, full partitions, listener crashes, and members that leave and rejoin.
+    """
     faults = []
     for at in GENTLE_AT_S:
         kind = random.choice([Kind.LIGHTHOUSE_KILL, Kind.PARTITION, Kind.LISTENER, Kind.LEAVE])
@@ -284,7 +286,7 @@ def _size(random: Random, low: int, high: int) -> int:
 def _faults(random: Random, names: tuple[str, ...], min_replicas: int) -> tuple[Fault, ...]:
     spare = list(names)
     random.shuffle(spare)
-    del spare[: max(min_replicas, 2)]  # so many stay, whoever goes for good
+    del spare[: max(min_replicas, 2)]  # these members are never removed permanently
     kinds = random.choices(list(WEIGHTS), list(WEIGHTS.values()), k=random.randint(FAULTS_MIN, FAULTS_MAX))
     faults = []
     for kind in kinds:
@@ -332,7 +334,10 @@ def _fault(random: Random, kind: Kind, at: float, names: tuple[str, ...]) -> Fau
 
 
 def mass_death(members: int, dying: int, seed: int = 1) -> Schedule:
-    """So many of so many die at once for good, and the lighthouse, held up, learns of all in one batch."""
+    """Return a schedule in which ``dying`` members crash permanently while the lighthouse is paused.
+
+    The lighthouse then processes all of the failures in one batch.
+    """
     calm = undisturbed(members, seed)
     deaths = [Fault(12.1, Kind.GONE, (name,), 0.1, 0.0, "crash") for name in calm.names[:dying]]
     faults = (
@@ -344,7 +349,7 @@ def mass_death(members: int, dying: int, seed: int = 1) -> Schedule:
 
 
 def undisturbed(members: int, seed: int = 1) -> Schedule:
-    """So many on a good network, and nothing goes wrong."""
+    """Return a schedule with a reliable network and no faults."""
     calm = gentle(schedule_of(seed, members, members), Random(0))
     return replace(
         calm, faults=(), step_s=0.5, check_state_every=5, evaluate_every=0, is_gentle=False, jobs=1, ranks=1
@@ -352,7 +357,7 @@ def undisturbed(members: int, seed: int = 1) -> Schedule:
 
 
 def out_of_reach(lease_s: float) -> Schedule:
-    """Of three members one has left and comes back while the way to the two others is cut."""
+    """Return a schedule in which one member rejoins while the other two are partitioned."""
     calm = undisturbed(3)
     faults = (
         Fault(4.0, Kind.LEAVE, calm.names[2:], 3.0, 0.0, ""),
@@ -363,7 +368,7 @@ def out_of_reach(lease_s: float) -> Schedule:
 
 
 def one_hangs() -> Schedule:
-    """One of three computes until its peers' collective has timed out; they wait for it, and all go on."""
+    """Return a schedule in which one of three members hangs until its peers' collective times out."""
     calm = undisturbed(3)
     settings = calm.settings._replace(join_timeout_s=15.0)
     return replace(calm, faults=(Fault(6.0, Kind.HANG, calm.names[:1], 5.5, 0.0, ""),), settings=settings)

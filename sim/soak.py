@@ -1,4 +1,4 @@
-"""``python -m sim.soak``: how often a member that lives is failed, in many replica-hours."""
+"""``python -m sim.soak``: count false failures of healthy members over many replica-hours."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MEMBERS = 500
 
 
 def soak(seed: int, hours: float, timeout_ms: int, loss: float, pause_every_s: float) -> tuple[int, float]:
-    """So many replica-hours in one process: failures of members that live, and the longest silence."""
+    """Simulate ``hours`` replica-hours. Return the false failure count and the longest silence."""
     settings = DEFAULTS._replace(heartbeat_timeout_s=timeout_ms / 1000)
     crowd = Crowd(MEMBERS, settings)
     luck = Luck(Random(f"soak {seed}"), loss, pause_every_s, settings.heartbeat_interval_s)
@@ -42,11 +42,11 @@ def soak(seed: int, hours: float, timeout_ms: int, loss: float, pause_every_s: f
 def main(
     hours: float, loss: float, pause_every: float, timeout_ms: int, seed: int, jobs: int, as_json: bool
 ) -> None:
-    """Let healthy members beat over a bad network, in virtual time, before the real core.
+    """Send heartbeats from healthy members to the real core over a lossy network, in virtual time.
 
-    Each lost packet is sent again after 200 ms, doubling, with what follows in its connection waiting behind
-    it, as TCP does at worst: without the fast retransmission that later beats would trigger. Exit code 1 if
-    any is failed.
+    A lost packet is retransmitted after 200 ms, doubling each time, and blocks later packets on its
+    connection. This is TCP's worst case, without the fast retransmit that later heartbeats would trigger.
+    Exits with 1 if any member is marked as failed.
     """
     began_at = time.monotonic()
     share = hours / jobs

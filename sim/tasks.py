@@ -1,11 +1,10 @@
-"""Code that blocks, in virtual time: threads of which never two run at once.
+"""Run blocking code in virtual time, on threads of which only one runs at a time.
 
-The trainer's side (``Replica``, ``Formation``, ``LighthouseClient``) is written with calls that wait, and is
-driven here as it is. Each of its threads is a ``Task``: a real thread that holds the baton from one wait to
-the next, while the one who gave it (the clock's loop) stands still. So there is no race, no lock is ever
-contended, and the order of events is the clock's alone.
+The trainer's code (``Replica``, ``Formation``, ``LighthouseClient``) makes blocking calls and runs here
+unmodified. Each of its threads is a ``Task``: a real thread that runs from one wait to the next while the
+clock's loop is blocked. There are therefore no races or contended locks, and the clock alone orders events.
 
-A killed process ends where it waits: ``Killed`` goes up its stack, past every ``except Exception``.
+Killing a process raises ``Killed`` where its tasks wait, which passes through ``except Exception``.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ STACK_BYTES = 1 << 18
 
 
 class Killed(BaseException):
-    """The process of this task is dead."""
+    """Raised in a task whose process was killed."""
 
 
 class _Thread:
@@ -50,12 +49,12 @@ class _Thread:
             threading.stack_size(before)
 
     def resume(self) -> None:
-        """Hand over the baton, and wait until it comes back."""
+        """Transfer control to the thread, and wait until it yields."""
         self.go.release()
         self.back.acquire()
 
     def pause(self) -> None:
-        """From the thread itself: give the baton back, and wait for it."""
+        """Yield control and wait to be resumed. Call this from the thread itself."""
         self.back.release()
         self.go.acquire()
 
@@ -69,7 +68,7 @@ class _Thread:
 
 
 class Computer:
-    """A process as the scheduler of its machine sees it: running, stopped or dead. Its tasks stop with it."""
+    """A simulated process, which is running, suspended or dead. Its tasks share that state."""
 
     def __init__(self, clock: VirtualClock) -> None:
         self.clock = clock
@@ -79,7 +78,7 @@ class Computer:
         self._held: list[Callable[[], None]] = []
 
     def do(self, call: Callable[[], None]) -> None:
-        """Now if it is running, once it goes on if it is stopped, never if it is dead."""
+        """Make the call now if running, on resumption if suspended, and never if dead."""
         if self.running:
             call()
         elif not self.dead:
@@ -97,7 +96,7 @@ class Computer:
             self.do(call)
 
     def die(self) -> None:
-        """At once, wherever its tasks wait. Not to be called from one of them."""
+        """Kill all tasks where they wait. Do not call this from one of them."""
         self.dead, self.running = True, False
         self._held.clear()
         for task in tuple(self.tasks):
@@ -105,14 +104,10 @@ class Computer:
 
 
 class Task:
-    """One thread of a process.
-
-    Args:
-        run: what it does; what that raises goes to ``failed``.
-    """
+    """One thread of a simulated process. Exceptions from ``run`` are passed to ``failed``."""
 
     current: Task | None = None
-    """The one that holds the baton, if one does."""
+    """The task that is currently running, if any."""
 
     def __init__(self, computer: Computer, run: Callable[[], None], failed: Callable[[Exception], None]):
         self.computer = computer
@@ -125,7 +120,7 @@ class Task:
         self.wake()
 
     def wake(self) -> None:
-        """Let it look again whether what it waits for has come. From anywhere."""
+        """Make the task recheck its wait condition. This may be called from anywhere."""
         if not self._is_woken:
             self._is_woken = True
             self.computer.clock.after(0.0, self.computer.do, self._go)
@@ -136,7 +131,7 @@ class Task:
             self._go()
 
     def wait_until(self, ready: Callable[[], bool], until: float = inf) -> bool:
-        """From the task itself: return True when it is ready, False when it is not by then."""
+        """Block this task until ``ready()`` or the time ``until``, and return whether it is ready."""
         clock = self.computer.clock
         alarm = None
         while not (done := ready()) and clock.now < until:
@@ -147,7 +142,7 @@ class Task:
         return done
 
     def sleep(self, seconds: float) -> None:
-        """From the task itself."""
+        """Block this task for ``seconds`` of virtual time."""
         until = self.computer.clock.now + seconds
         self.wait_until(lambda: False, until)
 
@@ -207,7 +202,7 @@ class TaskFuture(Future[None]):
 
 
 class TaskWorker:
-    """The quorum thread: jobs in order, each in virtual time."""
+    """The simulated quorum thread, which runs jobs in order in virtual time."""
 
     def __init__(self, computer: Computer) -> None:
         self._computer = computer

@@ -1,4 +1,4 @@
-"""A folder that this user may not enter, also where tests run as root, whom nothing keeps out."""
+"""Simulate a directory without access permission. This also works for root, which ignores permissions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 
 def close(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have ``Path`` find out nothing of what lies in it."""
+    """Make ``Path.stat`` raise ``PermissionError`` for everything inside ``folder``."""
     stat = Path.stat
 
     def refused(path: Path, **how: Any) -> os.stat_result:

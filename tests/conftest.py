@@ -1,4 +1,4 @@
-"""What every test relies on: an environment without our variables, and property tests without a stopwatch."""
+"""Shared test setup: remove ProcGuard's environment variables and disable Hypothesis deadlines."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from hypothesis import settings
 
 pytest_plugins = ["tests.parts"]
 
-# A developer's own settings must not steer the tests, nor the processes that they start.
+# A developer's settings must not affect the tests or the processes that they start.
 for name in [name for name in os.environ if name.startswith(("PROCGUARD_", "TORCHFT_", "REPLICA_"))]:
     del os.environ[name]
 
-# Nor must a guard that runs here: where tests look for guards there are their own alone.
+# Use a private runtime directory, so that tests do not discover other guards on this machine.
 _runtime = tempfile.TemporaryDirectory(prefix="pg-")
 os.environ["PROCGUARD_RUNTIME_DIR"] = _runtime.name
 
 
-# What a script runs in its background ignores Ctrl-C, and with nohup the terminal's end. So would all
-# that the tests start and end in these ways.
+# Background jobs of a script ignore SIGINT, and nohup ignores SIGHUP. Child processes would inherit that, and
+# tests could not stop them with these signals.
 for number, usual in ((signal.SIGINT, signal.default_int_handler), (signal.SIGHUP, signal.SIG_DFL)):
     if signal.getsignal(number) is signal.SIG_IGN:
         signal.signal(number, usual)
@@ -49,8 +49,8 @@ def pytest_unconfigure() -> None:
     _runtime.cleanup()
 
 
-# torch looks up the name of each peer that connects. Where the name server answers late, tests of torch would
-# wait for it, for five seconds each time; one second will do.
+# PyTorch resolves the hostname of each peer that connects. With a slow name server, each lookup would block
+# for five seconds, so limit it to one.
 os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
 # Test processes share a few cores, where idle OpenMP threads would spin.

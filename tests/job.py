@@ -1,11 +1,10 @@
-"""A training job of real processes: a lighthouse, trainers (``tests.trainer``), and all that they say.
+"""A training job of real processes: a lighthouse, trainers (``tests.trainer``) and their output.
 
-Everything that is waited for has one deadline, generous enough for a crowded machine, and what was said until
-then stands in the failure's message. Nothing here sleeps: what a trainer says wakes the one who waits, and
-what only the kernel or the lighthouse know is asked again after a tick.
+Every wait has the same deadline, long enough for a loaded machine, and a timeout includes the recent output
+in its message. Trainer events wake the waiting test. Kernel and lighthouse state is polled.
 
-A test strikes trainers with ``strike`` and ``end``; all others are innocent, and ``check`` holds that nobody
-was told of them.
+Tests inject faults with ``strike`` and ``end``. ``check`` asserts that no other trainer was reported as
+failed.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from procguard.wire.snapshot_messages import MemberState, MemberView, Snapshot, 
 from tests.lighthouse.running import DEADLINE_S, REPOSITORY, Lighthouse, free_ports
 
 MARK = "PROCGUARD_TEST_JOB"
-"""In the environment of every trainer, and so of every process that comes of it."""
+"""An environment variable that tags every trainer and its descendants."""
 TICK_S = 0.02
 STEPS_PROVING_LIFE = 2
 TAIL_COUNT = 8
@@ -38,7 +37,7 @@ Event = dict[str, Any]
 
 
 class Trainer:
-    """One trainer process, and what it said."""
+    """A trainer process and the events that it printed."""
 
     def __init__(
         self, job: Job, replica_id: str, log: Path, environ: dict[str, str], at: Sequence[str] = ()
@@ -47,7 +46,7 @@ class Trainer:
         self.rank = int(environ.get("RANK", "0"))
         self.events: list[Event] = []
         self.struck: list[str] = []
-        """Incarnations that the test put an end to."""
+        """The incarnations that the test terminated on purpose."""
         self.job_id = environ.get("PROCGUARD_JOB_ID", "default")
         self.is_threaded = environ.get("PROCGUARD_PROACTIVE_RECOVERY") == "0"
         self._job = job
@@ -79,16 +78,16 @@ class Trainer:
 
     @property
     def log(self) -> str:
-        """What it wrote on stderr so far."""
+        """The trainer's stderr so far."""
         return self._log.read_text(errors="replace")
 
     def said(self, event: str, **facts: Any) -> list[Event]:
-        """Its events of this kind, and with these facts."""
+        """Return the events of this kind whose fields match ``facts``."""
         return [e for e in list(self.events) if e["event"] == event and facts.items() <= e.items()]
 
     @property
     def last(self) -> Event:
-        """The facts of its last step."""
+        """The most recent step event."""
         return self.said("step")[-1]
 
     @property
@@ -97,30 +96,30 @@ class Trainer:
 
     @property
     def is_watched(self) -> bool:
-        """By a listener process, if it wants one; no thread stands in for it."""
+        """Whether a listener process sends the heartbeats, or the trainer is configured to have none."""
         return self.is_threaded or not self.last["thread_beats"]
 
     def do(self, words: str) -> None:
-        """Have its main thread run these words of Python in the middle of the next step."""
+        """Run the Python code ``words`` in the trainer's main thread, in the middle of its next step."""
         assert self.process.stdin is not None
         self.process.stdin.write(json.dumps(words) + "\n")
         self.process.stdin.flush()
 
     def hang(self, words: str = "hang()") -> None:
-        """Return when it has stopped in the middle of a step, with the others waiting in their collective."""
+        """Make the trainer hang mid-step, blocking its peers in their collective. Return once it hangs."""
         before = len(self.said("hanging"))
         self.do(words)
         self._job.until(lambda: len(self.said("hanging")) > before, f"{self.replica_id} hangs")
 
     def strike(self, number: signal.Signals) -> None:
-        """Send a signal that puts an end to its incarnation."""
+        """Send a signal that ends the current incarnation."""
         self.struck.append(self.incarnation)
         self.process.send_signal(number)
         if number == signal.SIGKILL:
-            self.exit_code()  # so that nobody takes it for alive
+            self.exit_code()  # wait, so that ``lives`` is false afterward
 
     def end(self, words: str) -> None:
-        """Have it run words that put an end to its incarnation."""
+        """Run Python code in the trainer that ends the current incarnation."""
         self.struck.append(self.incarnation)
         self.do(words)
 
@@ -128,15 +127,15 @@ class Trainer:
         return self.process.wait(DEADLINE_S)
 
     def close(self) -> None:
-        """Kill it, if it still runs."""
+        """Kill the trainer if it is still running."""
         self.process.kill()
         self.process.wait(DEADLINE_S)
 
     def release(self) -> None:
-        """Let go of its pipes, once nobody holds their other ends."""
+        """Close the pipes. Call this after all processes that hold their other ends have exited."""
         self._reader.join(DEADLINE_S)
         assert self.process.stdin is not None and self.process.stdout is not None
-        with suppress(BrokenPipeError):  # words that it did not live to hear
+        with suppress(BrokenPipeError):  # the trainer exited before it read all input
             self.process.stdin.close()
         self.process.stdout.close()
 
@@ -146,9 +145,9 @@ class Trainer:
 
 
 class Job:
-    """A lighthouse on a port of its own, and the trainers that ever were.
+    """A lighthouse on its own port, and all trainers that were started on it.
 
-    Use as a context manager: at its end no process of it is left, or that is a failure.
+    Use it as a context manager. Exiting fails the test if any of the job's processes remains.
     """
 
     def __init__(self, folder: Path, *flags: str) -> None:
@@ -158,15 +157,15 @@ class Job:
         self.port = free_ports()
         self.address = f"127.0.0.1:{self.port}"
         self.places: dict[str, Sequence[str]] = {}
-        """What stands in front of the command of a replica that runs elsewhere."""
+        """Command prefixes, by replica ID, for replicas that run elsewhere."""
         self._flags = flags
         self._state_dirs = 0
         self.start_lighthouse(empty=True)
 
-    # --- what is done to it -------------------------------------------------------------------------
+    # --- Actions ---
 
     def start_lighthouse(self, *, empty: bool = False) -> None:
-        """Start it on the job's port, with the state of the last one, or an empty state directory."""
+        """Start the lighthouse on the job's port, with the previous state directory or an empty one."""
         self._state_dirs += empty
         state_dir = self.folder / f"state-{self._state_dirs}"
         self.lighthouse = Lighthouse(f"--port={self.port}", f"--state-dir={state_dir}", *self._flags)
@@ -186,7 +185,7 @@ class Job:
         return trainer
 
     def fill(self, *replica_ids: str, **environ: str) -> list[Trainer]:
-        """These replicas, in training together, each with its listener; who has no process gets one."""
+        """Start any missing replicas, and wait until all train together and are monitored."""
         job_id = environ.get("PROCGUARD_JOB_ID", "default")
         living = {t.replica_id: t for t in self.trainers if t.lives and t.job_id == job_id}
         trainers = [living.get(replica_id) or self.start(replica_id, **environ) for replica_id in replica_ids]
@@ -195,17 +194,17 @@ class Job:
         return trainers
 
     def dismiss_all_but(self, *replica_ids: str) -> None:
-        """End the trainers of all other replicas."""
+        """Kill the trainers of all other replicas."""
         for trainer in self.trainers:
             if trainer.lives and trainer.replica_id not in replica_ids:
                 trainer.struck += {str(event["incarnation"]) for event in trainer.said("step")[-1:]}
                 trainer.process.kill()
                 trainer.exit_code()
 
-    # --- what is waited for -------------------------------------------------------------------------
+    # --- Waiting ---
 
     def until(self, condition: Callable[[], object], what: str) -> None:
-        """Return when it holds."""
+        """Wait until ``condition()`` is true."""
         deadline = time.monotonic() + DEADLINE_S
         with self.news:
             while not condition():
@@ -213,7 +212,7 @@ class Job:
                 self.news.wait(TICK_S)
 
     def trains(self, *trainers: Trainer) -> None:
-        """Wait until these have committed some more steps, the same ones, in a quorum of just them."""
+        """Wait until these trainers commit several new steps together, in a quorum of only them."""
         seen = {trainer: len(trainer.events) for trainer in trainers}
 
         def good_steps(trainer: Trainer) -> set[tuple[int, int]]:
@@ -227,9 +226,9 @@ class Job:
         self.until(lambda: len(common()) >= STEPS_PROVING_LIFE, f"{names} train together")
 
     def knows(self, *trainers: Trainer) -> None:
-        """Wait until the lighthouse has them all, each in the life that its last step tells of.
+        """Wait until the lighthouse lists each trainer as alive, with the incarnation of its last step.
 
-        After its restart they may train for a while before they have told it that they are there.
+        After a lighthouse restart, trainers may continue for a while before they register again.
         """
         wanted = {(trainer.replica_id, trainer.incarnation) for trainer in trainers}
 
@@ -240,7 +239,7 @@ class Job:
         self.until(lambda: wanted <= known(), "the lighthouse knows all of them")
 
     def told(self, victim: Trainer, by: Sequence[Trainer]) -> set[str]:
-        """Wait until all of them know of the victim's end; the causes that they were told."""
+        """Wait until all trainers in ``by`` are notified about the victim, and return the reported causes."""
         (*_, incarnation) = victim.struck
 
         def notices(trainer: Trainer) -> list[Event]:
@@ -250,17 +249,17 @@ class Job:
         return {event["cause"] for trainer in by for event in notices(trainer)}
 
     def snapshot(self, job_id: str = "default") -> Snapshot:
-        """What the lighthouse knows."""
+        """Return the lighthouse's snapshot of a job."""
         snapshot = self.lighthouse.answer(SnapshotRequest(job_id))
         assert isinstance(snapshot, Snapshot)
         return snapshot
 
     def members(self, job_id: str = "default") -> dict[str, MemberView]:
-        """The members as the lighthouse sees them."""
+        """Return the lighthouse's view of each member, by replica ID."""
         return {member.replica_id: member for job in self.snapshot(job_id).jobs for member in job.members}
 
     def is_watched(self, trainer: Trainer) -> bool:
-        """As seen from outside: its listener process hears notices, and no thread of its own does."""
+        """Return whether a child process, and not the trainer, is connected to the notification port."""
 
         def hears(process: psutil.Process) -> bool:
             connections = process.net_connections("tcp")
@@ -269,10 +268,10 @@ class Job:
         process = psutil.Process(trainer.pid)
         return not hears(process) and any(map(hears, process.children()))
 
-    # --- what must hold, whatever happened ----------------------------------------------------------
+    # --- Invariants ---
 
     def check(self) -> None:
-        """Nobody was told of an innocent, or twice; weights are equal; no process too many, nor a zombie."""
+        """Assert no false or duplicate notifications, equal weights, and no stray or zombie processes."""
         self._check_notices()
         self._check_weights()
         living = [trainer for trainer in self.trainers if trainer.lives]
@@ -300,17 +299,17 @@ class Job:
         assert not unequal, f"weights differ after {unequal}"
 
     def processes(self) -> set[int]:
-        """All that came of this job's trainers and still runs."""
+        """Return the PIDs of the running trainers and their descendants."""
         return {process.pid for process in psutil.process_iter() if self._is_ours(process)}
 
     def _is_ours(self, process: psutil.Process) -> bool:
         try:
             return process.environ().get(MARK) == str(self.folder)
-        except psutil.Error:  # gone meanwhile, or a zombie, or another user's
+        except psutil.Error:  # exited, a zombie, or owned by another user
             return False
 
     def tail(self) -> str:
-        """What a failure's message says of all of it."""
+        """Return the recent output and the member states, for an assertion message."""
         said = [line for line in iter(lambda: _next(self.lighthouse), None) if line]
         known = [
             f"{m.replica_id}: {m.state.name} {m.incarnation} step {m.step} in "
@@ -319,10 +318,10 @@ class Job:
         ]
         return "\n".join(["lighthouse", *said, *known, *(trainer.tail() for trainer in self.trainers)])
 
-    # --- its end ------------------------------------------------------------------------------------
+    # --- Teardown ---
 
     def close(self) -> None:
-        """End it. The lighthouse goes last: listeners stay until it has heard of their trainers' end."""
+        """Stop all processes, the lighthouse last: listeners stay until it has their exit reports."""
         for trainer in self.trainers:
             trainer.close()
         try:
@@ -346,7 +345,7 @@ def _next(lighthouse: Lighthouse) -> str | None:
 
 
 def zombies_of(pid: int) -> list[int]:
-    """Children that have ended and that nobody waited for."""
+    """Return the PIDs of the children that have exited but were not reaped."""
     try:
         children = psutil.Process(pid).children()
         return [child.pid for child in children if child.status() == psutil.STATUS_ZOMBIE]

@@ -1,4 +1,4 @@
-"""A key directory as `procguard keys new` makes it, for tests that need one."""
+"""A key directory for tests, as ``procguard keys new`` creates it."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from procguard.transport.zmq.keys import MEMBER, OPERATOR, MemberKeys, ServerKey
 
 
 class Keys:
-    """Of members a and b, and of the operator op."""
+    """Keys for the operator ``op`` and for members (by default ``a`` and ``b``)."""
 
     def __init__(self, directory: Path, members: tuple[str, ...] = ("a", "b")) -> None:
         self.directory = directory
@@ -30,7 +30,7 @@ class Keys:
         return read_member(self.path("op", OPERATOR))
 
     def secrets(self) -> set[str]:
-        """Every secret that was ever written here."""
+        """Return the secrets of all key files in the directory."""
         texts = [path.read_text() for path in self.directory.rglob(f"*{SUFFIX}")]
         lines = [line.split() for text in texts for line in text.splitlines()]
         return {words[1] for words in lines if words[0] == "secret"}

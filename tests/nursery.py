@@ -1,8 +1,8 @@
-"""Starts many processes for the price of one import of torch, or of what else takes seconds.
+"""A fork server ("nursery") that starts many processes but imports slow modules such as torch only once.
 
-A nursery imports it and forks a child for each line of JSON on its standard input: ``{"args": [...], "env":
-{...}, "log": path}``. On standard output it says ``{"pid": ...}`` of each, and when one has ended ``{"pid":
-..., "code": ...}``. When its standard input ends it kills what is left.
+It forks a child for each JSON line on stdin: ``{"args": [...], "env": {...}, "log": path}``. On stdout it
+prints ``{"pid": ...}`` when a child starts and ``{"pid": ..., "code": ...}`` when it exits. When stdin
+closes, it kills the remaining children.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from typing import Any
 from tests.lighthouse.running import DEADLINE_S, REPOSITORY
 
 Main = Callable[[list[str]], Any]
-"""What a child does with its ``args``."""
+"""A child's entry point, called with its ``args``."""
 END = b"\0"
 STUCK_S = 120
-"""After so long a trainer says in its log where its threads are."""
+"""After this time, a child dumps the stacks of its threads to its log."""
 
 
 class Child:
-    """What was started: where it writes, and how it ended."""
+    """The log file, PID and exit code of a forked process."""
 
     def __init__(self, log: Path) -> None:
         self.log = log
@@ -40,7 +40,7 @@ class Child:
 
 
 class Nursery:
-    """The process that forks them: ``python -m module``, which calls ``serve``."""
+    """A handle to the fork server, a ``python -m module`` process that calls ``serve``."""
 
     def __init__(self, *module: str, environ: Mapping[str, str]) -> None:
         self._process = subprocess.Popen(
@@ -85,7 +85,7 @@ class Nursery:
         self._process.stdout.close()
 
 
-# --- in the nursery -----------------------------------------------------------------------------------
+# --- Code that runs in the fork server ---
 
 
 def say(**facts: Any) -> None:
@@ -93,7 +93,7 @@ def say(**facts: Any) -> None:
 
 
 def start(order: dict[str, Any], main: Main) -> int:
-    """Fork a trainer; its end is an interpreter's like any other's."""
+    """Fork a child and return its PID. The child exits through normal interpreter shutdown."""
     pid = os.fork()
     if pid:
         return pid
@@ -109,7 +109,7 @@ def start(order: dict[str, Any], main: Main) -> int:
 
 
 def reap(children: set[int]) -> None:
-    """Say of each child that has ended."""
+    """Reap and report each child that has exited."""
     for pid in tuple(children):
         ended, status = os.waitpid(pid, os.WNOHANG)
         if ended:
@@ -118,8 +118,8 @@ def reap(children: set[int]) -> None:
 
 
 def serve(main: Main) -> None:
-    """Obey orders until standard input ends."""
-    gc.freeze()  # or each child's first collection would copy all that they share
+    """Fork a child for each request until stdin closes."""
+    gc.freeze()  # otherwise each child's first collection would copy all shared pages
     woken, wake = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
     signal.set_wakeup_fd(wake)
     signal.signal(signal.SIGCHLD, lambda number, frame: None)

@@ -1,4 +1,4 @@
-"""A pytest plugin, ``-p tests.on_procguard``: puts torchft on ProcGuard before any test is loaded."""
+"""A pytest plugin (``-p tests.on_procguard``) that runs torchft on ProcGuard, installed before collection."""
 
 from __future__ import annotations
 
@@ -45,7 +45,6 @@ def pytest_sessionfinish(session: pytest.Session, exitstatus: int) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_unconfigure(config: pytest.Config) -> None:
-    """End without the interpreter's own end: the threads of gloo groups that torchft has aborted are still in
-    them, and now and then one of them takes the process down there."""
+    """Skip interpreter shutdown, during which threads of aborted Gloo groups sometimes crash the process."""
     sys.stdout.flush()
     os._exit(config.stash[EXIT_STATUS])

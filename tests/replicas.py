@@ -1,4 +1,4 @@
-"""Replicas of one process that train together in real collectives, in quorums that a test gives them."""
+"""In-process replicas that run real collectives in quorums that the test defines."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ RULES = StepOptions(1, True, WorldSizeMode.DYNAMIC, False, LONG, LONG, 0, None)
 
 
 class World:
-    """Some replicas.
+    """A set of in-process replicas.
 
     Args:
-        groups: the process group of each.
-        transport: makes the checkpoint transport of each.
-        rules: what their users asked for.
+        groups: The process group of each replica.
+        transport: A factory for each replica's checkpoint transport.
+        rules: The step options of all replicas.
     """
 
     def __init__(
@@ -40,7 +40,7 @@ class World:
         self.states: list[dict[str, Any]] = [{} for _ in groups]
         self.replicas = [self._replica(rank) for rank in range(len(groups))]
         self.together = threading.Barrier(len(groups))
-        """For those who do a step at once."""
+        """A barrier for replicas that run a step concurrently."""
         self._rounds = 0
 
     def _replica(self, rank: int) -> Replica:
@@ -57,7 +57,7 @@ class World:
         )
 
     def gather(self, *ranks: int, steps: int = 1) -> None:
-        """The next step, or so many, have these, or all of them, in a quorum."""
+        """Queue a quorum of ``ranks`` (default: all replicas) for the next ``steps`` steps."""
         self._rounds += 1
         present = ranks or range(len(self.groups))
         members = [
@@ -74,7 +74,7 @@ class World:
             self.memberships[rank].answer(*[quorum(self._rounds, *members)] * steps)
 
     def all_do(self, call: Callable[[int, Replica], Any]) -> list[Any]:
-        """What each replica's train loop returned, all at once."""
+        """Run ``call(rank, replica)`` for all replicas concurrently, and return the results."""
         with ThreadPoolExecutor(len(self.replicas)) as threads:
             return [*threads.map(call, range(len(self.replicas)), self.replicas, timeout=DEADLINE_S)]
 

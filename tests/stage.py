@@ -1,9 +1,9 @@
-"""Lighthouse and trainers on one stage, all of them real, in virtual time.
+"""Run the real lighthouse and trainer logic in one process, in virtual time.
 
-The lighthouse is its service and core; a trainer its requests, its listener's session and its fence. Between
-them are frames as on the wire, carried by ``MemoryNetwork``. What a test adds is the plot: who asks, who
-dies, which line is cut. ``Stage.advance`` moves the clock to whatever is due next, and lets everybody talk
-until all is said.
+The lighthouse consists of its service and core. A trainer consists of its requests, its listener's session
+and its fence. ``MemoryNetwork`` carries encoded frames between them. A test scripts the quorum requests,
+crashes and network faults. ``Stage.advance`` moves the clock from deadline to deadline and delivers all
+messages at each.
 """
 
 from __future__ import annotations
@@ -53,19 +53,19 @@ from tests.client.fakes import EPOCH, JOB, KILLED, SETTINGS, Clock, FakeCheckpoi
 from tests.transport.memory import MemoryMember, MemoryNetwork
 
 TICK_S = 0.05
-"""Half a heartbeat interval: the service looks at its clock no less often."""
+"""Half a heartbeat interval. The service checks its clock at least this often."""
 PATIENCE_S = 10.0
 ASK_S = 600.0
 
 
 class Wire:
-    """One connection of a trainer. It can die without a word: frames vanish until it is made anew."""
+    """A trainer's connection. While ``is_dead`` is set, it silently drops frames until it reconnects."""
 
     def __init__(self, network: MemoryNetwork) -> None:
         self.end: MemoryMember = network.member()
         self.is_dead = False
         self.lost: tuple[type, ...] = ()
-        """Messages of these kinds are lost on their way here, while the connection lives."""
+        """The types of incoming messages to drop while the connection stays up."""
         self.reconnects = 0
 
     def send(self, message: Message) -> None:
@@ -89,7 +89,7 @@ class Wire:
 
 
 class Listener:
-    """A session with its connection. It is told and heard at once, as over a link."""
+    """A listener session and its connection. Messages to and from the trainer arrive immediately."""
 
     def __init__(self, trainer: Trainer, number: int, *, proactive: bool) -> None:
         self.trainer = trainer
@@ -128,10 +128,10 @@ class Listener:
 
 
 class Trainer:
-    """One process: it asks when the test says so, and its listener does the rest.
+    """A simulated trainer process. It requests quorums on the test's command, and its listener does the rest.
 
-    ``name`` is its replica id, or ``job:replica_id`` in another job than ``JOB``. ``said`` are fields of its
-    Hello.
+    ``name`` is the replica ID, or ``job:replica_id`` for a job other than ``JOB``. ``said`` overrides fields
+    of its ``Hello``.
     """
 
     def __init__(self, stage: Stage, name: str, *, proactive: bool = True, **said: Any) -> None:
@@ -159,7 +159,7 @@ class Trainer:
         self.over: IncarnationOver | None = None
         self.round = 0
         self.installed: Quorum | None = None
-        """The last quorum that the fence has let in."""
+        """The last quorum that the fence accepted."""
         self._enrolled: Joined | None = None
         self._in_quorum: InQuorum | None = None
 
@@ -167,7 +167,7 @@ class Trainer:
     def incarnation(self) -> Incarnation:
         return self.lives[-1]
 
-    # --- what it does
+    # --- Actions ---
 
     def join(self) -> None:
         self._perform(self.requests.join(self.stage.clock()))
@@ -188,7 +188,7 @@ class Trainer:
         self.seen = self.seen._replace(step=self.seen.step + 1)
 
     def does(self, phase: Phase) -> None:
-        """From now on, which is a sign of progress."""
+        """Enter ``phase``, which counts as progress."""
         self.seen = self.seen._replace(phase=phase, progress=self.seen.progress + 1)
 
     def leave(self) -> None:
@@ -200,7 +200,7 @@ class Trainer:
         self.vanish()
 
     def die(self, cause: Cause = KILLED) -> None:
-        """The process ends; its listener lives to tell."""
+        """Simulate a process exit that the listener survives and reports."""
         assert self.listener is not None
         self.is_running = False
         self.wire.end.close()
@@ -208,7 +208,7 @@ class Trainer:
         self.listener.perform(self.listener.session.trainer_died(cause, self.seen.step, now))
 
     def vanish(self) -> None:
-        """Process and listener end at once, as with their host."""
+        """Stop the trainer and its listener together, as in a host failure."""
         self.is_running = False
         self.wire.end.close()
         if self.listener is not None:
@@ -224,7 +224,7 @@ class Trainer:
         self.seen = self.seen._replace(stopped=False)
 
     def start_listener(self) -> Listener:
-        """The first one, or another in the place of one that has ended."""
+        """Start a listener, replacing the current one if there is one."""
         if self.listener is not None:
             self.listener.wire.end.close()
         self.listener = Listener(self, self.stage.next_number(), proactive=self.proactive)
@@ -233,7 +233,7 @@ class Trainer:
                 self.listener.tell(message)
         return self.listener
 
-    # --- what it hears
+    # --- Incoming messages ---
 
     def hear(self, message: object) -> None:
         if isinstance(message, PeerNotices):
@@ -245,7 +245,7 @@ class Trainer:
             self.abort.excluded(message.quorum_id)
 
     def pump(self) -> bool:
-        """Take in what has come; whether there was anything."""
+        """Process pending messages and deadlines, and return whether there were any."""
         busy = self.listener is not None and self.listener.pump()
         if not self.is_running:
             return busy
@@ -299,7 +299,7 @@ class Trainer:
 
 
 class Stage:
-    """One lighthouse, its trainers by name, the clock."""
+    """A lighthouse, its trainers by name, and the virtual clock."""
 
     def __init__(self, min_replicas: int = 1) -> None:
         self.clock = Clock()
@@ -328,18 +328,18 @@ class Stage:
         self._ear.close()
 
     def restart_lighthouse(self, epoch: int | None = None) -> None:
-        """With its state directory; or, given an epoch, without."""
+        """Restart with the saved state or, if ``epoch`` is given, without it."""
         self.kill_lighthouse()
         self.start_lighthouse(epoch or self.core.epoch + 1, restarted=epoch is None)
 
     def hang_lighthouse(self, seconds: float) -> None:
-        """It answers nobody, and hangs up on nobody."""
+        """Freeze the lighthouse for ``seconds`` while its connections stay open."""
         self._is_hanging = True
         self.advance(seconds)
         self._is_hanging = False
 
     def add(self, *names: str, proactive: bool = True, **said: Any) -> None:
-        """New processes join, and beat."""
+        """Create trainers, which join and start sending heartbeats."""
         for name in names:
             trainer = Trainer(self, name, proactive=proactive, **said)
             self.trainers[name] = trainer
@@ -350,7 +350,7 @@ class Stage:
         return self.trainers[name]
 
     def settle(self) -> None:
-        """Let all talk until there is nothing left to say at this moment."""
+        """Deliver messages, without advancing the clock, until none is left."""
         for _ in range(1_000):
             if self.service is not None and not self._is_hanging:
                 self.service.run_once()
@@ -375,14 +375,14 @@ class Stage:
                     call()
 
     def advance_until(self, what: Callable[[], bool]) -> None:
-        """Until ``what()`` is true, which must not take long."""
+        """Advance until ``what()`` is true, and fail after ``PATIENCE_S``."""
         give_up_at = self.clock() + PATIENCE_S
         while not what():
             assert self.clock() < give_up_at, "it has not come to pass"
             self.advance(TICK_S)
 
     def quorum(self, *names: str, among: tuple[str, ...] | None = None) -> Quorum:
-        """These ask, and within short get a quorum of ``among`` (themselves); which they then use."""
+        """Make ``names`` request a quorum, and wait for a quorum of ``among`` (default: ``names``)."""
         for name in names:
             self[name].ask()
         self.settle()
@@ -412,7 +412,7 @@ class Stage:
         return next(m for m in self.job(job_id or JOB).members if m.replica_id == replica_id)
 
     def wires(self) -> Iterator[Wire]:
-        """Of each trainer its own, then its listener's."""
+        """Yield each trainer's connection, followed by its listener's."""
         for trainer in self.trainers.values():
             yield trainer.wire
             assert trainer.listener is not None

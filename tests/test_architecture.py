@@ -154,7 +154,7 @@ def lies_in(module: str, rooms: Sequence[str]) -> bool:
 
 
 def imports(tree: ast.AST, module: str) -> Iterator[str]:
-    """The full name of everything imported, be it a module or a name in one."""
+    """Yield the full name of every imported module or module attribute."""
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
@@ -189,7 +189,7 @@ def impurities(tree: ast.Module, module: str) -> list[str]:
 
 
 class WithoutTypeChecking(ast.NodeTransformer):
-    """Drops what stands under ``if TYPE_CHECKING``: it never runs."""
+    """Removes ``if TYPE_CHECKING`` blocks, which never run."""
 
     def visit_If(self, node: ast.If) -> ast.AST | list[ast.stmt]:
         return node.orelse if ast.unparse(node.test).endswith("TYPE_CHECKING") else self.generic_visit(node)
@@ -220,7 +220,7 @@ def test_io_in_a_pure_module_is_detected(source, problem):
     assert problem in found
 
 
-# --- what users may import ---
+# --- Imports shown in the documentation ---
 
 NAMED = re.compile(r"\bprocguard(?:\.[a-z_]+)+(?<!\.service)\b")
 SHOWN = re.compile(r"^\s*from (procguard[\w.]*) import ([\w, ]+)$", re.MULTILINE)
@@ -228,12 +228,12 @@ PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("[a-z]*.m
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_what_a_page_names_can_be_imported(page: Path) -> None:
+def test_modules_named_in_the_docs_can_be_imported(page: Path) -> None:
     text = page.read_text(encoding="utf-8")
     for module, names in SHOWN.findall(text):
         if not module.startswith(
             "procguard.adapters"
-        ):  # they need numpy or torch, whose own tests import them
+        ):  # adapters need NumPy or PyTorch, and their own tests import them
             assert all(hasattr(import_module(module), name.strip()) for name in names.split(",")), module
     for name in set(NAMED.findall(text)):
         inside = name.partition(".")[2]
@@ -245,11 +245,11 @@ def test_what_a_page_names_can_be_imported(page: Path) -> None:
         }, f"{name} is not there"
 
 
-# --- what an import loads ---
+# --- Import cost ---
 
 
 def loaded_by(statement: str) -> set[str]:
-    """The modules that the statement adds to a fresh interpreter's."""
+    """Return the modules that ``statement`` loads in a fresh interpreter."""
     program = (
         "import json, sys; before = set(sys.modules); {}; print(json.dumps([*set(sys.modules) - before]))"
     )
@@ -287,14 +287,14 @@ def test_the_version_is_the_installed_one() -> None:
         _ = procguard.versoin
 
 
-def test_the_variables_cost_a_trainer_nothing_but_themselves() -> None:
+def test_importing_env_loads_only_env_and_errors() -> None:
     loaded = loaded_by("import procguard.env")
     assert ours(loaded) == {"env", "errors"}
     assert third_parties(loaded) == set()
 
 
-def test_a_listener_loads_its_own_rooms_zmq_and_msgspec_only() -> None:
-    """Its start-up time and its memory are paid once for every trainer of the machine."""
+def test_a_listener_imports_only_its_own_packages_zmq_and_msgspec() -> None:
+    """Every trainer on a machine pays for the startup time and memory of a listener."""
     loaded = loaded_by("import procguard.client.membership.listener")
     strangers = third_parties(loaded) - {"zmq", "msgspec"}
     strangers -= {"typing_extensions"}  # msgspec looks for it
@@ -303,14 +303,14 @@ def test_a_listener_loads_its_own_rooms_zmq_and_msgspec_only() -> None:
     assert {module for module in ours(loaded) if not lies_in(module, rooms)} == {"client"}
 
 
-# --- who reads the variables ---
+# --- Environment variable access ---
 
 
 READING = re.compile(r"""(environ\[|environ\.get\(|getenv\()\s*["'](PROCGUARD|TORCHFT)_""")
 
 
 @pytest.mark.parametrize("module", [module for module in MODULES if module != "env"])
-def test_only_env_reads_our_variables(module: str) -> None:
+def test_only_the_env_module_reads_procguard_environment_variables(module: str) -> None:
     assert not READING.search(MODULES[module].read_text(encoding="utf-8")), "ask procguard.env for it"
 
 

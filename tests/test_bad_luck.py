@@ -1,9 +1,7 @@
-"""Bad input and bad luck, on real processes: whatever happens to one, the others go on, and only the dead
-are blamed.
+"""Faults and bad input on real processes: healthy trainers continue, and only failed ones are reported.
 
-Most tests strike one and the same job, three trainers on one lighthouse, and leave it as they found it:
-whole, all weights equal, no process too many. Each begins by making the job whole, so that one failure does
-not spoil the rest.
+Most tests share one job of three trainers and must leave it complete, with equal weights and no stray
+processes. Each test first restores the job, so that one failing test does not break the rest.
 """
 
 from __future__ import annotations
@@ -49,7 +47,7 @@ REPLICAS = ("0", "1", "2")
 
 
 class Stage:
-    """The job that the tests share, or a new one after a failure that it did not get over."""
+    """Holds the shared job, and replaces it if it does not recover from a test."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -98,10 +96,10 @@ def trio(job: Job) -> list[Trainer]:
     return job.fill(*REPLICAS)
 
 
-# --- a trainer ends -----------------------------------------------------------------------------------
+# --- Trainer exits ---
 
 
-def test_a_trainer_killed_in_mid_step_and_its_replacement(job: Job, trio: list[Trainer]) -> None:
+def test_a_trainer_killed_mid_step_is_reported_and_replaced(job: Job, trio: list[Trainer]) -> None:
     *survivors, victim = trio
     victim.hang()
     victim.strike(signal.SIGKILL)
@@ -126,17 +124,17 @@ ENDINGS = {
 }
 
 
-def test_each_way_to_end(job: Job, trio: list[Trainer]) -> None:
+def test_each_kind_of_exit_is_reported_with_its_cause(job: Job, trio: list[Trainer]) -> None:
     doomed = [f"doomed-{number}" for number in range(len(ENDINGS))]
     victims = job.fill(*REPLICAS, *doomed)[len(trio) :]
     for victim, (words, cause) in zip(victims, ENDINGS.items(), strict=True):
         victim.end(words)
         assert job.told(victim, trio) == {cause}, words
     job.trains(*trio)
-    victims[-1].close()  # lives on, as another program
+    victims[-1].close()  # still running after exec
 
 
-def test_ctrl_c_in_the_trainers_terminal(job: Job, trio: list[Trainer]) -> None:
+def test_ctrl_c_is_reported_as_a_departure(job: Job, trio: list[Trainer]) -> None:
     *survivors, victim = trio
     (listener,) = victim.last["listeners"]
     for number in SENT_TO_ALL:
@@ -154,11 +152,11 @@ def test_all_trainers_are_killed_at_once_and_replaced(job: Job, trio: list[Train
     job.trains(*replacements)
 
 
-# --- the lighthouse ends ------------------------------------------------------------------------------
+# --- Lighthouse failures ---
 
 
 @pytest.mark.parametrize("empty", [False, True], ids=["same state", "empty state"])
-def test_the_lighthouse_is_killed_and_starts_again(job: Job, trio: list[Trainer], empty: bool) -> None:
+def test_trainers_survive_a_lighthouse_restart(job: Job, trio: list[Trainer], empty: bool) -> None:
     before = [trainer.incarnation for trainer in trio]
     job.kill_lighthouse()
     job.start_lighthouse(empty=empty)
@@ -174,7 +172,7 @@ def test_a_trainer_is_killed_while_the_lighthouse_is_down(job: Job, trio: list[T
     victim.exit_code()
     job.start_lighthouse()
     told = {"killed by SIGKILL", "did not come back after the lighthouse restarted"}
-    assert job.told(victim, survivors) <= told  # its listener tries for ten seconds to tell
+    assert job.told(victim, survivors) <= told  # its listener retries the report for ten seconds
     job.trains(*survivors)
 
 
@@ -188,7 +186,7 @@ def test_a_trainer_is_replaced_while_the_lighthouse_is_down(job: Job, trio: list
     job.trains(*survivors, replacement)
 
 
-def test_the_lighthouse_is_stopped_for_long_and_continued(job: Job, trio: list[Trainer]) -> None:
+def test_trainers_survive_a_long_lighthouse_suspension(job: Job, trio: list[Trainer]) -> None:
     before = [trainer.incarnation for trainer in trio]
     lines = [trainer.log.count("No response from the lighthouse for") for trainer in trio]
     job.lighthouse.send(signal.SIGSTOP)
@@ -203,10 +201,10 @@ def test_the_lighthouse_is_stopped_for_long_and_continued(job: Job, trio: list[T
     assert [trainer.incarnation for trainer in trio] == before
 
 
-# --- the listener ends --------------------------------------------------------------------------------
+# --- Listener failures ---
 
 
-def test_a_listener_is_killed_and_its_successor_witnesses(job: Job, trio: list[Trainer]) -> None:
+def test_a_killed_listener_is_replaced_by_one_that_reports_exits(job: Job, trio: list[Trainer]) -> None:
     *survivors, victim = trio
     incarnation, (listener,) = victim.incarnation, victim.last["listeners"]
     os.kill(listener, signal.SIGKILL)
@@ -221,7 +219,7 @@ def test_a_listener_is_killed_and_its_successor_witnesses(job: Job, trio: list[T
     job.trains(*survivors)
 
 
-def test_a_listener_that_is_stopped_costs_one_life_and_is_replaced(job: Job, trio: list[Trainer]) -> None:
+def test_a_suspended_listener_is_replaced_and_its_trainer_rejoins(job: Job, trio: list[Trainer]) -> None:
     victim = trio[-1]
     (listener,) = victim.last["listeners"]
     before = victim.incarnation
@@ -234,7 +232,7 @@ def test_a_listener_that_is_stopped_costs_one_life_and_is_replaced(job: Job, tri
     job.trains(*trio)
 
 
-def test_a_listener_and_at_once_its_trainer_are_killed(job: Job, trio: list[Trainer]) -> None:
+def test_killing_both_listener_and_trainer_is_reported(job: Job, trio: list[Trainer]) -> None:
     *survivors, victim = trio
     (listener,) = victim.last["listeners"]
     os.kill(listener, signal.SIGKILL)
@@ -243,11 +241,11 @@ def test_a_listener_and_at_once_its_trainer_are_killed(job: Job, trio: list[Trai
     job.trains(*survivors)
 
 
-# --- a trainer is stopped -----------------------------------------------------------------------------
+# --- Suspended trainers ---
 
 
 @pytest.mark.parametrize("number", [signal.SIGSTOP, signal.SIGTSTP], ids=["SIGSTOP", "Ctrl-Z"])
-def test_a_trainer_is_stopped_and_continued(job: Job, trio: list[Trainer], number: signal.Signals) -> None:
+def test_a_suspended_trainer_rejoins(job: Job, trio: list[Trainer], number: signal.Signals) -> None:
     *survivors, victim = trio
     victim.strike(number)
     assert job.told(victim, survivors) == {"process stopped (SIGSTOP)"}
@@ -259,7 +257,7 @@ def test_a_trainer_is_stopped_and_continued(job: Job, trio: list[Trainer], numbe
     assert len(victim.said("healed")) > healed
 
 
-def test_a_stop_shorter_than_the_heartbeat_timeout_is_no_event(tmp_path: Path) -> None:
+def test_a_suspension_shorter_than_the_heartbeat_timeout_is_not_a_failure(tmp_path: Path) -> None:
     with Job(tmp_path, *("--heartbeat-timeout-ms=60000", "--thread-heartbeat-timeout-ms=60000")) as job:
         both = job.fill("0", "1")
         before = [trainer.incarnation for trainer in both]
@@ -273,11 +271,11 @@ def test_a_stop_shorter_than_the_heartbeat_timeout_is_no_event(tmp_path: Path) -
         job.check()
 
 
-# --- a trainer makes no progress ----------------------------------------------------------------------
+# --- Progress timeouts ---
 
 
 @pytest.mark.parametrize("words", ["spin()", "hold_the_gil()"])
-def test_a_trainer_that_makes_no_progress_and_comes_to_itself(tmp_path: Path, words: str) -> None:
+def test_a_stalled_trainer_fails_and_rejoins_when_it_resumes(tmp_path: Path, words: str) -> None:
     with Job(tmp_path) as job:
         both = survivor, victim = job.fill("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
         victim.struck.append(victim.incarnation)
@@ -298,7 +296,7 @@ def test_a_trainer_that_makes_no_progress_and_comes_to_itself(tmp_path: Path, wo
     ["spin(manager.report_progress)", "with manager.pause_progress('an evaluation'): spin()"],
     ids=["signs", "pause"],
 )
-def test_a_long_step_that_says_so_is_no_event(tmp_path: Path, words: str) -> None:
+def test_a_long_step_that_reports_progress_or_a_pause_is_not_a_failure(tmp_path: Path, words: str) -> None:
     with Job(tmp_path) as job:
         both = job.fill("0", "1", PROCGUARD_PROGRESS_TIMEOUT_SEC="2")
         before = [trainer.incarnation for trainer in both]
@@ -312,13 +310,13 @@ def test_a_long_step_that_says_so_is_no_event(tmp_path: Path, words: str) -> Non
         job.check()
 
 
-# --- healing ends in the middle -----------------------------------------------------------------------
+# --- Interrupted healing ---
 
 BALLAST = {"BALLAST_BYTES": str(3 << 24)}
 
 
 def midway(job: Job, mark: Path) -> tuple[list[Trainer], Trainer, Trainer]:
-    """Three in training, the source of those three, and a newcomer that has half of its state."""
+    """Return three trainers, the healing source among them, and a joining trainer paused mid-transfer."""
     trio = job.fill(*REPLICAS, **BALLAST)
     for trainer in trio:
         trainer.do(f"hesitate({str(mark)!r})")
@@ -334,7 +332,7 @@ def midway(job: Job, mark: Path) -> tuple[list[Trainer], Trainer, Trainer]:
     [(signal.SIGKILL, "killed by SIGKILL"), (signal.SIGSTOP, "process stopped (SIGSTOP)")],
     ids=["SIGKILL", "SIGSTOP"],
 )
-def test_a_source_is_struck_in_mid_transfer(tmp_path: Path, number: signal.Signals, cause: str) -> None:
+def test_healing_survives_a_source_failure(tmp_path: Path, number: signal.Signals, cause: str) -> None:
     mark = tmp_path / "mark"
     with Job(tmp_path) as job:
         trio, source, newcomer = midway(job, mark)
@@ -350,7 +348,7 @@ def test_a_source_is_struck_in_mid_transfer(tmp_path: Path, number: signal.Signa
         job.check()
 
 
-def test_a_newcomer_is_killed_in_mid_transfer(tmp_path: Path) -> None:
+def test_peers_continue_when_a_healing_replica_is_killed(tmp_path: Path) -> None:
     mark = tmp_path / "mark"
     with Job(tmp_path) as job:
         trio, _, newcomer = midway(job, mark)
@@ -363,10 +361,10 @@ def test_a_newcomer_is_killed_in_mid_transfer(tmp_path: Path) -> None:
         job.check()
 
 
-# --- several jobs -------------------------------------------------------------------------------------
+# --- Multiple jobs ---
 
 
-def test_jobs_with_the_same_names_do_not_disturb_each_other(tmp_path: Path) -> None:
+def test_jobs_with_the_same_replica_ids_are_isolated(tmp_path: Path) -> None:
     with Job(tmp_path) as job:
         ours = job.fill("0", "1", PROCGUARD_JOB_ID="train")
         theirs = survivor, victim = job.fill("0", "1", PROCGUARD_JOB_ID="train2")
@@ -389,10 +387,10 @@ def test_jobs_with_the_same_names_do_not_disturb_each_other(tmp_path: Path) -> N
         job.check()
 
 
-# --- a trainer has children ---------------------------------------------------------------------------
+# --- Child processes ---
 
 
-def test_the_end_of_a_forked_data_loader_is_no_event(job: Job, trio: list[Trainer]) -> None:
+def test_the_exit_of_a_forked_data_loader_is_not_a_failure(job: Job, trio: list[Trainer]) -> None:
     before = [trainer.incarnation for trainer in trio]
     parent = trio[-1]
     parent.do("say('reaped', status=os.waitpid(fork(manager, lives_on=False), 0)[1])")
@@ -404,7 +402,7 @@ def test_the_end_of_a_forked_data_loader_is_no_event(job: Job, trio: list[Traine
     assert [trainer.incarnation for trainer in trio] == before
 
 
-def test_children_that_live_on_do_not_hide_a_death(job: Job, trio: list[Trainer]) -> None:
+def test_surviving_children_do_not_hide_a_trainer_crash(job: Job, trio: list[Trainer]) -> None:
     *survivors, victim = trio
     earlier = len(victim.said("child"))
     victim.do("fork(manager, lives_on=True)")
@@ -425,7 +423,7 @@ def test_children_that_live_on_do_not_hide_a_death(job: Job, trio: list[Trainer]
         child.kill()
 
 
-# --- proactive recovery is off ------------------------------------------------------------------------
+# --- Without proactive recovery ---
 
 
 def test_without_proactive_recovery_a_killed_trainer_costs_its_step(job: Job) -> None:
@@ -439,12 +437,12 @@ def test_without_proactive_recovery_a_killed_trainer_costs_its_step(job: Job) ->
     assert not any(trainer.said("told") for trainer in survivors)
 
 
-# --- settings that cannot work ------------------------------------------------------------------------
+# --- Invalid settings ---
 
 
 @contextmanager
 def http_server() -> Iterator[int]:
-    """Something else that listens; its port."""
+    """Run a plain HTTP server and yield its port."""
     with HTTPServer(("127.0.0.1", 0), BaseHTTPRequestHandler) as server:
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
@@ -453,7 +451,7 @@ def http_server() -> Iterator[int]:
         thread.join()
 
 
-def test_settings_that_cannot_work_are_one_clear_error(job: Job, trio: list[Trainer]) -> None:
+def test_invalid_settings_raise_one_clear_error(job: Job, trio: list[Trainer]) -> None:
     holder = trio[0]
     with http_server() as http, closed_port() as closed:
         cases = [
@@ -502,7 +500,7 @@ def test_settings_that_cannot_work_are_one_clear_error(job: Job, trio: list[Trai
     job.trains(*trio)
 
 
-# --- noise on the ports -------------------------------------------------------------------------------
+# --- Invalid traffic ---
 
 SILENT_COUNT = 200
 
@@ -539,7 +537,7 @@ FRAMES = {
 }
 
 
-def test_noise_on_both_ports_disturbs_nobody(job: Job, trio: list[Trainer]) -> None:
+def test_invalid_traffic_on_both_ports_does_not_affect_training(job: Job, trio: list[Trainer]) -> None:
     before = [trainer.incarnation for trainer in trio]
     steps = [len(trainer.said("step", committed=False)) for trainer in trio]
     with ExitStack() as noise:

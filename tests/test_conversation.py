@@ -1,4 +1,4 @@
-"""What lighthouse and trainers say to each other, and what comes of it when either is unlucky."""
+"""The protocol between the lighthouse and trainers, with and without faults, in virtual time."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def stage() -> Stage:
 
 @pytest.fixture
 def trio() -> Stage:
-    """Three who have begun to train together."""
+    """Return a stage with three trainers in a quorum."""
     stage = Stage()
     stage.add(*NAMES)
     stage.quorum(*NAMES)
@@ -42,7 +42,7 @@ def trio() -> Stage:
 
 
 def only_told(stage: Stage, who: str, *survivors: str) -> Notice:
-    """Each survivor was told of this one, once, and of nothing else."""
+    """Assert that each survivor received exactly one notification, about ``who``, and return it."""
     told = [stage[name].told for name in survivors]
     assert told == [told[0]] * len(told)
     (notice,) = told[0]
@@ -50,10 +50,10 @@ def only_told(stage: Stage, who: str, *survivors: str) -> Notice:
     return notice
 
 
-# --- as it should be ----------------------------------------------------------------------------------
+# --- Normal operation ---
 
 
-def test_they_join_agree_on_a_quorum_and_beat(trio: Stage) -> None:
+def test_trainers_join_form_a_quorum_and_send_heartbeats(trio: Stage) -> None:
     assert [trio.member(name).state for name in NAMES] == [MemberState.ALIVE] * 3
     assert all(trainer.listener and trainer.listener.is_ready for trainer in trio.trainers.values())
     trio.advance(30.0)
@@ -62,7 +62,7 @@ def test_they_join_agree_on_a_quorum_and_beat(trio: Stage) -> None:
     assert all(trainer.wire.reconnects == 0 for trainer in trio.trainers.values())
 
 
-def test_who_waits_no_longer_is_in_no_quorum() -> None:
+def test_a_withdrawn_request_does_not_count_toward_a_quorum() -> None:
     stage = Stage(min_replicas=2)
     stage.add("a", "b")
     stage["a"].ask()
@@ -75,7 +75,7 @@ def test_who_waits_no_longer_is_in_no_quorum() -> None:
     stage.await_quorum("a", "b")
 
 
-def test_the_same_quorum_serves_step_after_step(trio: Stage) -> None:
+def test_the_quorum_id_is_stable_across_steps(trio: Stage) -> None:
     first = trio["a"].installed
     for _ in range(5):
         for name in NAMES:
@@ -88,7 +88,7 @@ def test_the_same_quorum_serves_step_after_step(trio: Stage) -> None:
     assert trio.member("a").step == 5
 
 
-def test_one_that_only_starts_holds_nobody_up(trio: Stage) -> None:
+def test_a_starting_replica_does_not_block_the_quorum(trio: Stage) -> None:
     trio.add("d")
     trio.quorum(*NAMES)
     trio["d"].ask()
@@ -97,7 +97,7 @@ def test_one_that_only_starts_holds_nobody_up(trio: Stage) -> None:
     trio.quorum(*NAMES, among=(*NAMES, "d"))
 
 
-def test_one_that_asks_too_early_waits_for_enough() -> None:
+def test_a_quorum_request_waits_for_min_replicas() -> None:
     stage = Stage(min_replicas=2)
     stage.add("a")
     stage["a"].ask()
@@ -109,7 +109,7 @@ def test_one_that_asks_too_early_waits_for_enough() -> None:
     stage.await_quorum("a", "b")
 
 
-def test_one_that_does_not_come_is_left_out_told_and_let_in_again(trio: Stage) -> None:
+def test_a_late_replica_is_excluded_aborted_and_readmitted(trio: Stage) -> None:
     trio["a"].ask()
     trio["b"].ask()
     trio.advance(SETTINGS.join_timeout_s - 1)
@@ -122,7 +122,7 @@ def test_one_that_does_not_come_is_left_out_told_and_let_in_again(trio: Stage) -
     trio.nobody_was_told()
 
 
-def test_without_proactive_recovery_the_connection_stays_though_no_notice_is_heard(stage: Stage) -> None:
+def test_without_proactive_recovery_a_listener_stays_connected_but_notifies_nothing(stage: Stage) -> None:
     stage.add("a", "b", proactive=False)
     stage.quorum("a", "b")
     stage["b"].die()
@@ -134,10 +134,10 @@ def test_without_proactive_recovery_the_connection_stays_though_no_notice_is_hea
     stage.quorum("a")
 
 
-# --- the end of a trainer -----------------------------------------------------------------------------
+# --- Trainer exits ---
 
 
-def test_a_death_is_told_at_once_and_the_others_go_on(trio: Stage) -> None:
+def test_a_crash_is_reported_immediately_and_the_survivors_continue(trio: Stage) -> None:
     before = trio["a"].installed
     assert before is not None
     trio["c"].die()
@@ -148,7 +148,7 @@ def test_a_death_is_told_at_once_and_the_others_go_on(trio: Stage) -> None:
     assert trio.quorum("a", "b").quorum_id > before.quorum_id
 
 
-def test_last_words_are_told_with_the_death(trio: Stage) -> None:
+def test_a_failure_notification_includes_the_uncaught_exception(trio: Stage) -> None:
     listener = trio["c"].listener
     assert listener is not None
     listener.tell(UncaughtError("ValueError: no such shape"))
@@ -157,7 +157,7 @@ def test_last_words_are_told_with_the_death(trio: Stage) -> None:
     assert str(only_told(trio, "c", "a", "b").cause) == "exited with code 1 (ValueError: no such shape)"
 
 
-def test_a_host_that_vanishes_is_told_after_the_grace(trio: Stage) -> None:
+def test_a_lost_host_is_reported_after_the_disconnect_grace(trio: Stage) -> None:
     trio["c"].vanish()
     trio.advance(0.29)
     assert trio["a"].told == []
@@ -165,7 +165,7 @@ def test_a_host_that_vanishes_is_told_after_the_grace(trio: Stage) -> None:
     assert only_told(trio, "c", "a", "b").cause.kind is CauseKind.CONNECTION_LOST
 
 
-def test_a_line_that_dies_without_a_word_is_told_after_the_heartbeat_timeout(trio: Stage) -> None:
+def test_a_silent_connection_is_reported_after_the_heartbeat_timeout(trio: Stage) -> None:
     listener = trio["c"].listener
     assert listener is not None
     listener.wire.is_dead = True
@@ -173,7 +173,7 @@ def test_a_line_that_dies_without_a_word_is_told_after_the_heartbeat_timeout(tri
     assert only_told(trio, "c", "a", "b").cause.kind is CauseKind.HEARTBEAT_TIMEOUT
 
 
-def test_a_death_while_the_others_already_wait_for_it(trio: Stage) -> None:
+def test_a_crash_unblocks_peers_that_wait_for_a_quorum(trio: Stage) -> None:
     trio["a"].ask()
     trio["b"].ask()
     trio.advance(1.0)
@@ -182,8 +182,8 @@ def test_a_death_while_the_others_already_wait_for_it(trio: Stage) -> None:
     trio.await_quorum("a", "b")
 
 
-def test_the_answer_and_the_notice_may_come_in_either_order(trio: Stage) -> None:
-    """The quorum with c is on its way to a when c dies, and the notice is there first."""
+def test_a_notification_may_arrive_before_the_quorum_reply(trio: Stage) -> None:
+    """Replica a is notified of c's crash before it receives the quorum that contains c."""
     trio["a"].wire.lost = (QuorumFormed,)
     for name in NAMES:
         trio[name].ask()
@@ -198,7 +198,7 @@ def test_the_answer_and_the_notice_may_come_in_either_order(trio: Stage) -> None
     assert trio["a"].pg.aborted == [], "it was never installed"
 
 
-def test_its_replacement_takes_the_name_and_heals(trio: Stage) -> None:
+def test_a_replacement_reuses_the_replica_id_with_a_new_incarnation(trio: Stage) -> None:
     trio["c"].die()
     trio.settle()
     trio.add("c")
@@ -208,7 +208,7 @@ def test_its_replacement_takes_the_name_and_heals(trio: Stage) -> None:
     only_told(trio, "c", "a", "b")
 
 
-def test_a_name_in_use_is_had_when_its_holder_has_gone(trio: Stage) -> None:
+def test_a_replica_id_in_use_becomes_available_when_its_holder_exits(trio: Stage) -> None:
     holder = trio["c"]
     twin = Trainer(trio, "c")
     trio.trainers["twin"] = twin
@@ -222,7 +222,7 @@ def test_a_name_in_use_is_had_when_its_holder_has_gone(trio: Stage) -> None:
     assert twin.incarnation > holder.incarnation
 
 
-def test_one_that_leaves_is_told_as_gone_and_waited_for_by_nobody(trio: Stage) -> None:
+def test_a_departure_is_reported_and_does_not_block_the_next_quorum(trio: Stage) -> None:
     for name in NAMES:
         trio[name].commit()
     trio["c"].leave()
@@ -235,13 +235,13 @@ def test_one_that_leaves_is_told_as_gone_and_waited_for_by_nobody(trio: Stage) -
     assert trio["a"].pg.aborted == [], "the next quorum was in use before the grace was over"
 
 
-def test_one_that_exits_with_0_has_left_too(trio: Stage) -> None:
+def test_exit_code_0_counts_as_a_departure(trio: Stage) -> None:
     trio["c"].die(Cause(CauseKind.PROCESS_EXIT, exit_code=0))
     trio.settle()
     assert only_told(trio, "c", "a", "b").left
 
 
-def test_a_departure_a_step_ahead_ends_nothing(trio: Stage) -> None:
+def test_a_departure_after_finishing_the_step_aborts_nothing(trio: Stage) -> None:
     trio["c"].commit()
     trio["c"].leave()
     trio.advance(1.0)
@@ -249,7 +249,7 @@ def test_a_departure_a_step_ahead_ends_nothing(trio: Stage) -> None:
     assert trio["a"].pg.aborted == []
 
 
-def test_a_departure_in_mid_step_ends_the_step_after_its_grace(trio: Stage) -> None:
+def test_a_departure_mid_step_aborts_the_step_after_the_grace_period(trio: Stage) -> None:
     trio["c"].leave()
     trio.advance(0.29)
     assert trio["a"].pg.aborted == []
@@ -257,10 +257,10 @@ def test_a_departure_in_mid_step_ends_the_step_after_its_grace(trio: Stage) -> N
     assert len(trio["a"].pg.aborted) == 1
 
 
-# --- stopped, and continued ---------------------------------------------------------------------------
+# --- Suspended trainers ---
 
 
-def test_a_stopped_trainer_is_given_up_and_joins_again_when_it_goes_on(trio: Stage) -> None:
+def test_a_suspended_trainer_is_evicted_and_rejoins_when_resumed(trio: Stage) -> None:
     first = trio["c"].incarnation
     trio["c"].stop()
     trio.advance(1.3)
@@ -279,7 +279,7 @@ def test_a_stopped_trainer_is_given_up_and_joins_again_when_it_goes_on(trio: Sta
     trio.quorum(*NAMES)
 
 
-def test_one_that_is_stopped_for_a_moment_is_not_given_up(trio: Stage) -> None:
+def test_a_briefly_suspended_trainer_is_not_evicted(trio: Stage) -> None:
     trio["c"].stop()
     trio.advance(0.8)
     trio["c"].go_on()
@@ -288,8 +288,8 @@ def test_one_that_is_stopped_for_a_moment_is_not_given_up(trio: Stage) -> None:
     trio.quorum(*NAMES)
 
 
-def test_one_that_was_given_up_does_not_pass_as_alive_with_a_lighthouse_that_forgot(trio: Stage) -> None:
-    """It would be a member that nobody beats for: its listener has fallen silent."""
+def test_an_evicted_trainer_gets_a_new_incarnation_from_a_restarted_lighthouse(trio: Stage) -> None:
+    """The old incarnation would be a member without heartbeats, because its listener stopped sending them."""
     first = trio["c"].incarnation
     trio["c"].stop()
     trio.advance(1.3)
@@ -305,13 +305,13 @@ def test_one_that_was_given_up_does_not_pass_as_alive_with_a_lighthouse_that_for
     assert trio.member("c").state is MemberState.ALIVE
 
 
-# --- without progress ---------------------------------------------------------------------------------
+# --- Progress timeouts ---
 
 BOUND_S = 3.0
 
 
 def bounded(*names: str) -> Stage:
-    """These train together, and have declared how long they compute at most."""
+    """Return a stage with these trainers in a quorum, each with a progress timeout of ``BOUND_S``."""
     stage = Stage()
     stage.add(*names, progress_timeout_s=BOUND_S)
     stage.quorum(*names)
@@ -323,9 +323,7 @@ def bounded(*names: str) -> Stage:
 
 @pytest.mark.parametrize("holds_gil", [False, True], ids=["spins", "holds the GIL"])
 @pytest.mark.parametrize("names", [("a", "b"), NAMES], ids=["of two", "of three"])
-def test_a_wedged_trainer_is_given_up_the_others_go_on_and_it_may_come_back(
-    names: tuple[str, ...], holds_gil: bool
-) -> None:
+def test_a_stalled_trainer_is_evicted_and_can_rejoin(names: tuple[str, ...], holds_gil: bool) -> None:
     stage = bounded(*names)
     *survivors, victim = names
     wedged = stage[victim]
@@ -362,7 +360,7 @@ def test_a_wedged_trainer_is_given_up_the_others_go_on_and_it_may_come_back(
     assert wedged.told == []
 
 
-def test_who_waits_is_not_blamed_however_long() -> None:
+def test_a_waiting_trainer_does_not_hit_the_progress_timeout() -> None:
     stage = bounded(*NAMES)
     stage.add("d", progress_timeout_s=BOUND_S)
     for name, phase in zip(NAMES, (Phase.COLLECTIVE, Phase.HEAL, Phase.PAUSED), strict=True):
@@ -385,7 +383,7 @@ def test_signs_of_progress_keep_a_long_step_alive() -> None:
     stage.nobody_was_told()
 
 
-def test_a_restarted_lighthouse_gives_a_wedged_trainer_its_time_again_and_no_more() -> None:
+def test_a_lighthouse_restart_resets_the_progress_timeout_once() -> None:
     stage = bounded(*NAMES)
     stage["a"].does(Phase.COLLECTIVE)
     stage["b"].does(Phase.COLLECTIVE)
@@ -398,7 +396,7 @@ def test_a_restarted_lighthouse_gives_a_wedged_trainer_its_time_again_and_no_mor
     stage.quorum("a", "b")
 
 
-def test_what_a_hanging_lighthouse_did_not_see_is_no_lack_of_progress() -> None:
+def test_a_lighthouse_hang_does_not_count_toward_the_progress_timeout() -> None:
     stage = bounded(*NAMES)
     stage.hang_lighthouse(2 * BOUND_S)
     for name in NAMES:
@@ -407,11 +405,11 @@ def test_what_a_hanging_lighthouse_did_not_see_is_no_lack_of_progress() -> None:
     stage.nobody_was_told()
 
 
-# --- jobs ---------------------------------------------------------------------------------------------
+# --- Multiple jobs ---
 
 
-def test_jobs_with_the_same_names_do_not_know_of_each_other(trio: Stage) -> None:
-    """Not even where the name of one job begins with that of the other."""
+def test_jobs_with_the_same_replica_ids_are_isolated(trio: Stage) -> None:
+    """This also holds when one job ID is a prefix of the other."""
     theirs = ("train2:a", "train2:b")
     trio.add(*theirs, min_replicas=2)
     trio.quorum(*theirs)
@@ -459,10 +457,10 @@ def test_a_restarted_lighthouse_keeps_jobs_apart(trio: Stage) -> None:
     assert [trio[name].told for name in NAMES] == [[], [], []]
 
 
-# --- what the wire loses ------------------------------------------------------------------------------
+# --- Message loss ---
 
 
-def test_a_lost_notice_is_missed_by_the_next_beacon(trio: Stage) -> None:
+def test_a_lost_notification_is_recovered_at_the_next_beacon(trio: Stage) -> None:
     listener = trio["a"].listener
     assert listener is not None
     listener.wire.lost = (NoticeBatch,)
@@ -475,7 +473,7 @@ def test_a_lost_notice_is_missed_by_the_next_beacon(trio: Stage) -> None:
     only_told(trio, "c", "a", "b")
 
 
-def test_of_two_notices_the_lost_first_one_is_told_too(trio: Stage) -> None:
+def test_a_lost_notification_is_recovered_when_a_later_one_arrives(trio: Stage) -> None:
     trio.add("d")
     listener = trio["a"].listener
     assert listener is not None
@@ -499,25 +497,25 @@ def test_a_lost_answer_is_given_again(trio: Stage) -> None:
     trio.await_quorum(*NAMES)
 
 
-def test_an_answer_lost_with_its_connection_is_asked_for_again(trio: Stage) -> None:
+def test_a_quorum_reply_lost_in_a_disconnect_is_requested_again(trio: Stage) -> None:
     trio["b"].ask()
     trio["c"].ask()
     trio.settle()
     trio["a"].ask()
     assert trio.service is not None
-    trio.service.run_once()  # the answer is on its way
+    trio.service.run_once()  # the reply is now in flight
     trio.network.cut(trio["a"].wire.end)
     trio.network.mend(trio["a"].wire.end)
     trio.await_quorum(*NAMES)
 
 
-def test_a_connection_that_died_without_a_word_is_made_anew(trio: Stage) -> None:
+def test_a_silently_broken_connection_is_reopened(trio: Stage) -> None:
     trio["a"].wire.is_dead = True
     trio.quorum(*NAMES)
     assert trio["a"].wire.reconnects == 1
 
 
-def test_a_line_that_is_down_for_a_moment_costs_nobody_anything(trio: Stage) -> None:
+def test_a_brief_disconnect_causes_no_failure(trio: Stage) -> None:
     for _ in range(5):
         for wire in trio.wires():
             trio.network.cut(wire.end)
@@ -531,7 +529,7 @@ def test_a_line_that_is_down_for_a_moment_costs_nobody_anything(trio: Stage) -> 
 
 
 @pytest.mark.parametrize("whose", [0, 1], ids=["trainer", "listener"])
-def test_either_line_may_be_down_for_a_moment(trio: Stage, whose: int) -> None:
+def test_a_crash_is_reported_despite_a_brief_disconnect(trio: Stage, whose: int) -> None:
     line = list(trio.wires())[whose].end
     trio.network.cut(line)
     trio["c"].die()
@@ -543,7 +541,7 @@ def test_either_line_may_be_down_for_a_moment(trio: Stage, whose: int) -> None:
     only_told(trio, "c", "a", "b")
 
 
-def test_one_cut_off_for_long_joins_again(trio: Stage) -> None:
+def test_a_trainer_rejoins_after_a_long_partition(trio: Stage) -> None:
     first = trio["c"].incarnation
     assert trio["c"].listener is not None
     ends = [trio["c"].wire.end, trio["c"].listener.wire.end]
@@ -564,10 +562,10 @@ def test_one_cut_off_for_long_joins_again(trio: Stage) -> None:
     assert len(trio["a"].told) == 1
 
 
-# --- another listener ---------------------------------------------------------------------------------
+# --- Listener replacement ---
 
 
-def test_a_new_listener_goes_on_with_the_same_life(trio: Stage) -> None:
+def test_a_new_listener_keeps_the_incarnation(trio: Stage) -> None:
     trio["c"].start_listener()
     trio.advance(5.0)
     trio.nobody_was_told()
@@ -580,7 +578,7 @@ def test_a_new_listener_goes_on_with_the_same_life(trio: Stage) -> None:
     assert len(trio["b"].told) == 2
 
 
-def test_a_new_listener_tells_what_was_missed_between_the_two(trio: Stage) -> None:
+def test_a_new_listener_delivers_the_notifications_that_the_old_one_missed(trio: Stage) -> None:
     listener = trio["b"].listener
     assert listener is not None
     listener.wire.is_dead = True
@@ -592,15 +590,13 @@ def test_a_new_listener_tells_what_was_missed_between_the_two(trio: Stage) -> No
     only_told(trio, "c", "a", "b")
 
 
-# --- another lighthouse -------------------------------------------------------------------------------
+# --- Lighthouse restarts ---
 
 
 @pytest.mark.parametrize(
     "epoch", [None, EPOCH + 500, EPOCH - 500], ids=["state", "no state", "clock went back"]
 )
-def test_a_lighthouse_that_is_restarted_fails_nobody_and_the_quorum_goes_on(
-    trio: Stage, epoch: int | None
-) -> None:
+def test_a_lighthouse_restart_fails_no_member_and_a_new_quorum_forms(trio: Stage, epoch: int | None) -> None:
     lives = [trio[name].incarnation for name in NAMES]
     before = trio["a"].installed
     trio.restart_lighthouse(epoch)
@@ -618,7 +614,7 @@ def test_a_lighthouse_that_is_restarted_fails_nobody_and_the_quorum_goes_on(
 
 
 @pytest.mark.parametrize("down_s", [0.0, 0.2, 3.0, 30.0])
-def test_it_may_be_away_while_they_wait(trio: Stage, down_s: float) -> None:
+def test_pending_quorum_requests_survive_a_lighthouse_outage(trio: Stage, down_s: float) -> None:
     trio["a"].ask()
     trio["b"].ask()
     trio.advance(0.1)
@@ -631,7 +627,7 @@ def test_it_may_be_away_while_they_wait(trio: Stage, down_s: float) -> None:
     trio.nobody_was_told()
 
 
-def test_one_that_died_while_it_was_away_is_told_when_it_is_back(trio: Stage) -> None:
+def test_a_crash_during_a_lighthouse_outage_is_reported_afterward(trio: Stage) -> None:
     trio.kill_lighthouse()
     trio["c"].die()
     trio.advance(1.0)
@@ -641,7 +637,7 @@ def test_one_that_died_while_it_was_away_is_told_when_it_is_back(trio: Stage) ->
     trio.quorum("a", "b")
 
 
-def test_one_that_vanished_while_it_was_away_is_given_up_in_the_end(trio: Stage) -> None:
+def test_a_host_lost_during_a_lighthouse_outage_is_eventually_evicted(trio: Stage) -> None:
     trio.kill_lighthouse()
     trio["c"].vanish()
     trio.advance(1.0)
@@ -653,8 +649,8 @@ def test_one_that_vanished_while_it_was_away_is_given_up_in_the_end(trio: Stage)
     trio.await_quorum("a", "b")
 
 
-def test_a_life_that_the_old_one_gave_up_and_the_new_one_takes_back_is_accepted(trio: Stage) -> None:
-    """Cut off and given up, c never heard of it; to the new lighthouse it is a member like any other."""
+def test_peers_accept_an_evicted_incarnation_that_a_new_lighthouse_readmits(trio: Stage) -> None:
+    """Replica c was partitioned and never learned of its eviction, so the new lighthouse accepts it."""
     assert trio["c"].listener is not None
     ends = [trio["c"].wire.end, trio["c"].listener.wire.end]
     for end in ends:
@@ -673,8 +669,8 @@ def test_a_life_that_the_old_one_gave_up_and_the_new_one_takes_back_is_accepted(
 
 
 @pytest.mark.parametrize("whose", [0, 1], ids=["trainer", "listener"])
-def test_what_one_connection_alone_has_seen_keeps_nobody_out(trio: Stage, whose: int) -> None:
-    """A lighthouse of a later epoch was there for a moment, and only this connection met it."""
+def test_an_epoch_seen_by_only_one_connection_excludes_no_member(trio: Stage, whose: int) -> None:
+    """A lighthouse with a later epoch ran briefly, and only one connection reached it."""
     for other in set(trio.wires()) - {list(trio.wires())[whose]}:
         trio.network.cut(other.end)
     trio.restart_lighthouse(EPOCH + 600)
@@ -694,7 +690,7 @@ def test_what_one_connection_alone_has_seen_keeps_nobody_out(trio: Stage, whose:
     only_told(trio, "c", "a", "b")
 
 
-def test_a_lighthouse_that_hangs_and_goes_on_blames_nobody(trio: Stage) -> None:
+def test_a_lighthouse_hang_fails_no_member(trio: Stage) -> None:
     before = trio["a"].installed
     trio["a"].ask()
     trio.hang_lighthouse(5.0)
@@ -708,7 +704,7 @@ def test_a_lighthouse_that_hangs_and_goes_on_blames_nobody(trio: Stage) -> None:
     trio.nobody_was_told()
 
 
-def test_a_second_restart_finds_them_as_the_first_did(trio: Stage) -> None:
+def test_repeated_lighthouse_restarts_fail_no_member(trio: Stage) -> None:
     for _ in range(3):
         trio.restart_lighthouse()
         trio.advance(0.2)
@@ -717,19 +713,19 @@ def test_a_second_restart_finds_them_as_the_first_did(trio: Stage) -> None:
     trio.nobody_was_told()
 
 
-# --- whatever happens ---------------------------------------------------------------------------------
+# --- Random faults ---
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_what_harms_nobody_is_told_to_nobody(seed: int) -> None:
-    """Cut lines, lost frames, new listeners and lighthouses: all live on, and every step has its quorum.
+def test_harmless_faults_cause_no_failure_notification(seed: int) -> None:
+    """All trainers survive disconnects, lost frames and restarts, and every step gets a quorum.
 
-    A failure's id holds its seed, and replays it.
+    The test ID contains the seed that reproduces a failure.
     """
     rng = random.Random(seed)
     stage = Stage()
     stage.add(*NAMES)
-    epochs = rng.sample(range(EPOCH - 900, EPOCH + 900), 400)  # each lighthouse has its own
+    epochs = rng.sample(range(EPOCH - 900, EPOCH + 900), 400)  # a distinct epoch for each lighthouse
     for _ in range(12):
         for name in rng.sample(NAMES, 3):
             stage[name].ask()
@@ -752,9 +748,9 @@ def disturb(stage: Stage, rng: random.Random, epochs: list[int]) -> None:
         stage.advance(rng.uniform(0.0, 0.25))
         for wire in wires:
             stage.network.mend(wire.end)
-        stage.advance(0.1)  # one beat gets through before the next blow
+        stage.advance(0.1)  # let one heartbeat through before the next fault
     elif blow == 1:
-        wires[2 * rng.randrange(3)].is_dead = True  # a trainer's own, that no beat depends on
+        wires[2 * rng.randrange(3)].is_dead = True  # a trainer's connection, which carries no heartbeats
     elif blow == 2:
         stage[rng.choice(NAMES)].start_listener()
     elif blow == 3:
@@ -771,10 +767,10 @@ def disturb(stage: Stage, rng: random.Random, epochs: list[int]) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_who_is_struck_is_told_once_and_who_lives_goes_on(seed: int) -> None:
-    """Deaths, departures and replacements among the harmless things: the living agree, and hear the truth.
+def test_each_exit_is_reported_once_and_the_survivors_continue(seed: int) -> None:
+    """Mix crashes, departures and replacements with harmless faults. Survivors get only true notifications.
 
-    A failure's id holds its seed, and replays it.
+    The test ID contains the seed that reproduces a failure.
     """
     rng = random.Random(seed)
     stage = Stage()
@@ -808,7 +804,7 @@ def told_of(trainer: Trainer) -> list[tuple[str, Incarnation]]:
 
 
 def disturb_harmlessly_for(stage: Stage, rng: random.Random, victim: str) -> None:
-    """While the lighthouse still has to hear of the victim's end."""
+    """Inject a harmless fault into the victim's peers, possibly before the lighthouse learns of the exit."""
     bystanders = [name for name in stage.trainers if name != victim]
     blow = rng.randrange(3)
     if blow == 0:

@@ -1,4 +1,4 @@
-"""Ctrl-C at any moment of a command's start: no traceback, exit status 130."""
+"""Ctrl-C at any point during a command's startup exits with status 130 and no traceback."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class CtrlC:
 
 sys.meta_path.insert(0, CtrlC())
 """
-"""Presses it when a module is about to be imported."""
+"""Code that sends SIGINT just before the module ``wanted`` is imported."""
 
 
 def test_the_scripts_are_found() -> None:
@@ -43,7 +43,7 @@ def test_the_scripts_are_found() -> None:
 
 
 def struck(start: str, imported: str, *arguments: str) -> tuple[int, str, str]:
-    """Exit status, stdout and stderr."""
+    """Interrupt a command when it imports ``imported``, and return its exit status, stdout and stderr."""
     program = f"wanted = {imported!r}\n{STRIKING}\n{STARTS[start]}"
     command = [sys.executable, "-c", program, *arguments]
     ended = subprocess.run(command, check=False, cwd=REPOSITORY, capture_output=True, text=True, timeout=60)
@@ -52,19 +52,19 @@ def struck(start: str, imported: str, *arguments: str) -> tuple[int, str, str]:
 
 @pytest.mark.parametrize("imported", ["its flags", "procguard.errors"])
 @pytest.mark.parametrize("start", STARTS)
-def test_while_it_imports(start: str, imported: str) -> None:
+def test_ctrl_c_during_imports_exits_quietly(start: str, imported: str) -> None:
     if imported == "its flags":
         imported = "argparse" if start == "procguard-run" else "click"
     assert struck(start, imported, "--version") == (130, "", "")
 
 
-def test_while_a_subcommand_is_imported() -> None:
+def test_ctrl_c_during_a_subcommand_import_exits_quietly() -> None:
     assert struck("procguard", "procguard.demo.command", "demo", "--help") == (130, "", "")
 
 
 @pytest.fixture
 def quiet() -> Iterator[None]:
-    """This process as it is at a command's start."""
+    """Install the SIGINT handling that a command has at startup."""
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     ctrl_c.quiet_start()
     yield
@@ -73,7 +73,7 @@ def quiet() -> Iterator[None]:
 
 
 @pytest.mark.usefixtures("quiet")
-def test_at_work_a_command_may_tidy_up_and_then_ends_with_the_same_status() -> None:
+def test_ctrl_c_in_a_running_command_allows_cleanup_and_exits_with_130() -> None:
     tidy = False
     with pytest.raises(SystemExit) as ended, ctrl_c.Working():
         try:
@@ -84,12 +84,12 @@ def test_at_work_a_command_may_tidy_up_and_then_ends_with_the_same_status() -> N
 
 
 @pytest.mark.usefixtures("quiet")
-def test_a_command_may_make_ctrl_c_its_regular_end() -> None:
+def test_a_command_can_catch_keyboard_interrupt() -> None:
     with ctrl_c.Working(), pytest.raises(KeyboardInterrupt):
         signal.raise_signal(signal.SIGINT)
 
 
-def test_one_that_was_started_to_ignore_it_does() -> None:
+def test_an_inherited_ignored_sigint_stays_ignored() -> None:
     before = signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         ctrl_c.quiet_start()

@@ -1,6 +1,7 @@
-"""The proactive example: replica 0 ends in each of its ways, with proactive recovery and without.
+"""Run the proactive example with each way for replica 0 to fail, with and without proactive recovery.
 
-All jobs train at once on one lighthouse: two replicas each or, where survivors' weights are compared, three.
+All jobs train concurrently on one lighthouse. Each has two replicas, or three if the survivors' weights are
+compared.
 """
 
 from __future__ import annotations
@@ -24,16 +25,16 @@ import pytest
 from tests.lighthouse.running import DEADLINE_S, REPOSITORY, Lighthouse, free_ports
 from tests.nursery import Child, Nursery
 
-if importlib.util.find_spec("torch") is None:  # not imported: that is the trainers' to do
+if importlib.util.find_spec("torch") is None:  # only the trainers import it
     pytest.skip("PyTorch is not installed: pip install 'procguard[torch]'", allow_module_level=True)
 
 HOWS = ["leave", "kill", "stop", "wedge"]
 AT_STEP, STEPS = 3, 30
 PATIENCE_S = 1.5
-"""Of a collective, of the lighthouse for threads' beats, and for a step without progress."""
+"""The timeout for collectives, thread heartbeats and progress."""
 WITH_TWO_SURVIVORS = {("kill", True), ("stop", True), ("stop", False)}
 TRAINING_TIMEOUT_S = 3 * DEADLINE_S
-"""For all of them at once, on a crowded machine."""
+"""The timeout for all jobs together, on a loaded machine."""
 MARK = "PROCGUARD_TEST_DDP"
 Event = dict[str, Any]
 
@@ -51,7 +52,7 @@ class Trainer(Child):
 
 
 class Job:
-    """Some replicas, the first of which ends in some way."""
+    """A job whose first replica fails or leaves as ``how`` specifies."""
 
     def __init__(self, folder: Path, how: str, is_proactive: bool) -> None:
         self.groups = 3 if (how, is_proactive) in WITH_TWO_SURVIVORS else 2
@@ -63,7 +64,7 @@ class Job:
 
     def start(self, nursery: Nursery, lighthouse: str) -> None:
         for group, trainer in enumerate([self.victim, *self.survivors]):
-            # What torchft's users have in their environment works as well.
+            # torchft's environment variables must work too.
             prefix = "TORCHFT" if group == 1 else "PROCGUARD"
             environ = {
                 f"{prefix}_LIGHTHOUSE": f"http://{lighthouse}",
@@ -89,7 +90,7 @@ class Job:
 
 @pytest.fixture(scope="module")
 def jobs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[tuple[str, bool], Job]]:
-    """All of them, when their survivors have ended."""
+    """Run all jobs, and yield them after their survivors have exited."""
     folder = tmp_path_factory.mktemp("ddp")
     jobs = {(how, flag): Job(folder, how, flag) for how in HOWS for flag in (True, False)}
     with ExitStack() as stack:
@@ -111,7 +112,7 @@ def jobs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[tuple[str, b
 
 
 def _nobody_is_left(mark: str) -> None:
-    """Listeners end when they have told of their trainer's end."""
+    """Wait until no tagged process is left. Listeners exit after they report their trainer's exit."""
     deadline = time.monotonic() + DEADLINE_S
     while left := [process for process in psutil.process_iter() if _is_ours(process, mark)]:
         assert time.monotonic() < deadline, left
@@ -140,7 +141,7 @@ def test_the_survivors_go_on(jobs: dict[tuple[str, bool], Job], how: str, is_pro
         committed = [step["step"] for step in steps if step["committed"]]
         assert committed == sorted(set(committed)) and committed[-1] == STEPS
         gave_up = not all(step["committed"] for step in steps)
-        # Who is told before its collective has begun loses no step.
+        # A replica that is notified before its collective starts loses no step.
         assert gave_up or is_proactive or "requesting a new quorum" in survivor.log.read_text(), job.tail()
         losses = [step["loss"] for step in steps if step["committed"]]
         assert sum(losses[-5:]) / 5 < losses[0] - 0.2, losses
@@ -151,7 +152,7 @@ CAUSES = {"leave": "left", "kill": "SIGKILL", "stop": "stopped", "wedge": "no pr
 
 
 @pytest.mark.parametrize("how", HOWS)
-def test_who_is_told_need_not_wait(jobs: dict[tuple[str, bool], Job], how: str) -> None:
+def test_proactive_survivors_are_notified_of_the_cause(jobs: dict[tuple[str, bool], Job], how: str) -> None:
     job = jobs[how, True]
     for survivor in job.survivors:
         told = survivor.events("told")
@@ -162,7 +163,7 @@ def test_who_is_told_need_not_wait(jobs: dict[tuple[str, bool], Job], how: str) 
 
 
 @pytest.mark.parametrize("how", ["stop"])
-def test_who_is_not_told_waits_for_its_collective(jobs: dict[tuple[str, bool], Job], how: str) -> None:
+def test_unnotified_survivors_time_out(jobs: dict[tuple[str, bool], Job], how: str) -> None:
     job = jobs[how, False]
     for survivor in job.survivors:
         assert survivor.events("told") == []
@@ -173,13 +174,13 @@ README = REPOSITORY / "examples" / "ddp_proactive" / "README.md"
 
 
 def commands_of_the_readme() -> list[list[str]]:
-    """The lines that its reader copies into the second and the third shell, as words."""
+    """Return the arguments of the README's torchrun commands."""
     lines = [line for line in README.read_text().splitlines() if "torchrun" in line and "=" in line]
     return [shlex.split(line) for line in lines if line.startswith("PROCGUARD_")]
 
 
-def test_the_lines_of_the_readme_under_torchrun(tmp_path: Path) -> None:
-    """As they stand, but for the ports, and for options at the end that make it short."""
+def test_the_readme_commands_work_under_torchrun(tmp_path: Path) -> None:
+    """Only the ports are changed, and options are appended to shorten the run."""
     ours = {"29510": str(free_ports()), "29600": str(free_ports()), "29601": str(free_ports())}
     ports = re.compile("|".join(ours))
     options = "--how=leave --steps=10 --step-time-ms=20"
@@ -213,6 +214,6 @@ def test_the_lines_of_the_readme_under_torchrun(tmp_path: Path) -> None:
 
 
 def _end(process: subprocess.Popen[bytes]) -> None:
-    """torchrun, when it is terminated, ends its trainer."""
+    """Terminate torchrun, which stops its trainer."""
     process.terminate()
     process.wait(DEADLINE_S)

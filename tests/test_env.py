@@ -1,4 +1,4 @@
-"""The variables: their forms, their twins, and what is said of those that cannot be read."""
+"""Environment variables: accepted formats, their ``TORCHFT_`` aliases, and errors for invalid values."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def problem_of(**environ: str) -> str:
         ("host.:65535", "host.", 65535),
     ],
 )
-def test_an_address_in_each_of_its_forms(text: str, host: str, port: int) -> None:
+def test_each_address_format_is_parsed(text: str, host: str, port: int) -> None:
     assert parse_address(text) == Address(host, port)
 
 
@@ -79,7 +79,7 @@ def test_an_address_in_each_of_its_forms(text: str, host: str, port: int) -> Non
         "höst:29510",
     ],
 )
-def test_what_is_no_address_is_told_with_the_accepted_forms(text: str) -> None:
+def test_an_invalid_address_error_lists_the_accepted_formats(text: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse_address(text)
     assert repr(text) in str(caught.value)
@@ -87,13 +87,13 @@ def test_what_is_no_address_is_told_with_the_accepted_forms(text: str) -> None:
         assert form in str(caught.value)
 
 
-def test_a_host_longer_than_dns_knows() -> None:
+def test_a_hostname_over_the_dns_length_limit_is_rejected() -> None:
     with pytest.raises(UsageError, match="is not an address"):
         parse_address(".".join(["a" * 60] * 5))
 
 
 @given(st.text())
-def test_an_address_that_is_read_can_be_written_and_read_again(text: str) -> None:
+def test_a_parsed_address_round_trips(text: str) -> None:
     try:
         address = parse_address(text)
     except UsageError:
@@ -107,16 +107,16 @@ def test_every_plain_host_is_an_address(host: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["1", "true", "YES", "On"])
-def test_on(text: str) -> None:
+def test_true_flag_values_are_parsed(text: str) -> None:
     assert parse_flag(text) is True
 
 
 @pytest.mark.parametrize("text", ["0", "False", "no", "OFF"])
-def test_off(text: str) -> None:
+def test_false_flag_values_are_parsed(text: str) -> None:
     assert parse_flag(text) is False
 
 
-def test_maybe_is_neither_on_nor_off() -> None:
+def test_an_invalid_boolean_is_rejected() -> None:
     assert problem_of(PROCGUARD_PROACTIVE_RECOVERY="maybe") == (
         "PROCGUARD_PROACTIVE_RECOVERY: 'maybe' is not a boolean; "
         "expected 1, true, yes, on, 0, false, no, or off"
@@ -179,7 +179,7 @@ def test_every_variable_is_read_into_its_setting() -> None:
     assert {entry.metadata["variable"].name for entry in fields(TrainerSettings)} == set(environ)
 
 
-def test_a_guards_worker_is_told_where_it_is_and_who() -> None:
+def test_worker_settings_hold_the_guard_address_and_worker_id() -> None:
     environ = {"PROCGUARD_GUARD": "127.0.0.1:29520", "PROCGUARD_WORKER_ID": "trainer-0"}
     assert WorkerSettings.read(environ) == WorkerSettings(Address("127.0.0.1", 29520), "trainer-0")
     assert WorkerSettings.read({}) == WorkerSettings(None, None)
@@ -188,12 +188,12 @@ def test_a_guards_worker_is_told_where_it_is_and_who() -> None:
     assert len(str(caught.value).splitlines()) == 2
 
 
-def test_what_is_unset_or_empty_is_left_to_the_caller() -> None:
+def test_unset_or_blank_variables_leave_settings_unset() -> None:
     assert TrainerSettings.read({}) == TrainerSettings()
     assert TrainerSettings.read({"PROCGUARD_LIGHTHOUSE": "", "RANK": " \n"}) == TrainerSettings()
 
 
-def test_without_an_environment_the_process_has_one(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_settings_are_read_from_os_environ_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PROCGUARD_JOB_ID", "train")
     assert TrainerSettings.read().job_id == "train"
 
@@ -205,7 +205,7 @@ def test_blanks_around_a_value_are_dropped() -> None:
 
 
 @pytest.mark.parametrize("ours", [{}, {"PROCGUARD_LIGHTHOUSE": ""}, {"PROCGUARD_LIGHTHOUSE": "  "}])
-def test_the_twin_is_read_when_ours_is_unset(ours: dict[str, str]) -> None:
+def test_the_torchft_alias_is_read_when_the_variable_is_unset(ours: dict[str, str]) -> None:
     settings = TrainerSettings.read({**ours, "TORCHFT_LIGHTHOUSE": "http://old:29510"})
     assert settings.lighthouse == Address("old", 29510)
 
@@ -226,29 +226,29 @@ def test_the_twin_is_read_when_ours_is_unset(ours: dict[str, str]) -> None:
         ("TORCHFT_KEYS", "keys", "keys", Path("keys")),
     ],
 )
-def test_every_twin_is_read(twin: str, text: str, setting: str, value: object) -> None:
+def test_every_torchft_alias_is_read(twin: str, text: str, setting: str, value: object) -> None:
     settings = TrainerSettings.read({twin: text})
     assert getattr(settings, setting) == value
     assert settings == replace(TrainerSettings(), **{setting: value})  # type: ignore[arg-type]
 
 
-def test_no_variable_of_ours_is_without_its_twin() -> None:
+def test_every_procguard_variable_has_a_torchft_alias() -> None:
     ours = [entry.metadata["variable"].name for entry in fields(TrainerSettings)]
     twins = {name.replace("PROCGUARD_", "TORCHFT_"): "?" for name in ours if name.startswith("PROCGUARD_")}
     assert {line.split(":")[0] for line in problem_of(**twins).splitlines()} == set(twins) - {
-        "TORCHFT_JOB_ID",  # any text is one
-        "TORCHFT_KEYS",  # the same
+        "TORCHFT_JOB_ID",  # "?" is a valid ID
+        "TORCHFT_KEYS",  # "?" is a valid path
         "TORCHFT_LAUNCH_ID",
         "TORCHFT_DEPARTURE_FILE",
     }
 
 
-def test_ours_goes_before_its_twin() -> None:
+def test_a_procguard_variable_overrides_its_torchft_alias() -> None:
     environ = {"PROCGUARD_QUORUM_RETRIES": "2", "TORCHFT_QUORUM_RETRIES": "not even read"}
     assert TrainerSettings.read(environ).quorum_retries == 2
 
 
-def test_an_error_names_the_variable_in_which_the_value_stood() -> None:
+def test_an_error_names_the_variable_that_held_the_value() -> None:
     assert problem_of(TORCHFT_TIMEOUT_SEC="soon").startswith("TORCHFT_TIMEOUT_SEC: 'soon' ")
 
 
@@ -258,7 +258,7 @@ def test_all_that_is_wrong_is_said_at_once() -> None:
 
 
 @pytest.mark.parametrize("text", ["0", "-1", "0.0001", "nan", "inf", "-inf", "1e10", "1e999", "60s", "1 2"])
-def test_what_is_no_time_span(text: str) -> None:
+def test_an_invalid_duration_is_rejected(text: str) -> None:
     assert f"PROCGUARD_TIMEOUT_SEC: {text!r} is not a valid duration" in problem_of(
         PROCGUARD_TIMEOUT_SEC=text
     )
@@ -275,26 +275,26 @@ def test_what_is_no_time_span(text: str) -> None:
         ("WORLD_SIZE", "many", "of 1 or more"),
     ],
 )
-def test_what_is_no_number(name: str, text: str, accepted: str) -> None:
+def test_an_invalid_integer_is_rejected(name: str, text: str, accepted: str) -> None:
     assert problem_of(**{name: text}) == f"{name}: {text!r} is not an integer {accepted}"
 
 
-def test_a_long_value_is_shown_in_part() -> None:
+def test_a_long_value_is_truncated_in_the_error() -> None:
     problem = problem_of(PROCGUARD_QUORUM_RETRIES="9" * 5000)  # more digits than Python converts
     assert problem == f"PROCGUARD_QUORUM_RETRIES: '{'9' * 80}...' is not an integer of 0 or more"
 
 
 @pytest.mark.parametrize("text", ["", "a\0b", "é" * 128, "\udcff"])
-def test_what_is_no_name(text: str) -> None:
+def test_an_invalid_name_is_rejected(text: str) -> None:
     with pytest.raises(UsageError, match="UTF-8"):
         parse_name(text)
 
 
-def test_the_longest_name() -> None:
+def test_a_name_of_255_bytes_is_accepted() -> None:
     assert len(parse_name("é" * 127 + "e").encode()) == 255
 
 
-def test_the_variables_of_a_lighthouse_go_by_its_keys() -> None:
+def test_lighthouse_variables_are_found_by_option_name() -> None:
     environ = {
         "PROCGUARD_LIGHTHOUSE": "host:29510",
         "PROCGUARD_LIGHTHOUSE_MIN_REPLICAS": "2",
@@ -307,7 +307,7 @@ def test_the_variables_of_a_lighthouse_go_by_its_keys() -> None:
     }
 
 
-def test_the_variables_that_kubernetes_sets_for_a_service_are_not_ours() -> None:
+def test_kubernetes_service_variables_are_ignored() -> None:
     environ = {
         "PROCGUARD_LIGHTHOUSE_PORT": "tcp://10.0.0.11:29510",
         "PROCGUARD_LIGHTHOUSE_PORT_29510_TCP_ADDR": "10.0.0.11",
@@ -318,6 +318,6 @@ def test_the_variables_that_kubernetes_sets_for_a_service_are_not_ours() -> None
     assert TrainerSettings.read(ports) == TrainerSettings()
 
 
-def test_a_path_may_begin_at_home(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_tilde_in_a_path_is_expanded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/ann")
     assert TrainerSettings.read({"PROCGUARD_KEYS": "~/keys/a.key"}).keys == Path("/home/ann/keys/a.key")

@@ -1,4 +1,4 @@
-"""The table of exit codes in docs/reference/exit-codes.md is that of the module."""
+"""The table in docs/reference/exit-codes.md matches the ``exit_codes`` module."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from procguard.errors import ConfigError, LighthouseUnreachable, ProcGuardError,
 from tests.lighthouse.running import REPOSITORY
 
 
-def test_the_page_has_each_code_and_no_other() -> None:
+def test_the_docs_list_exactly_the_defined_exit_codes() -> None:
     page = (REPOSITORY / "docs" / "reference" / "exit-codes.md").read_text(encoding="utf-8")
     _, _, table = page.partition("| Code |")
     told = re.findall(r"^\| (\d+)(?: \+ N)? \|", table.partition("\n\n")[0], re.MULTILINE)
@@ -29,5 +29,5 @@ def test_the_page_has_each_code_and_no_other() -> None:
         (ValueError("loss is nan"), exit_codes.FAILED),
     ],
 )
-def test_an_errors_code(error: Exception, code: int) -> None:
+def test_each_error_maps_to_its_exit_code(error: Exception, code: int) -> None:
     assert exit_codes.code_for(error) == code

@@ -1,7 +1,7 @@
-"""A trainer forks, as with any data loader, and its children live on: they hold up nothing and hide no death.
+"""A trainer's forked children, such as data loader workers, neither block it nor hide its crash.
 
-Each trainer is a real process on a real lighthouse, which says how it knew of its end: by a lease that ran
-out would be too late.
+Each trainer is a real process on a real lighthouse, which logs how it detected the exit. Detection by lease
+expiry would be too late.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def lighthouse() -> Iterator[Lighthouse]:
 
 @contextmanager
 def trainer(lighthouse: Lighthouse, program: str) -> Iterator[subprocess.Popen[str]]:
-    """Runs the program; all that it has forked goes at the end."""
+    """Run ``program`` as a trainer, and kill its whole process group afterward."""
     process = subprocess.Popen(
         [sys.executable, "-W", "ignore", "-c", PRELUDE + program],
         cwd=REPOSITORY,
@@ -73,11 +73,11 @@ def said(process: subprocess.Popen[str]) -> str:
 
 
 def cause(lighthouse: Lighthouse) -> str:
-    """Of the next death that the lighthouse tells."""
+    """Return the lighthouse's log line for the next failure."""
     return lighthouse.error_line("sending failure notification")
 
 
-def test_who_forks_all_the_time_is_watched_at_once(lighthouse: Lighthouse) -> None:
+def test_a_trainer_that_keeps_forking_is_monitored(lighthouse: Lighthouse) -> None:
     program = """
 over = threading.Event()
 def fork_on():
@@ -98,9 +98,7 @@ die()
 
 
 @pytest.mark.parametrize("listener", ["comes up", "is killed too", "is not wanted"])
-def test_a_death_in_the_first_moments_is_told_while_children_live(
-    lighthouse: Lighthouse, listener: str
-) -> None:
+def test_a_crash_at_startup_is_reported_while_children_survive(lighthouse: Lighthouse, listener: str) -> None:
     program = f"""
 manager = make_manager(proactive_recovery={listener != "is not wanted"})
 fork()
@@ -134,7 +132,7 @@ manager.shutdown()
 
 
 def test_a_listener_that_ends_is_replaced_though_a_child_holds_its_link(lighthouse: Lighthouse) -> None:
-    """A fork between the making of the link and the start; of C, which tells Python nothing."""
+    """Fork from C, bypassing Python's hooks, between creating the link and starting the listener."""
     program = """
 libc, link_pair = ctypes.PyDLL(None), listener_hosts.link_pair
 def inherited():

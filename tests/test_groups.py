@@ -1,6 +1,6 @@
-"""Replica groups of two ranks, as real processes: the ranks live and die as one, and the other groups go on.
+"""Replica groups of two real processes: the ranks of a group fail together, and other groups continue.
 
-The tests strike one job of two groups in turn, and leave it whole.
+The tests share one job of two groups, and each leaves it complete.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Groups = dict[str, list[Trainer]]
 
 
 class Agent:
-    """Starts groups anew, as torchrun does: all ranks at once, each time as another run."""
+    """Starts groups as torchrun does: all ranks together, with a new restart count each time."""
 
     def __init__(self, job: Job, **environ: str) -> None:
         self.job = job
@@ -40,7 +40,7 @@ class Agent:
         return self.job.start(name, **(run | place | self._environ))
 
     def trains(self, *names: str) -> None:
-        """These groups train together, each rank with the same rank of the others."""
+        """Wait until each rank of these groups trains with the same rank of the others."""
         for rank in range(RANKS):
             self.job.trains(*[self.groups[name][rank] for name in names])
 
@@ -67,7 +67,7 @@ def agent(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agent]:
         (1, signal.SIGTERM, "left after receiving SIGTERM"),
     ],
 )
-def test_a_rank_is_ended_and_its_group_started_anew(agent: Agent, rank: int, number: int, how: str) -> None:
+def test_a_rank_exit_fails_its_group_until_restarted(agent: Agent, rank: int, number: int, how: str) -> None:
     job, survivors, group = agent.job, agent.groups["0"], agent.groups["1"]
     victim, other = group[rank], group[1 - rank]
     victim.hang()
@@ -83,7 +83,7 @@ def test_a_rank_is_ended_and_its_group_started_anew(agent: Agent, rank: int, num
     job.check()
 
 
-def test_the_host_of_the_groups_server_is_killed(agent: Agent) -> None:
+def test_a_group_survives_losing_the_listener_that_hosts_its_server(agent: Agent) -> None:
     lives = [trainer.incarnation for group in agent.groups.values() for trainer in group]
     for name in ("0", "1"):
         rank_0 = agent.groups[name][0]
@@ -98,7 +98,7 @@ def test_the_host_of_the_groups_server_is_killed(agent: Agent) -> None:
     agent.job.check()
 
 
-def test_the_lighthouse_is_killed_and_started_again(agent: Agent) -> None:
+def test_groups_survive_a_lighthouse_restart(agent: Agent) -> None:
     lives = [trainer.incarnation for group in agent.groups.values() for trainer in group]
     agent.job.kill_lighthouse()
     agent.job.start_lighthouse()

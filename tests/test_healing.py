@@ -1,9 +1,8 @@
-"""Healing under fire: replicas with real transports and a real ring, and lines between them that break.
+"""Healing under network faults, with real transports and a real ring in one process.
 
-One process and no lighthouse: ``Table`` gives those who sit at it one quorum a step. What a healing replica
-fetches passes through a ``Line`` of its source, which does what networks do: it is cut, falls silent, or
-changes a byte. Whatever happens, the others' step goes on, nobody loads what is not right, and the newcomer
-heals in the step after.
+``Table`` replaces the lighthouse and forms one quorum per step. Each transfer passes through a proxy
+(``Line``) that can reset the connection, stall or corrupt a byte. In each case the other replicas commit the
+step, no replica loads invalid state, and the joining replica heals in the next step.
 """
 
 from __future__ import annotations
@@ -30,12 +29,12 @@ from procguard.errors import UnsupportedState
 from procguard.wire.messages import Participant, Quorum
 from tests.client.fakes import DEADLINE_S, FakeMembership, quorum
 
-LONG = timedelta(seconds=60)  # is never waited for, unless something is broken
-ENDLESS = timedelta(hours=1)  # nor is this: a test that does ends by its deadline
-SHORT = timedelta(seconds=6)  # half of it is waited for, where silence is what is tested
+LONG = timedelta(seconds=60)  # expires only if something is broken
+ENDLESS = timedelta(hours=1)  # a test that waits for this fails at its own deadline
+SHORT = timedelta(seconds=6)  # the stalled-transfer test waits for half of this
 STATE_BYTES = 3 * SENT_BYTES
 BLOW_BYTES = SENT_BYTES + (SENT_BYTES >> 1)
-"""The line is struck when so much has passed."""
+"""The fault is injected after this many bytes."""
 PIECE_BYTES = 1 << 16
 HANG_UP = struct.pack("ii", 1, 0)
 """SO_LINGER: closing sends a reset."""
@@ -55,7 +54,7 @@ Blow = Callable[["Line", bytes], bytes | None]
 
 
 class Line:
-    """A line to a source. ``blow`` strikes it once; it returns what passes on, or None when nothing does."""
+    """A TCP proxy to a healing source. ``blow`` runs once and returns the bytes to forward, or None."""
 
     def __init__(self) -> None:
         self.blow: Blow | None = None
@@ -65,7 +64,7 @@ class Line:
         self._threads: list[threading.Thread] = []
 
     def lead_to(self, url: str) -> str:
-        """The URL by which this one is reached over the line."""
+        """Return the URL that reaches ``url`` through this proxy."""
         parts = urllib.parse.urlsplit(url)
         if not self._threads:
             self._begin(self._accept, ("127.0.0.1", parts.port))
@@ -86,7 +85,7 @@ class Line:
                 self._begin(self._carry, there, here, True)
 
     def _carry(self, origin: socket.socket, target: socket.socket, is_state: bool) -> None:
-        with suppress(OSError):  # either end has gone, or the line is closed
+        with suppress(OSError):  # either end disconnected, or the proxy is closed
             while piece := origin.recv(PIECE_BYTES):
                 if is_state:
                     self.passed_bytes += len(piece)
@@ -106,11 +105,11 @@ class Line:
     def cut(self, piece: bytes) -> None:
         for end in self._open:
             end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, HANG_UP)
-            end.shutdown(socket.SHUT_RD)  # wakes who reads there
+            end.shutdown(socket.SHUT_RD)  # wakes a blocked reader
             end.close()
 
     def fall_silent(self, piece: bytes) -> None:
-        """Carry nothing more, and hang up on nobody."""
+        """Stop forwarding, but keep the connections open."""
 
     def change_a_byte(self, piece: bytes) -> bytes:
         return bytes([piece[0] ^ 1]) + piece[1:]
@@ -125,7 +124,7 @@ class Line:
 
 
 class LinedTransport(HTTPTransport):
-    """Is reached over a line."""
+    """A transport that peers reach through a ``Line``."""
 
     def __init__(self, timeout: timedelta) -> None:
         super().__init__(timeout)
@@ -140,7 +139,7 @@ class LinedTransport(HTTPTransport):
 
 
 class Table:
-    """Gives those who sit at it one quorum as soon as all of them have asked."""
+    """Forms a quorum as soon as all replicas in ``seated`` have requested one."""
 
     def __init__(self) -> None:
         self.seated: tuple[str, ...] = ()
@@ -172,12 +171,12 @@ class Seat(FakeMembership):
 class Outcome(NamedTuple):
     committed: bool
     gradient: float
-    """Each contributes a one."""
+    """The averaged gradient. Each replica contributes 1."""
     source: int | None
 
 
 class Healing:
-    """Replicas by name, in training at the step that each is given."""
+    """Replicas by name, each starting at a given step."""
 
     def __init__(self, **rules: Any) -> None:
         self._rules = RULES._replace(**rules)
@@ -190,7 +189,7 @@ class Healing:
         self.loads = 0
 
     def add(self, name: str, step: int) -> None:
-        """Its weights tell its step, in each number."""
+        """Add a replica whose weights all equal its step."""
         timeout = self._rules.timeout
         transport = LinedTransport(timeout)
         self.weights[name] = np.full(STATE_BYTES // 8, step, np.int64)
@@ -215,7 +214,7 @@ class Healing:
         self._stack.callback(replica.shutdown, wait=False)
 
     def step(self, *names: str) -> dict[str, Any]:
-        """One step of these; what came of it for each, or what it raised."""
+        """Run one step on these replicas, and return the outcome or exception of each."""
         self.table.seated = names
         running = {name: self._pool.submit(self._step, self.replicas[name]) for name in names}
         outcomes = {name: future.exception(DEADLINE_S) or future.result() for name, future in running.items()}
@@ -265,7 +264,7 @@ def stages() -> Iterator[Callable[..., Healing]]:
     ],
     ids=["cut off", "corrupted", "black hole"],
 )
-def test_a_line_struck_in_mid_transfer(
+def test_a_failed_transfer_is_retried_from_another_source(
     stages: Callable[..., Healing],
     caplog: pytest.LogCaptureFixture,
     blow: Blow,
@@ -295,7 +294,7 @@ def test_a_line_struck_in_mid_transfer(
     [(("a",), [0, 0]), (("a", "b"), [0, 1])],
     ids=["of one source", "of two sources"],
 )
-def test_two_heal_at_once(
+def test_two_replicas_heal_concurrently(
     stages: Callable[..., Healing], sources: tuple[str, ...], healed_from: list[int]
 ) -> None:
     stage = stages(**dict.fromkeys(sources, 5), y=0, z=2)
@@ -321,10 +320,10 @@ SPARES = {"world_size_mode": WorldSizeMode.FIXED_WITH_SPARES}
         ),
     ],
 )
-def test_in_each_mode_all_agree_on_who_contributes(
+def test_replicas_agree_on_the_participants_in_each_mode(
     stages: Callable[..., Healing], rules: dict[str, Any], ranks: list[int | None]
 ) -> None:
-    """The average over those who contribute, each a one, is one; and everybody has taken the step."""
+    """Each participant contributes 1, so the average is 1, and every replica commits the step."""
     stage = stages(rules, a=5, b=5, c=0)
     outcomes = stage.step("a", "b", "c")
     assert [replica.participating_rank() for replica in stage.replicas.values()] == ranks
@@ -336,7 +335,7 @@ def test_in_each_mode_all_agree_on_who_contributes(
 
 
 @pytest.mark.parametrize("init_sync", [True, False])
-def test_the_first_step_of_all(stages: Callable[..., Healing], init_sync: bool) -> None:
+def test_init_sync_controls_weight_sync(stages: Callable[..., Healing], init_sync: bool) -> None:
     stage = stages({"init_sync": init_sync, "min_replica_size": 3}, a=0, b=0, c=0)
     for number, name in enumerate("abc"):
         stage.weights[name] += 100 * number
@@ -346,7 +345,7 @@ def test_the_first_step_of_all(stages: Callable[..., Healing], init_sync: bool) 
     assert firsts == ([1, 1, 1] if init_sync else [1, 101, 201])
 
 
-def test_an_object_that_cannot_be_sent_is_its_owners_error_and_keeps_nobody_waiting(
+def test_unsupported_state_raises_on_the_source_and_blocks_no_peer(
     stages: Callable[..., Healing],
 ) -> None:
     stage = stages({"timeout": ENDLESS}, a=5, b=5, c=0)

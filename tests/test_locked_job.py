@@ -1,4 +1,4 @@
-"""A job with keys, of real processes: it trains, survives, and obeys its operator alone."""
+"""A job of real processes with keys: it trains, recovers, and accepts commands only from an operator."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def procguard(job: Job, *arguments: str, **environ: str) -> Result:
     return CliRunner().invoke(main, arguments, env=environ)
 
 
-def test_no_secret_is_where_others_could_see_it(job: Job, duo: list[Trainer], keys: Keys) -> None:
+def test_no_secret_is_exposed(job: Job, duo: list[Trainer], keys: Keys) -> None:
     secrets = keys.secrets()
     assert len(secrets) == 4
     seen = [job.snapshot(), *(trainer.log for trainer in duo), *job.lighthouse.seen]
@@ -67,7 +67,7 @@ def test_a_job_with_keys_survives_kill_9(job: Job, duo: list[Trainer], keys: Key
     job.check()
 
 
-def test_a_lighthouse_with_keys_dies_and_nobody_is_lost(job: Job, duo: list[Trainer], keys: Keys) -> None:
+def test_a_job_with_keys_survives_a_lighthouse_restart(job: Job, duo: list[Trainer], keys: Keys) -> None:
     lives = [trainer.incarnation for trainer in duo]
     job.kill_lighthouse()
     job.start_lighthouse()
@@ -78,7 +78,7 @@ def test_a_lighthouse_with_keys_dies_and_nobody_is_lost(job: Job, duo: list[Trai
     job.check()
 
 
-def test_an_operator_ends_a_life_and_nobody_else_does(job: Job, duo: list[Trainer], keys: Keys) -> None:
+def test_only_an_operator_can_evict_a_replica(job: Job, duo: list[Trainer], keys: Keys) -> None:
     survivor, victim = duo
     key_of_a, key_of_op = str(keys.path("a")), str(keys.directory)
     refused = procguard(job, "kill", "b", PROCGUARD_KEYS=key_of_a)
@@ -108,9 +108,7 @@ def test_an_operator_ends_a_life_and_nobody_else_does(job: Job, duo: list[Traine
     job.check()
 
 
-def test_an_operator_drains_a_replica_and_nobody_loses_a_step(
-    job: Job, duo: list[Trainer], keys: Keys
-) -> None:
+def test_an_operator_drains_a_replica_without_losing_a_step(job: Job, duo: list[Trainer], keys: Keys) -> None:
     survivor, leaver = duo
     refused = procguard(job, "drain", "b", PROCGUARD_KEYS=str(keys.path("a")))
     assert refused.exit_code == 1
@@ -130,7 +128,7 @@ def test_an_operator_drains_a_replica_and_nobody_loses_a_step(
     job.check()
 
 
-def test_a_newcomer_is_added_and_revoked_while_the_job_trains(
+def test_a_member_key_is_added_and_revoked_while_the_job_trains(
     job: Job, duo: list[Trainer], keys: Keys
 ) -> None:
     path = add_key(keys.directory, Listed(MEMBER, "c"))
@@ -143,18 +141,18 @@ def test_a_newcomer_is_added_and_revoked_while_the_job_trains(
     job.trains(*duo)
     assert job.members()["c"].state is MemberState.FAILED
     newcomer.close()
-    for pid in newcomer.last["listeners"]:  # it would go on telling of its trainer's end, to no avail
+    for pid in newcomer.last["listeners"]:  # it would keep retrying its exit report with a revoked key
         os.kill(pid, signal.SIGKILL)
 
 
-def test_status_without_a_key_says_what_it_needs(job: Job) -> None:
+def test_status_without_a_key_names_the_variable_to_set(job: Job) -> None:
     shown = procguard(job, "status", "--timeout=0.2")
     assert shown.exit_code == 1
     assert "set PROCGUARD_KEYS" in shown.stderr
 
 
 @pytest.mark.parametrize("has_key", [False, True])
-def test_a_trainer_and_a_lighthouse_that_disagree_on_keys(keys: Keys, tmp_path: Path, has_key: bool) -> None:
+def test_keys_on_only_one_side_give_a_clear_error(keys: Keys, tmp_path: Path, has_key: bool) -> None:
     flags = [] if has_key else [f"--keys={keys.directory}"]
     environ = {"PROCGUARD_KEYS": str(keys.directory)} if has_key else {}
     with Lighthouse("--port=0", f"--state-dir={tmp_path}", *flags).listening() as lighthouse:
@@ -171,7 +169,7 @@ def test_a_trainer_and_a_lighthouse_that_disagree_on_keys(keys: Keys, tmp_path: 
         lighthouse.error_line("PROCGUARD_KEYS")
 
 
-def test_a_lighthouse_that_others_reach_needs_keys_or_a_word(keys: Keys) -> None:
+def test_a_public_lighthouse_requires_keys_or_the_insecure_flag(keys: Keys) -> None:
     with Running("procguard.lighthouse.cli", "--port=0", "--bind=0.0.0.0") as lighthouse:
         assert lighthouse.exit_code() == 2
         said = lighthouse.rest_of_errors()
@@ -183,7 +181,7 @@ def test_a_lighthouse_that_others_reach_needs_keys_or_a_word(keys: Keys) -> None
         assert "has no lighthouse.key" in lighthouse.rest_of_errors()
 
 
-def test_ranks_of_a_group_talk_under_their_own_key(job: Job, keys: Keys) -> None:
+def test_ranks_of_a_group_train_with_their_member_key(job: Job, keys: Keys) -> None:
     run = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "1", "WORLD_SIZE": "2", "PROCGUARD_JOB_ID": "group"}
     ranks = [job.start("b", PROCGUARD_KEYS=str(keys.directory), RANK=str(rank), **run) for rank in range(2)]
     job.until(lambda: all(len(rank.said("step", committed=True)) > 2 for rank in ranks), "both ranks commit")

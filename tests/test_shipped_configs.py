@@ -1,4 +1,4 @@
-"""The files in configs/: they load, what their comments say of defaults is true, and they run."""
+"""The files in configs/ load and run, and their comments state the correct defaults."""
 
 from __future__ import annotations
 
@@ -42,18 +42,18 @@ UNITS = {
     "attempts": "count",
     "threshold": "percent",
 }
-"""By the last word of a key."""
+"""The unit of a key, by the last word of its name."""
 
 
 class Commented(NamedTuple):
-    """A key as it stands in a file, with the comment above it."""
+    """A key in a config file, with the comment above it."""
 
     path: KeyPath
     comment: str
 
 
 def commented(path: Path) -> Iterator[Commented]:
-    """Every line ``key: ...`` of the file; the items of ``workers`` are all taken for the first."""
+    """Yield every ``key: ...`` line of the file. All items of ``workers`` get index 0."""
     above: list[tuple[int, str]] = []
     comment = ""
     for line in path.read_text(encoding="utf-8").splitlines():
@@ -73,7 +73,7 @@ def commented(path: Path) -> Iterator[Commented]:
 
 
 def default_of(path: KeyPath) -> Any:
-    """What counts where the key is left out."""
+    """Return the default value of a key."""
     owner = model_at(GuardConfig, path[:-1])
     assert owner is not None, path_text(path)
     field = owner.model_fields[str(path[-1])]
@@ -81,7 +81,7 @@ def default_of(path: KeyPath) -> Any:
 
 
 def keys_of(model: type[BaseModel], above: KeyPath = ()) -> Iterator[KeyPath]:
-    """Every key there is; of workers those of the first."""
+    """Yield the path of every key in the model, with index 0 for ``workers``."""
     for name in model.model_fields:
         path = (*above, name)
         inner = model_at(model, (name,)) or model_at(model, (name, 0))
@@ -102,7 +102,7 @@ def as_written(default: object) -> str:
 
 
 @pytest.mark.parametrize("path", [FULL, EXAMPLE], ids=lambda path: path.name)
-def test_each_loads_on_this_machine(path: Path) -> None:
+def test_each_shipped_config_loads(path: Path) -> None:
     config = ConfigLoader(path, ENVIRON).load()
     assert config.workers
     assert Path(config.state.state_file).is_relative_to(REPOSITORY / "run")
@@ -114,7 +114,7 @@ def test_the_full_file_holds_every_key() -> None:
     assert missing == set()
 
 
-def test_the_full_file_tells_the_true_default_and_the_unit_of_each_key() -> None:
+def test_the_full_file_documents_the_default_and_unit_of_each_key() -> None:
     told: dict[KeyPath, str] = {}
     for entry in commented(FULL):
         told.setdefault(entry.path, entry.comment)
@@ -128,7 +128,7 @@ def test_the_full_file_tells_the_true_default_and_the_unit_of_each_key() -> None
         assert unit is None or re.search(rf"\(.*{unit}", comment), f"{path_text(path)}: {unit}? {comment}"
 
 
-def test_what_the_example_says_of_defaults_is_true() -> None:
+def test_the_example_states_the_correct_defaults() -> None:
     config = GuardConfig()
     text = EXAMPLE.read_text(encoding="utf-8")
     assert "(health_check_interval, whose default is 5)" in text
@@ -142,7 +142,7 @@ def test_what_the_example_says_of_defaults_is_true() -> None:
     assert len(re.findall("default is", text)) == 3
 
 
-def test_the_examples_worker_beats_works_and_ends() -> None:
+def test_the_example_worker_sends_heartbeats_and_exits_on_sigterm() -> None:
     [worker, *_] = [at for at in ConfigLoader(EXAMPLE, ENVIRON).load().workers if at.tasks]
     assert worker.working_dir == str(REPOSITORY)
     heard: list[str] = []
@@ -168,7 +168,7 @@ def test_the_examples_worker_beats_works_and_ends() -> None:
     assert output.startswith("working on shard-0, shard-1\n")
 
 
-def test_the_unit_is_one_that_systemd_can_read() -> None:
+def test_the_systemd_unit_parses_and_has_the_expected_settings() -> None:
     unit = ConfigParser(interpolation=None, strict=True)
     unit.optionxform = str  # type: ignore[assignment,method-assign]
     unit.read_string((CONFIGS / "procguard.service").read_text(encoding="utf-8"))

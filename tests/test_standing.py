@@ -1,4 +1,4 @@
-"""Standing quorums as a user sees them: four trainers whose steps count, whoever comes and goes."""
+"""Standing quorums with four real trainers, whose steps commit while replicas join and leave."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.job import Job, Trainer
 
 REPLICAS = ("0", "1", "2", "3")
 STEPS_ALONE = 100
-"""Taken without the lighthouse: some 3 s on an idle machine, and more than a quorum timeout takes."""
+"""Steps to take without the lighthouse: about 3 s on an idle machine, and longer than a quorum timeout."""
 
 
 @pytest.fixture(scope="module")
@@ -23,7 +23,7 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Job]:
 
 
 def stands(job: Job) -> bool:
-    """The members take their steps without asking."""
+    """Return whether the members are reusing a standing quorum."""
     (view,) = job.snapshot().jobs
     return view.quorum is not None and view.quorum.stands
 
@@ -39,21 +39,21 @@ def phase_of(job: Job, trainer: Trainer) -> Phase:
 
 
 def lost(trainers: list[Trainer], seen: list[int]) -> list[str]:
-    """Who took a step that did not count."""
+    """Return the IDs of the replicas with an uncommitted step since ``seen``."""
     steps = {t.replica_id: t.said("step")[count:] for t, count in zip(trainers, seen, strict=True)}
     return [name for name, taken in steps.items() if not all(step["committed"] for step in taken)]
 
 
 def leave_and_return(job: Job, nth: int) -> list[str]:
-    """One leaves, and another process joins and heals in its place. Returns who lost a step.
+    """Make one replica leave and a replacement join and heal. Return the replicas that lost a step.
 
-    The others hear of the departure while they compute their next step. One that comes to a collective
-    before loses that step.
+    The peers receive the departure while they compute their next step. A peer that entered a collective
+    before that would lose the step.
     """
     trainers = whole(job)
     leaver = trainers.pop(nth % len(trainers))
     seen = [len(trainer.said("step")) for trainer in trainers]
-    leaver.hang("trainer.leaves = True; spin()")  # the others wait for it in a collective
+    leaver.hang("trainer.leaves = True; spin()")  # its peers wait in a collective
     leaver.struck.append(leaver.incarnation)
     job.until(lambda: all(phase_of(job, t) is Phase.COLLECTIVE for t in trainers), "the others wait for it")
     for trainer in trainers:
@@ -67,12 +67,12 @@ def leave_and_return(job: Job, nth: int) -> list[str]:
     return lost(trainers, seen)
 
 
-def test_one_that_leaves_and_one_that_joins_cost_the_others_no_step(job: Job) -> None:
+def test_peers_lose_no_step_when_a_replica_leaves_and_rejoins(job: Job) -> None:
     assert leave_and_return(job, 0) == []
 
 
 @pytest.mark.chaos
-def test_so_it_is_twenty_times(job: Job) -> None:
+def test_peers_lose_no_step_in_twenty_departures_and_rejoins(job: Job) -> None:
     assert [leave_and_return(job, nth) for nth in range(20)] == [[]] * 20
 
 
@@ -94,7 +94,7 @@ def test_a_lighthouse_that_is_killed_costs_no_step(job: Job) -> None:
     job.check()
 
 
-def test_after_that_a_death_is_told_and_a_newcomer_let_in(job: Job) -> None:
+def test_failures_and_joins_are_handled_after_a_lighthouse_restart(job: Job) -> None:
     *survivors, victim = whole(job)
     job.kill_lighthouse()
     job.start_lighthouse()
@@ -107,8 +107,8 @@ def test_after_that_a_death_is_told_and_a_newcomer_let_in(job: Job) -> None:
     job.check()
 
 
-def test_what_it_says_of_itself(job: Job, tmp_path: Path) -> None:
-    """One warning, and not that training waits."""
+def test_a_lighthouse_outage_is_logged_once(job: Job, tmp_path: Path) -> None:
+    """The warning says that training continues, not that it waits."""
     trainers = whole(job)
     before = [len(trainer.log) for trainer in trainers]
     job.kill_lighthouse()

@@ -1,7 +1,8 @@
-"""Nothing of a step's size lives in a reference cycle: what a step used is free when the step is over.
+"""A step's large buffers are not part of reference cycles, so they are freed when the step ends.
 
-The cyclic collector counts objects, not bytes: 40 MiB of gradients a step, held by ten small objects, fill
-the memory before it runs. So it is switched off here, and what it would have found must hold no array.
+The cyclic garbage collector counts objects, not bytes, so 40 MiB of gradients per step, held by ten small
+objects, would exhaust memory before it runs. These tests disable it and check that the garbage holds no
+array.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ SIZE = 1_000
 
 
 class Arrays:
-    """numpy, reduced in a ring."""
+    """NumPy arrays, reduced by the ring process group."""
 
     kind: Any = np.ndarray
     group = RingProcessGroup
@@ -35,7 +36,7 @@ class Arrays:
 
 
 class Tensors:
-    """torch, reduced by Gloo."""
+    """PyTorch tensors, reduced by Gloo."""
 
     def __init__(self) -> None:
         import torch
@@ -154,7 +155,7 @@ def test_a_replica_that_heals_leaves_no_state_to_the_collector(library: Any, wor
 
 
 def assert_leaves_nothing(library: Any, steps: Callable[[int], None]) -> None:
-    steps(2)  # what is made once, and kept
+    steps(2)  # warm up, to exclude one-time allocations
     gc.collect()
     gc.disable()
     gc.set_debug(gc.DEBUG_SAVEALL)
@@ -171,7 +172,7 @@ def assert_leaves_nothing(library: Any, steps: Callable[[int], None]) -> None:
 
 
 class MallocInfo(ctypes.Structure):
-    """``struct mallinfo2`` of glibc: ten numbers, of which two say what is in use."""
+    """glibc's ``struct mallinfo2``. Two of its ten fields give the memory in use."""
 
     _fields_ = (
         ("_before", ctypes.c_size_t * 4),
@@ -183,7 +184,7 @@ class MallocInfo(ctypes.Structure):
 
 
 def allocated_bytes() -> int:
-    """What is in use. The process holds more: freed memory stays with the arena of the thread that had it."""
+    """Return the bytes in use, excluding freed memory that stays in per-thread arenas."""
     ask = ctypes.CDLL(None).mallinfo2
     ask.restype = MallocInfo
     found = ask()
@@ -192,7 +193,7 @@ def allocated_bytes() -> int:
 
 @pytest.mark.parametrize("steps", [5, pytest.param(50, marks=pytest.mark.chaos)])
 def test_ten_times_the_steps_need_no_more_memory(library: Any, world: World, steps: int) -> None:
-    """With the collector off, as it may as well be: 4 MiB a step and replica would come to a GiB or more."""
+    """The collector is off, so leaking 4 MiB per step and replica would add up quickly."""
 
     def run(rank: int, replica: Replica) -> None:
         for _ in range(steps):

@@ -1,4 +1,4 @@
-"""A signal to one rank of two groups of two: all that stop do so after one step, and nobody has failed."""
+"""A stop signal to one rank in two groups of two: all affected ranks exit cleanly after the same step."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ MOMENTS = 100
 
 
 def ended(trainers: list[Trainer]) -> None:
-    """They ended in good order, after the same step."""
+    """Assert that the trainers exited gracefully after the same step."""
     assert [trainer.exit_code() for trainer in trainers] == [0] * len(trainers)
     trainers[0]._job.until(lambda: all(trainer.said("finished") for trainer in trainers), "all say so")
     assert len({trainer.last["step"] for trainer in trainers}) == 1
@@ -23,7 +23,7 @@ def ended(trainers: list[Trainer]) -> None:
 
 
 def stop(folder: Path, scope: str, seed: int) -> None:
-    """Start the job anew, and signal one of its ranks at some moment."""
+    """Start a new job, and signal a random rank at a random time."""
     random_ = random.Random(seed)
     with Job(folder) as job:
         agent = Agent(job, STOP_SIGNALS="SIGTERM", STOP_SCOPE=scope)
@@ -46,13 +46,13 @@ def stop(folder: Path, scope: str, seed: int) -> None:
 
 
 @pytest.mark.parametrize("scope", ["group", "job"])
-def test_all_ranks_end_after_one_step(tmp_path: Path, scope: str) -> None:
+def test_all_ranks_stop_after_the_same_step(tmp_path: Path, scope: str) -> None:
     stop(tmp_path, scope, seed=0)
 
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("scope", ["group", "job"])
-def test_at_any_moment(tmp_path: Path, scope: str) -> None:
+def test_ranks_stop_together_whenever_the_signal_arrives(tmp_path: Path, scope: str) -> None:
     for seed in range(1, MOMENTS // 2 + 1):
         folder = tmp_path / str(seed)
         folder.mkdir()

@@ -50,7 +50,7 @@ def test_a_stop_does_not_wait_for_a_peer_that_is_saving(monkeypatch, tmp_path, i
             while not all(each._round and each._round.reuses for each in saver + stopper):
                 list(steps(saver + stopper))
             saved = stopper[0].current_step()
-            waiting = steps(stopper)  # the saver stays away until the other has stopped
+            waiting = steps(stopper)  # the saver does not join the step until its peer has stopped
             if is_drained:
                 drain = Drain("default", "b", stopper[0]._membership.incarnation, StopScope.GROUP, "")
                 command(find(lighthouse.address), drain, DEADLINE_S)

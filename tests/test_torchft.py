@@ -1,7 +1,7 @@
-"""torchft's own Manager and ProcessGroupGloo, unchanged, train on ProcGuard: real processes, and struck.
+"""Fault injection into real processes that run torchft's unmodified Manager and Gloo group on ProcGuard.
 
-The script (``tests/torchft_train.py``) knows torchft alone. Its collectives have five minutes of patience, so
-whoever goes on sooner than that was freed.
+The script (``tests/torchft_train.py``) uses only torchft. Its collectives time out after five minutes, so a
+replica that continues sooner was unblocked by an abort.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ import pytest
 
 from tests.lighthouse.running import REPOSITORY, Lighthouse, free_ports
 
-if find_spec("torchft") is None:  # not imported here: that takes seconds, and the nursery does it
+if find_spec("torchft") is None:  # the import takes seconds, so only the fork server does it
     pytest.skip("torchft is not installed: pip install procguard[torchft]", allow_module_level=True)
 
 RANKS = 2
 DEADLINE_S = 180.0
-"""For what takes a second on an idle machine; well below the collectives' patience."""
+"""The deadline for operations that take a second on an idle machine. It is below the collective timeout."""
 TICK_S = 0.02
 STEPS_TO_COME = 10
 PATIENT = (
@@ -35,12 +35,12 @@ PATIENT = (
     "--thread-heartbeat-timeout-ms=20000",
     "--disconnect-grace-ms=3000",
 )
-"""On a crowded machine a listener may not come to beat for a second."""
+"""On a loaded machine, a listener may be unable to send a heartbeat for a second."""
 Event = dict[str, Any]
 
 
 class Trainer:
-    """One rank, as a process of the nursery's."""
+    """One rank, forked by the fork server."""
 
     def __init__(self, group: str, rank: int, pid: int, out: Path, err: Path) -> None:
         self.group, self.rank, self.pid = group, rank, pid
@@ -68,7 +68,7 @@ class Trainer:
 
 
 class Job:
-    """A nursery, and the trainers it has forked; for one test after the other, each on its own lighthouse."""
+    """A fork server and its trainers. The tests share it, and each uses its own lighthouse."""
 
     def __init__(self) -> None:
         self._news: list[Event] = []
@@ -92,7 +92,7 @@ class Job:
         self._last_step = directory / "last_step"
 
     def end(self) -> None:
-        """Whoever still lives is killed."""
+        """Kill the trainers that are still running."""
         for trainer in self._trainers:
             if trainer.pid not in self.codes:
                 os.kill(trainer.pid, signal.SIGKILL)
@@ -112,10 +112,10 @@ class Job:
                 self._heard.notify_all()
 
     def start(self, group: str, **environ: str) -> list[Trainer]:
-        """All ranks of a replica group, with a store of their own."""
+        """Start all ranks of a replica group, with their own store."""
         store = str(free_ports())
         trainers = [self._start(group, 0, store, environ)]
-        # Who asks for a store that is not there yet asks again after a pause that doubles each time.
+        # Start rank 0 first, because clients of a missing store retry with exponential backoff.
         self.until(lambda: bool(trainers[0].said("store")), "rank 0 opens the store")
         return trainers + [self._start(group, rank, store, environ) for rank in range(1, RANKS)]
 
@@ -153,7 +153,7 @@ class Job:
                 self._heard.wait(TICK_S)
 
     def train(self, *trainers: Trainer, groups: int) -> None:
-        """Two steps more of each are committed, by so many groups together."""
+        """Wait until each trainer commits two more steps with ``groups`` participants."""
         before = {trainer.pid: len(trainer.steps) for trainer in trainers}
 
         def further(trainer: Trainer) -> bool:
@@ -167,7 +167,7 @@ class Job:
         return self.codes[trainer.pid]
 
     def finish(self, *trainers: Trainer) -> list[Event]:
-        """Let all stop at one step to come; what they say in the end."""
+        """Stop all trainers at the same future step, and return their final events."""
         scratch = self._last_step.with_suffix(".new")
         scratch.write_text(str(max(t.steps[-1]["step"] for t in trainers) + STEPS_TO_COME))
         scratch.rename(self._last_step)
@@ -208,10 +208,10 @@ def test_a_group_is_lost_in_the_middle_of_a_step_and_heals(job: Job, fsdp: str) 
     zero, one = job.start("0", FSDP=fsdp), job.start("1", FSDP=fsdp)
     job.train(*zero, *one, groups=2)
 
-    os.kill(one[1].pid, signal.SIGSTOP)  # Gloo does not notice, nor does it let go when it is aborted
+    os.kill(one[1].pid, signal.SIGSTOP)  # Gloo does not detect this, and an abort does not unblock it
     os.kill(
         one[0].pid, signal.SIGKILL
-    )  # and this is told to all, also to those who wait for the stopped rank
+    )  # all ranks are notified, including those that wait for the suspended rank
     job.train(*zero, groups=1)
     assert all("Peer failure received: replica 1:" in trainer.log for trainer in zero)
     os.kill(one[1].pid, signal.SIGKILL)

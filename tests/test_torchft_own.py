@@ -1,4 +1,4 @@
-"""torchft's own tests of its Manager, LocalSGD and DiLoCo, as its package brings them, on ProcGuard."""
+"""Run the Manager, LocalSGD and DiLoCo tests from the torchft package on ProcGuard."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ DEADLINE_S = 300.0
 
 
 def passed(tmp_path: Path, which: str, *modules: str) -> int:
-    """How many tests did; all one after the other, because they listen on ports of their choice."""
+    """Run the selected tests, serially because they choose their ports, and return how many passed."""
     ran = subprocess.run(
         [
             *(sys.executable, "-m", "pytest", "-q", "-p", "tests.on_procguard", "-p", "no:cacheprovider"),
@@ -43,18 +43,18 @@ def passed(tmp_path: Path, which: str, *modules: str) -> int:
 
 
 HASTY = "upscale or TestLighthouse"
-"""For an idle machine: their lighthouse waits 0.1 s for a replica that computes, and goes on without it."""
+"""Tests that need an idle machine: their lighthouse waits only 0.1 s for a busy replica."""
 
 
-def test_its_manager(tmp_path: Path) -> None:
+def test_torchft_manager_tests_pass(tmp_path: Path) -> None:
     assert passed(tmp_path, f"not ({HASTY})", "coordination_test", "manager_integ_test") >= 1 + 7
 
 
 @pytest.mark.chaos
-def test_its_local_sgd_and_diloco(tmp_path: Path) -> None:
+def test_torchft_local_sgd_and_diloco_tests_pass(tmp_path: Path) -> None:
     assert passed(tmp_path, f"not ({HASTY})", "local_sgd_integ_test") >= 16
 
 
 @pytest.mark.chaos
-def test_its_lighthouse_and_a_newcomer(tmp_path: Path) -> None:
+def test_torchft_lighthouse_and_upscale_tests_pass(tmp_path: Path) -> None:
     assert passed(tmp_path, HASTY, "lighthouse_test", "local_sgd_integ_test") >= 4 + 12

@@ -1,7 +1,7 @@
-"""A train loop with a DataLoader that forks, of which one replica is killed: the benchmark, in small.
+"""Kill one replica of a training loop with a forking DataLoader, in a short run of the benchmark.
 
-How fast the survivors are told is the benchmark's to say. Here it counts what they are told: how the trainer
-died, or only that it was silent for too long.
+The benchmark measures the notification latency. This test checks that the survivors receive the actual cause
+instead of a heartbeat timeout.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ import pytest
 from tests.lighthouse.running import REPOSITORY
 
 for module, package in (("torch", "torch"), ("sklearn", "demo")):
-    if importlib.util.find_spec(module) is None:  # not imported: that is the trainers' to do
+    if importlib.util.find_spec(module) is None:  # only the trainers import it
         pytest.skip(f"{module} is not installed: pip install 'procguard[{package}]'", allow_module_level=True)
 
 DEADLINE_S = 180
 
 
-@pytest.mark.chaos  # test_forks and test_bad_luck hold the same of trainers that need no torch
-def test_survivors_are_told_though_the_dead_ones_workers_live() -> None:
+@pytest.mark.chaos  # test_forks and test_bad_luck cover this without PyTorch
+def test_survivors_are_notified_while_the_killed_trainers_loader_workers_run() -> None:
     command = [sys.executable, "-m", "benchmarks.train_loops", "--json", "--variant=workers", "--kills=1"]
     with subprocess.Popen(
         command, cwd=REPOSITORY, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
@@ -31,9 +31,9 @@ def test_survivors_are_told_though_the_dead_ones_workers_live() -> None:
         try:
             output, errors = running.communicate(timeout=DEADLINE_S)
         finally:
-            running.terminate()  # then it ends its trainers
+            running.terminate()  # the benchmark then stops its trainers
     report = json.loads(output or "{}")
     (told,) = report["cases"]
     assert (told["n"], told["note"]) == (2, "killed by SIGKILL"), errors
     missed = [target["name"] for target in report["targets"] if not target["met"]]
-    assert set(missed) <= {"workers: told, max ms"}, errors  # on a crowded machine
+    assert set(missed) <= {"workers: told, max ms"}, errors  # a loaded machine may miss this target

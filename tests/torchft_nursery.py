@@ -1,7 +1,7 @@
-"""Forks torchft trainers: ``python -m tests.torchft_nursery``, which imports torch once for all of them.
+"""A fork server for torchft trainers, ``python -m tests.torchft_nursery``, which imports torch only once.
 
-A line of JSON on standard input is an order: the environment of a trainer, and the files for what it says. A
-line of JSON on standard output is a birth or an end. It ends with its input, and kills whoever is left.
+Each JSON line on stdin gives a trainer's environment and output files. Each JSON line on stdout reports a
+start or an exit. When stdin closes, the server kills the remaining trainers and exits.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def reap(number: int, frame: object) -> None:
         if pid == 0:
             return
         children.discard(pid)
-        # Not by print: this may run in the middle of one.
+        # Avoid print(), because this signal handler may interrupt another call to it.
         os.write(1, (json.dumps({"ended": pid, "code": os.waitstatus_to_exitcode(status)}) + "\n").encode())
 
 

@@ -1,8 +1,8 @@
-"""A torchft train script as anybody might have written it: it does not know that ProcGuard exists.
+"""An ordinary torchft training script with no reference to ProcGuard.
 
-Two ranks hold a layer each, as shards of one model, and each is replicated across the replica groups; with
-``FSDP=1`` it is PyTorch that shards one layer. It says what happens as JSON lines on standard output, and
-stops after the step that the file ``LAST_STEP`` names.
+Two ranks each hold one layer as a shard of the model, replicated across the replica groups. With ``FSDP=1``,
+PyTorch shards a single layer instead. The script prints events as JSON lines and stops after the step given
+in the file ``LAST_STEP``.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ RANKS = int(os.environ["WORLD_SIZE"])
 GROUP = os.environ["REPLICA_GROUP_ID"]
 IS_SHARDED = os.environ.get("FSDP") == "1"
 PATIENCE = timedelta(seconds=float(os.environ.get("PATIENCE_S", "300")))
-"""Of every collective: nobody waits that long in a test that passes."""
+"""The timeout of every collective. A passing test never reaches it."""
 last_step = Path(os.environ["LAST_STEP"])
 
 
@@ -38,7 +38,7 @@ def say(event: str, **facts: object) -> None:
 
 
 def local(model: nn.Module) -> dict[str, torch.Tensor]:
-    """What this rank holds of it; changing that changes the model."""
+    """Return this rank's parameter shards, which share memory with the model."""
     parameters = {name: parameter.detach() for name, parameter in model.named_parameters()}
     return {name: p.to_local() if isinstance(p, DTensor) else p for name, p in parameters.items()}
 
@@ -54,7 +54,7 @@ def digest(model: nn.Module) -> str:
 
 
 def shard(model: nn.Module, store: TCPStore) -> None:
-    """Across the ranks of this group, which have collectives of their own for that."""
+    """Shard the model across the ranks of this replica group, using a separate process group."""
     init_process_group(
         "gloo", store=PrefixStore("fsdp", store), rank=RANK, world_size=RANKS, timeout=PATIENCE
     )
@@ -66,7 +66,7 @@ def main() -> None:
     port = int(os.environ["MASTER_PORT"])
     store = TCPStore("127.0.0.1", port, is_master=RANK == 0, wait_for_workers=False)
     say("store")
-    model = nn.Linear(16, 4)  # random, and another one in each process until they have healed
+    model = nn.Linear(16, 4)  # random, so it differs between processes until they heal
     if IS_SHARDED:
         shard(model, store)
     inner = torch.optim.SGD(model.parameters(), lr=0.05)

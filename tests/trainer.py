@@ -1,11 +1,11 @@
-"""A trainer for tests, ``python -m tests.trainer``: tiny weights, but a real Manager and process group.
+"""A test trainer, ``python -m tests.trainer``, with tiny weights but a real Manager and process group.
 
-It says what happens as JSON lines on standard output. On standard input it takes lines of JSON, each a text
-of Python, which its main thread runs in the middle of the next step: between asking for the quorum and the
-collective. So a test can end, fork or stop it there in any way it likes.
+It prints events as JSON lines. Each line on stdin is a JSON string of Python code, which the main thread runs
+in the next step, between the quorum request and the collective. Tests use this to exit, fork or hang
+mid-step.
 
-Weights are equal exactly when two trainers took the same steps from the same start: the first ones are
-random, and each replica has gradients of its own.
+Initial weights are random and gradients differ by replica, so two trainers have equal weights only if they
+took the same steps from the same state.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from procguard.errors import UsageError
 from procguard.wire.messages import Notice
 
 STEP_S = 0.02
-"""How long a step computes, if nobody tells it what to do."""
+"""The duration of a step's computation if the test sends no code."""
 COLLECTIVE_TIMEOUT = timedelta(seconds=60)
 WEIGHTS_COUNT = 8
 
 
 class Trainer:
-    """What the words of a test find under the name ``trainer``."""
+    """The training loop. Code sent by a test can access it as ``trainer``."""
 
     def __init__(self) -> None:
         self.weights = np.random.default_rng().normal(size=WEIGHTS_COUNT)
@@ -60,7 +60,7 @@ class Trainer:
         self.manager.on_failure(told)
         self.manager.on_divergence(lambda divergence: say("diverged", text=str(divergence)))
         self.leaves = False
-        """After this step."""
+        """Whether to leave after the next committed step."""
         self._share = zlib.crc32(self.manager.replica_id().encode())
 
     def load(self, weights: Any) -> None:
@@ -68,7 +68,7 @@ class Trainer:
         say("healed")
 
     def run(self) -> None:
-        """Train until told to ``finish``, which all do together, or until it ``leaves`` or stops."""
+        """Train until any replica receives ``finish``, ``leaves`` is set, or the Manager requests a stop."""
         manager = self.manager
         asked_to_end = False
         while True:
@@ -91,7 +91,7 @@ class Trainer:
                 return
 
     def next_word(self) -> str | None:
-        """What the test wants done in this step."""
+        """Return the code to run in this step, if the test sent any."""
         try:
             return self.heard.get(timeout=STEP_S)
         except queue.Empty:
@@ -112,15 +112,15 @@ class Trainer:
         )
 
     def listen(self) -> None:
-        """Take the test's words, in a thread."""
-        # Not from sys.stdin: a child of multiprocessing closes that, and would wait for this thread's lock.
+        """Queue the code that arrives on stdin. This runs in a thread."""
+        # Avoid sys.stdin: a multiprocessing child closes it and would block on this thread's lock.
         with open(os.dup(0)) as words:
             for line in words:
                 self.heard.put(json.loads(line))
 
 
 def say(event: str, **facts: Any) -> None:
-    """One write, so that lines of several threads, or of a forked child, never mix."""
+    """Print an event in a single write, so that lines from threads and forked children never interleave."""
     os.write(1, json.dumps({"event": event, **facts}).encode() + b"\n")
 
 
@@ -135,13 +135,13 @@ def told(notice: Notice) -> None:
 
 
 def hang() -> None:
-    """Stay in this step until the process ends, or a signal comes."""
+    """Block in this step until a signal arrives."""
     say("hanging")
     signal.pause()
 
 
 def spin(sign: Callable[[], None] = lambda: None) -> None:
-    """Compute in this step until SIGUSR1 comes, giving signs of progress."""
+    """Busy-wait in this step, calling ``sign``, until SIGUSR1 arrives."""
     freed: list[int] = []
     signal.signal(signal.SIGUSR1, lambda number, frame: freed.append(number))
     say("hanging")
@@ -150,7 +150,7 @@ def spin(sign: Callable[[], None] = lambda: None) -> None:
 
 
 def hear_of(manager: Manager, incarnation: str) -> None:
-    """Stay in this step until that life of a peer is known to be over."""
+    """Block in this step until the Manager reports that a peer's ``incarnation`` has ended."""
     while incarnation not in [str(notice.incarnation) for notice in manager.failures()]:
         threading.Event().wait(0.001)
 
@@ -163,7 +163,7 @@ def hold_the_gil() -> None:
 
 
 def hesitate(mark: str) -> None:
-    """Of those told so, the first that serves its state stops in the middle until there is ``mark``.go."""
+    """Make the first trainer that serves its state pause mid-transfer until ``{mark}.go`` exists."""
     parts, wait = Encoded.parts, threading.Event().wait
 
     def hesitating(self: Encoded) -> Iterator[memoryview]:
@@ -189,7 +189,7 @@ def is_first(mark: str) -> bool:
 
 
 def use_inherited(manager: Manager) -> None:
-    """What a forked child may try: each use is a clear error, and ``shutdown`` is none."""
+    """Use the Manager in a forked child. Every call except ``shutdown`` should raise ``UsageError``."""
     for use in (manager.start_quorum, manager.should_commit, lambda: manager.allreduce(np.zeros(1))):
         try:
             use()
@@ -199,7 +199,7 @@ def use_inherited(manager: Manager) -> None:
 
 
 def data_loader(manager: Manager, *, lives_on: bool) -> None:
-    """A forked child with all that it inherited."""
+    """Act as a forked data loader worker that inherited the Manager."""
     use_inherited(manager)
     say("child", pid=os.getpid())
     if lives_on:
@@ -207,7 +207,7 @@ def data_loader(manager: Manager, *, lives_on: bool) -> None:
 
 
 def fork(manager: Manager, *, lives_on: bool) -> int:
-    """``os.fork``; the pid. The child ends by leaving the interpreter, as a careless one does."""
+    """Fork and return the child's PID. The child calls ``sys.exit``, which runs inherited exit hooks."""
     pid = os.fork()
     if pid == 0:
         data_loader(manager, lives_on=lives_on)
@@ -219,7 +219,7 @@ def main() -> None:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))
     if os.environ.get("OWN_JOB") == "1":
-        os.setpgid(0, 0)  # as a shell does with each command; its Ctrl-C and Ctrl-Z go to that group
+        os.setpgid(0, 0)  # as a shell does, so that Ctrl-C and Ctrl-Z can be sent to this group
     trainer = Trainer()
     say("joined", replica_id=trainer.manager.replica_id(), pid=os.getpid())
     threading.Thread(target=trainer.listen, daemon=True).start()

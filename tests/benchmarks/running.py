@@ -1,4 +1,4 @@
-"""A benchmark, run as a user runs it, but so small that its figures mean nothing."""
+"""Run a benchmark from the command line, at a size too small for meaningful results."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from typing import Any
 
 REPOSITORY = Path(__file__).parent.parent.parent
 DEADLINE_S = 300
-"""For what takes seconds on an idle machine."""
+"""The deadline for a run that takes seconds on an idle machine."""
 
 
 def report_of(benchmark: str, *flags: str) -> dict[str, Any]:
-    """Its JSON report, looked through for cases that cannot be."""
+    """Run the benchmark, check its cases for consistency, and return its JSON report."""
     process = subprocess.Popen(
         [sys.executable, "-m", f"benchmarks.{benchmark}", "--json", *flags],
         cwd=REPOSITORY,
@@ -29,7 +29,7 @@ def report_of(benchmark: str, *flags: str) -> dict[str, Any]:
     try:
         stdout, stderr = process.communicate(timeout=DEADLINE_S)
     finally:
-        with suppress(ProcessLookupError):  # else it is late, and what it has started is there as well
+        with suppress(ProcessLookupError):  # after a timeout, also kill the benchmark's children
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
     assert process.returncode == 0, stderr
@@ -43,5 +43,5 @@ def report_of(benchmark: str, *flags: str) -> dict[str, Any]:
 
 
 def cases(report: dict[str, Any]) -> set[tuple[str, int, str]]:
-    """Name, members and unit of each."""
+    """Return the name, member count and unit of each case."""
     return {(case["name"], case["members"], case["unit"]) for case in report["cases"]}

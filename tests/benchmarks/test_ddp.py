@@ -1,4 +1,4 @@
-"""A step of data-parallel training beside torch's own, in small: six processes that import torch."""
+"""A small run of the DDP step benchmark against PyTorch's DDP. It starts six processes that import torch."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ pytestmark = pytest.mark.chaos
 pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
 
 
-def test_a_small_model() -> None:
+def test_a_small_run_reports_step_time_and_memory() -> None:
     report = report_of("ddp", "--mib=4", "--turns=1", "--beside=torch")
     found = cases(report)
     for kind in ("torch", "procguard"):
@@ -18,6 +18,6 @@ def test_a_small_model() -> None:
     assert "4 MiB: step over torch's, p50" in {target["name"] for target in report["targets"]}
 
 
-def test_a_small_soak() -> None:
+def test_a_short_soak_reports_memory() -> None:
     report = report_of("ddp", "--mib=4", "--soak=40")
     assert cases(report) == {("memory, 40 steps of 4 MiB", 2, "MiB RSS")}

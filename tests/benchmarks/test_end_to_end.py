@@ -1,4 +1,4 @@
-"""A job in which something fails, in small."""
+"""A small run of the end-to-end goodput benchmark."""
 
 from __future__ import annotations
 

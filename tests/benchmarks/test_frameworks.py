@@ -1,4 +1,4 @@
-"""A step of Lightning's and Transformers' Trainer beside their own DDP, in small."""
+"""A small run of the benchmark that compares Lightning and Transformers steps with their own DDP."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ pytestmark = pytest.mark.chaos  # four processes that import a framework
 
 
 @pytest.mark.parametrize("framework", ["lightning", "transformers"])
-def test_a_small_model(framework: str) -> None:
+def test_a_small_run_compares_step_time_with_ddp(framework: str) -> None:
     pytest.importorskip(framework, reason=f"not installed: pip install 'procguard[{framework}]'")
     report = report_of("frameworks", "--mib=0.25", "--turns=1", f"--framework={framework}")
     assert cases(report) == {(f"{framework}, 0.25 MiB, {kind}", 2, "ms") for kind in ("ddp", "procguard")}

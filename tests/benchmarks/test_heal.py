@@ -1,4 +1,4 @@
-"""Healing, in small."""
+"""A small run of the healing benchmark."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from benchmarks.heal import checksum, state_of
 from tests.benchmarks.running import cases, report_of
 
 
-def test_a_small_heal() -> None:
+def test_a_small_run_reports_throughput_and_memory() -> None:
     report = report_of("heal", "--mib=4", "--rounds=2", "--kind=numpy")
     assert cases(report) == {
         ("floor: bare TCP", 2, "GB/s"),
@@ -20,7 +20,7 @@ def test_a_small_heal() -> None:
 
 
 @pytest.mark.chaos  # each of its processes imports torch
-def test_a_small_heal_of_tensors_beside_torchft() -> None:
+def test_a_small_run_compares_tensor_healing_with_torchft() -> None:
     pytest.importorskip("torchft", reason="torchft is not installed: pip install 'procguard[torchft]'")
     report = report_of("heal", "--mib=4", "--rounds=2", "--kind=tensors", "--kind=torchft")
     assert {
@@ -31,7 +31,7 @@ def test_a_small_heal_of_tensors_beside_torchft() -> None:
     assert "heal GB/s over torchft's" in {target["name"] for target in report["targets"]}
 
 
-def test_another_state_has_another_sum() -> None:
+def test_the_checksum_changes_with_the_state() -> None:
     state = state_of(1 << 20)
     before = checksum(state)
     assert checksum(state_of(1 << 20)) == before

@@ -1,4 +1,4 @@
-"""Ingest, in small."""
+"""A small run of the heartbeat ingest benchmark."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LOADS = ("% of a core", "CPU us/beat", "MiB RSS")
 SMALL = ("--rounds=1", "--beats=2000", "--members=10", "--turns=1", "--windows=1", "--window=0.2", "--fresh")
 
 
-def test_a_small_ingest() -> None:
+def test_a_small_run_reports_every_ingest_case() -> None:
     report = report_of("ingest", *SMALL, "--alone", "--keys", "--knocks=3")
     assert cases(report) == {
         ("floor: bare ROUTER drain", 20, "beats/s"),
@@ -30,7 +30,7 @@ def test_a_small_ingest() -> None:
 
 
 @pytest.mark.chaos  # torchft's lighthouse imports torch
-def test_a_small_ingest_beside_torchft() -> None:
+def test_a_small_run_compares_ingest_with_torchft() -> None:
     pytest.importorskip("torchft", reason="torchft is not installed: pip install 'procguard[torchft]'")
     report = report_of("ingest", *SMALL)
     assert {("10 Hz, torchft", members, unit) for members in (1, 10) for unit in LOADS} <= cases(report)

@@ -1,4 +1,4 @@
-"""docs/benchmarks.md follows from the reports and the notes."""
+"""docs/benchmarks.md is generated from the reports and the notes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_page_gives_the_origin_of_every_benchmark() -> None:
 
 
 @pytest.mark.parametrize("benchmark", SUITE, ids=lambda benchmark: benchmark.name)
-def test_the_benchmarks_know_their_flags(benchmark: Benchmark) -> None:
+def test_each_benchmark_accepts_its_suite_flags(benchmark: Benchmark) -> None:
     command = import_module(f"benchmarks.{benchmark.name}").main
     for flags in benchmark.flags:
         command.make_context(benchmark.name, flags.split())

@@ -1,4 +1,4 @@
-"""What a round's times come to."""
+"""The quorum latency benchmark."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from benchmarks.quorum import BARE, OURS, TORCHFT, Times, until_all_had_ms
 from tests.benchmarks.running import cases, report_of
 
 
-def test_a_round_lasts_from_the_last_ask_until_the_last_has_its_quorum() -> None:
+def test_a_round_lasts_from_the_last_request_to_the_last_reply() -> None:
     assert until_all_had_ms([Times(1.0, 3.007), Times(3.0, 3.004), Times(2.0, 3.006)]) == pytest.approx(7.0)
 
 

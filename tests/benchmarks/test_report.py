@@ -1,4 +1,4 @@
-"""The form of all reports."""
+"""The report format that all benchmarks share."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def test_a_quantile_is_one_of_the_values(share: float, value: int) -> None:
     assert quantile([4, 2, 3, 1], share) == value
 
 
-def test_a_case_says_what_its_figures_are() -> None:
+def test_a_case_summarizes_its_samples() -> None:
     times = Case.of("crash", 4, [3.0, 1.0, 2.0], "a note")
     assert times == Case("crash", 4, 3, 1.0, None, None, 3.0, "ms", "a note")
     assert Case.of("RSS", 4, [60.0], unit="MiB").unit == "MiB"

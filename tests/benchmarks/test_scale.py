@@ -1,4 +1,4 @@
-"""Scale, in small."""
+"""A small run of the lighthouse scale benchmark."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.benchmarks.running import cases, report_of
 
 
 @pytest.mark.chaos
-def test_a_small_scale() -> None:
+def test_a_small_run_reports_load_and_notification_latency() -> None:
     report = report_of("scale", "--members=3", "--members=12", "--windows=1", "--window=0.2", "--deaths=2")
     assert cases(report) == {
         (name, members, unit)

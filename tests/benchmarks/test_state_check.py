@@ -1,10 +1,10 @@
-"""The cost of comparing states, in small."""
+"""A small run of the state check benchmark."""
 
 from __future__ import annotations
 
 from tests.benchmarks.running import cases, report_of
 
 
-def test_a_small_state() -> None:
+def test_a_small_run_reports_the_check_and_its_baseline() -> None:
     report = report_of("state_check", "--mib=4", "--checks=2")
     assert cases(report) == {("floor: add it up", 1, "ms"), ("state check", 1, "ms")}

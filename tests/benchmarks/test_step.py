@@ -1,4 +1,4 @@
-"""The cost of a step, in small."""
+"""A small run of the step overhead benchmark."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ from tests.benchmarks.running import cases, report_of
 
 
 @pytest.mark.chaos
-def test_few_steps() -> None:
+def test_a_small_run_reports_step_times() -> None:
     pytest.importorskip("torch", reason="PyTorch is not installed: pip install 'procguard[torch]'")
     report = report_of("step", "--steps=5", "--members=2", "--alone")
     assert cases(report) == {(f"step, {kind}", 2, "ms") for kind in (OURS, ASKING)}
 
 
 @pytest.mark.chaos  # four of its processes import torch
-def test_few_steps_beside_torchft() -> None:
+def test_a_small_run_compares_step_time_with_torchft() -> None:
     pytest.importorskip("torchft", reason="torchft is not installed: pip install 'procguard[torchft]'")
     report = report_of("step", "--steps=5", "--members=2")
     kinds = (OURS, ASKING, TORCHFT, TORCHFT_ON_OURS)

@@ -12,13 +12,13 @@ from benchmarks.torchft_coordination import IS_INSTALLED, beats_at, rate_per_s, 
 DEADLINE_S = 60.0
 
 
-def test_beats_are_counted_by_their_ages() -> None:
+def test_the_heartbeat_rate_is_derived_from_heartbeat_ages() -> None:
     assert rate_per_s([0.0, 0.02, 0.04, 0.06, 0.08, 0.1]) == pytest.approx(6 / 0.1)
     assert rate_per_s([]) == 0
 
 
 @pytest.mark.skipif(not IS_INSTALLED, reason="torchft is not installed: pip install 'procguard[torchft]'")
-def test_all_members_beat() -> None:
+def test_all_members_send_heartbeats() -> None:
     with torchft_lighthouse() as running, Hands() as hands:
         assert hands.hire("benchmarks.torchft_coordination", "beat", running.address, "10").hear() == {
             "ready": 10

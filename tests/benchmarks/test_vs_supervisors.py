@@ -1,4 +1,4 @@
-"""The guard beside other supervisors, in small. Where those are not installed it is by itself."""
+"""A small run of the comparison with other supervisors. If none is installed, only the guard runs."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ WHERE = ("", ", neighbour prints 100 lines/s")
 
 
 @pytest.mark.chaos
-def test_a_few_kills() -> None:
+def test_a_small_run_reports_the_guards_cases() -> None:
     report = report_of("vs_supervisors", "--kills=1", "--idle=2", "--window=0.1", "--settle=1")
     assert cases(report) >= {
         *((f"{what}{where}: ProcGuard", 1, "ms") for what in WHAT for where in WHERE),

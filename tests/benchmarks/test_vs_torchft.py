@@ -1,4 +1,4 @@
-"""What a survivor's journal says, and one real loss."""
+"""The torchft comparison: parsing the survivors' journals, and one real kill."""
 
 from __future__ import annotations
 
@@ -30,8 +30,8 @@ def test_a_step_that_was_nearly_over_does_not_count() -> None:
     assert outcome_of([events], 10.0) == Outcome(None, None, None)
 
 
-@pytest.mark.chaos  # its processes import torch, and torchft takes seconds to train on
-def test_one_kill() -> None:
+@pytest.mark.chaos  # its processes import torch, and torchft takes seconds to resume
+def test_one_kill_is_measured_for_procguard_and_torchft() -> None:
     pytest.importorskip("torchft", reason="torchft is not installed: pip install 'procguard[torchft]'")
     report = report_of("vs_torchft", "--fault=kill", "--trials=1", "--settings=tuned")
     names = ("ProcGuard", "torchft")

@@ -1,4 +1,4 @@
-"""Commands over HTTP and launchers, in small."""
+"""A small run of the benchmark of HTTP commands and remote agents."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.benchmarks.running import cases, report_of
 
 
 @pytest.mark.chaos
-def test_a_few_commands_and_launchers() -> None:
+def test_a_small_run_reports_every_web_case() -> None:
     report = report_of("web", "--commands=2", "--kills=2", "--launchers=3", "--window=0.1")
     assert cases(report) == {
         ("floor: a request", 1, "ms"),

@@ -1,7 +1,6 @@
-"""``FaultyProxy``: a way over TCP that can be cut, held up or made deaf while it is used.
+"""A TCP proxy that can reset, delay or drop traffic while it is in use.
 
-For a network between two processes that fails as networks do, without root: what a firewall, a NAT that has
-forgotten its connections, or a pulled cable does to those who talk.
+It simulates a firewall, a NAT that lost its connections, or an unplugged cable, and does not need root.
 """
 
 from __future__ import annotations
@@ -15,20 +14,20 @@ CHUNK_BYTES = 1 << 16
 
 
 class Fault(str, Enum):
-    """What is wrong with the way."""
+    """A network fault that the proxy can inject."""
 
     CUT = "cut"
     """Every connection is reset, also each new one."""
     HELD = "held"
-    """Nothing arrives; afterwards all of it does."""
+    """Data is held back until the fault is cleared."""
     LOST = "lost"
-    """What is sent is lost, without a word to anybody; connections of that time stay dead for ever."""
+    """Data is silently dropped. Connections that lost data stay dead permanently."""
     NO_ANSWERS = "no answers"
-    """Requests arrive, and every answer is lost; those connections stay so."""
+    """Requests arrive, but responses are dropped. Connections that lost one never deliver another."""
 
 
 class FaultyProxy:
-    """Passes on from ``port`` of this machine to ``target_port``; ``fault`` may be set from any thread."""
+    """Forwards the local ``port`` to ``target_port``. ``fault`` may be set from any thread."""
 
     def __init__(self, target_port: int) -> None:
         self._target_port = target_port
@@ -44,7 +43,7 @@ class FaultyProxy:
 
     @property
     def fault(self) -> Fault | None:
-        """None: all is well."""
+        """The active fault, or None."""
         return self._fault
 
     @fault.setter
@@ -52,13 +51,13 @@ class FaultyProxy:
         self._call(self._set(fault))
 
     def close(self) -> None:
-        """Cut everything."""
+        """Reset all connections and stop the proxy."""
         self._call(self._end())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
 
-    # --- on its thread
+    # --- Code that runs on the event loop's thread ---
 
     def _call(self, coroutine):  # type: ignore[no-untyped-def]
         return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result()
@@ -78,7 +77,7 @@ class FaultyProxy:
 
     async def _end(self) -> None:
         self._server.close()
-        for _ in range(3):  # one that was accepted just now gets its task in the next turn
+        for _ in range(3):  # a newly accepted connection gets its task in the next iteration
             self._cut()
             others = asyncio.all_tasks() - {asyncio.current_task()}
             for task in others:
@@ -98,7 +97,7 @@ class FaultyProxy:
                 self._pump(reader, target, is_answer=False), self._pump(from_target, writer, is_answer=True)
             )
         except (OSError, asyncio.CancelledError):
-            pass  # nobody listens there, or this is the end
+            pass  # the target is not listening, or the proxy is closing
         finally:
             for each in (writer, target):
                 if each is not None:
@@ -108,7 +107,7 @@ class FaultyProxy:
     async def _pump(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_answer: bool
     ) -> None:
-        """One direction of one connection, until its sender has closed it."""
+        """Forward one direction of a connection until the sender closes it."""
         is_dead = False
         while content := await reader.read(CHUNK_BYTES):
             await self._passes.wait()
@@ -118,6 +117,6 @@ class FaultyProxy:
                 await writer.drain()
         await self._passes.wait()
         if is_dead or self._fault is Fault.LOST:
-            await asyncio.Event().wait()  # the other end never hears of it
+            await asyncio.Event().wait()  # never forward the EOF
         with suppress(OSError):
             writer.write_eof()

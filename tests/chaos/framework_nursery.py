@@ -21,7 +21,7 @@ IMPORTED = {
 
 
 def main(arguments: list[str]) -> None:
-    faulthandler.cancel_dump_traceback_later()  # in the middle of the log, which is read line by line
+    faulthandler.cancel_dump_traceback_later()  # the dump would corrupt the log, which is parsed by line
     from tests.chaos import framework_replica  # it reads its variables
 
     framework_replica.main(*arguments)

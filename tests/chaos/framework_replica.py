@@ -1,9 +1,10 @@
-"""A replica that trains in a loop of its own, with Lightning or with Transformers, and says what it does.
+"""A replica that trains with a plain loop, Lightning or Transformers and prints its progress.
 
-It says as JSON lines which samples it is about to learn from, in which quorum, and after each step that
-counts its number, its quorum, the batches that went into all steps so far, and a digest of the weights.
-Variables: FOLDER of the checkpoints, SEED of the first weights and of the samples' order, STEPS to train,
-STEP_S how long each takes at least, RESUME the checkpoint to go on from.
+It prints JSON lines with the samples and quorum of each attempted step. After each committed step, it prints
+the step, the quorum, the total number of batches and a digest of the weights.
+
+Environment variables: FOLDER (checkpoint directory), SEED (initial weights and sample order), STEPS (steps to
+train), STEP_S (minimum step duration) and RESUME (checkpoint to resume from).
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ STEP_S = float(os.environ.get("STEP_S", "0"))
 
 
 def say(event: str, **facts: Any) -> None:
-    """One write, and a line of its own, whatever else is being written."""
+    """Print an event on its own line, in a single write so that other output cannot split it."""
     os.write(1, b"\n" + json.dumps({"event": event, **facts}).encode() + b"\n")
 
 
@@ -44,7 +45,7 @@ def digest(module: nn.Module) -> str:
 
 
 class Counting(Dataset[Any]):
-    """Rows of numbers, each greater than the one before it by the same step."""
+    """Arithmetic sequences, modulo the vocabulary size."""
 
     def __len__(self) -> int:
         return SAMPLES
@@ -55,7 +56,7 @@ class Counting(Dataset[Any]):
 
 
 class Recurrent(nn.Module):
-    """Foretells the next number."""
+    """Predicts the next number."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -64,14 +65,15 @@ class Recurrent(nn.Module):
         self.head = nn.Linear(64, WORDS)
 
     def forward(self, rows: Any) -> Any:
-        """The loss."""
+        """Return the loss."""
         outputs, _ = self.recurrent(self.embedding(rows[:, :-1]))
         return nn.functional.cross_entropy(self.head(outputs).transpose(1, 2), rows[:, 1:])
 
 
 def about_to_learn(manager: Any, indices: Any) -> None:
     quorum = manager._round.quorum.quorum_id.packed
-    samples = [] if manager.batch_number() is None else indices.tolist()  # who heals contributes nothing
+    # a healing replica contributes no samples
+    samples = [] if manager.batch_number() is None else indices.tolist()
     say("try", step=manager.current_step(), quorum=quorum, samples=samples)
 
 

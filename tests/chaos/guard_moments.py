@@ -1,12 +1,12 @@
-"""A guard killed in the middle of a recovery, at a moment that a seed says, and started again.
+"""Kill and restart a guard at a seeded moment during a recovery.
 
     python -m tests.chaos.guard_moments --moments 50
     python -m tests.chaos.guard_moments --seed 17 --chain-s 0.51 --no-stop-all --reassign
 
-All steps of the chain are slow here, so that a moment can fall into each of them: workers take their time to
-end, and the adapter takes its time over each start and until all are ready. Every worker takes a lock on each
-of its tasks and keeps it as long as it lives, so the kernel itself tells if two living workers ever have one
-task. At the end every task is on exactly one living worker, and an orderly stop leaves nothing.
+Stopping, starting and readiness are all slowed down, so that the kill can hit each stage of the recovery
+sequence ("chain"). Every worker holds a file lock on each of its tasks, which detects two live workers with
+the same task. At the end, every task must be on exactly one live worker, and a graceful stop must leave no
+process behind.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ STOP_S = 0.15
 START_S = 0.05
 READY_S = 0.1
 BEYOND = 1.1
-"""Moments are drawn over so many times the length of a chain: some fall after its end."""
+"""Kill times range over this multiple of the recovery duration, so some fall after its end."""
 
 WORKS = """
 import fcntl, json, os, signal, sys, time
@@ -57,7 +57,7 @@ time.sleep(1000)
 
 
 class SlowAdapter(MockCommunicationAdapter):
-    """Takes its time over each start, and until the workers are ready."""
+    """Delays each worker start and the readiness check."""
 
     def environment(self, worker_id: str) -> dict[str, str]:
         time.sleep(START_S)
@@ -69,7 +69,7 @@ class SlowAdapter(MockCommunicationAdapter):
 
 
 class Rules(NamedTuple):
-    """What the chain does."""
+    """The recovery options."""
 
     stop_all: bool
     reassign: bool
@@ -82,15 +82,15 @@ ALL_RULES = [Rules(stop_all, reassign) for stop_all in (True, False) for reassig
 
 
 class Plot(NamedTuple):
-    """What happens, all of it from the seed; seconds."""
+    """The fault schedule for one seed."""
 
     victims: tuple[str, ...]
     delays_s: tuple[float, ...]
-    """Between the workers' deaths and the guard's; and between each start of a guard and its death."""
+    """The delay from killing the workers to killing the guard, then from each guard start to its kill."""
 
 
 def plot_of(seed: int, chain_s: float, moments: int = 50) -> Plot:
-    """Moments of successive seeds are spread over the chain; some guards are killed twice or three times."""
+    """Return a seed's schedule of one to three guard kills. Successive seeds sweep across the recovery."""
     chance = random.Random(seed)
     victims = chance.sample(sorted(TASKS), chance.choice((1, 1, 2)))
     first = (seed % moments + chance.random()) / moments * chain_s * BEYOND
@@ -115,7 +115,7 @@ def the_guard(folder: Path, rules: Rules) -> Guard:
 
 
 def chain_length(folder: Path, rules: Rules) -> float:
-    """Seconds from a death to the end of the recovery, here and now."""
+    """Measure the seconds from a worker kill to the end of the recovery on this machine."""
     with the_guard(folder, rules) as guard:
         guard.start()
         pids = guard.until_running(*TASKS)
@@ -127,7 +127,7 @@ def chain_length(folder: Path, rules: Rules) -> float:
 
 
 def strike(folder: Path, rules: Rules, plot: Plot) -> None:
-    """Play it; raises ``AssertionError``."""
+    """Run the schedule, and raise ``AssertionError`` if an invariant is violated."""
     with the_guard(folder, rules) as guard:
         guard.start()
         pids = guard.until_running(*TASKS)
@@ -147,14 +147,14 @@ def strike(folder: Path, rules: Rules, plot: Plot) -> None:
 
 
 def _each_task_is_somebodys(guard: Guard) -> bool:
-    """And the guard says the same."""
+    """Return whether each task is on exactly one running worker, and the guard's snapshot agrees."""
     snapshot = guard.snapshot()
     if snapshot is None or snapshot["recovery"] is not None:
         return False
     living = {w["worker_id"]: w["pid"] for w in snapshot["workers"] if w["state"] == "running"}
     try:
         held = {name: json.loads(environ_of(pid)["PROCGUARD_TASKS"]) for name, pid in living.items()}
-    except (OSError, KeyError):  # it has just ended, or is in the middle of its exec
+    except (OSError, KeyError):  # the worker just exited or is in the middle of exec
         return False
     said = {w["worker_id"]: w["tasks"] for w in snapshot["workers"]}
     everything = Counter(task for tasks in TASKS.values() for task in tasks)
@@ -168,12 +168,12 @@ def _told(diary: list[list[object]], guard: Guard) -> str:
 
 
 def command_of(seed: int, chain_s: float, rules: Rules) -> str:
-    """What replays it."""
+    """Return the command that reproduces this run."""
     return f"python -m tests.chaos.guard_moments --seed {seed} --chain-s {chain_s:.4f} {rules}"
 
 
 def play(folder: Path, rules: Rules, seed: int, chain_s: float) -> None:
-    """One moment; raises ``AssertionError`` that says how to play it again."""
+    """Run one seed. On failure, raise ``AssertionError`` with the command that reproduces it."""
     plot = plot_of(seed, chain_s)
     try:
         strike(folder, rules, plot)

@@ -1,12 +1,12 @@
-"""A manager, a launcher on another machine, and a network between them, of which one fails at seeded moments.
+"""Inject seeded faults into a guard ("manager"), a remote agent ("launcher") or the network between them.
 
-    python -m tests.chaos.launcher_moments --moments 50                # of each kind
+    python -m tests.chaos.launcher_moments --moments 50    # of each kind
     python -m tests.chaos.launcher_moments --kind network --seed 17
 
-Somebody commands the worker meanwhile, or it dies by itself. After each moment the worker must be as it was
-asked for last, in exactly one process; the kernel itself tells, by a lock, if ever two of them live. A signal
-cannot be taken back, so each is counted by the worker: one that counts as sent has arrived once, any other at
-most once. At the end the manager's copy of all output must be the worker's own, byte for byte.
+Around each fault, the worker receives a command or crashes. Afterward it must be in the last requested state.
+A file lock detects two live copies of it. Signals are not idempotent, so the worker counts them: an
+acknowledged signal must arrive exactly once, and any other at most once. At the end, the guard's copy of the
+output must match the worker's byte for byte.
 """
 
 from __future__ import annotations
@@ -38,9 +38,9 @@ from tests.lighthouse.running import free_ports
 WORKER = "far"
 HEARTBEAT_TIMEOUT_S = 1.5
 OUTAGE_S_MAX = 3.0
-"""Some outages are over before anybody is missed, some are not."""
+"""Outages are both shorter and longer than the heartbeat timeout."""
 BEFORE_S_MAX = 0.3
-"""Between a command and the blow, which may also come first."""
+"""The maximum time between a command and the fault, in either order."""
 MOMENTS_A_STORY = 5
 ANSWER_S = 60.0
 
@@ -70,7 +70,7 @@ while not ends:
 
 
 class Kind(str, Enum):
-    """What fails."""
+    """The component that fails."""
 
     MANAGER = "manager"
     LAUNCHER = "launcher"
@@ -78,7 +78,7 @@ class Kind(str, Enum):
 
 
 class Deed(str, Enum):
-    """What happens to the worker around that moment."""
+    """What happens to the worker around the time of the fault."""
 
     NOTHING = "nothing"
     START = "start"
@@ -89,18 +89,18 @@ class Deed(str, Enum):
 
 
 class Moment(NamedTuple):
-    """Seconds."""
+    """A fault and the worker event that accompanies it."""
 
     deed: Deed
     before_s: float
-    """From the deed to the blow; negative: the blow comes first."""
+    """The delay from the worker event to the fault. It is negative if the fault comes first."""
     outage_s: float
     fault: Fault
-    """Of the network."""
+    """The fault to inject if the network is the failing component."""
 
 
 def moments_of(seed: int) -> list[Moment]:
-    """All that happens, from the seed."""
+    """Return the fault schedule for a seed."""
     chance = random.Random(seed)
     moments, runs = [], True
     for _ in range(MOMENTS_A_STORY):
@@ -117,7 +117,7 @@ def _runs_after(deed: Deed, runs: bool) -> bool:
 
 
 class World:
-    """All of them, in one folder."""
+    """The guard, the remote agent and the proxy between them, with their files in one directory."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -131,7 +131,7 @@ class World:
         self.network = FaultyProxy(self.port)
         self.launcher: subprocess.Popen[bytes] | None = None
         self.runs = True
-        """It is to."""
+        """Whether the worker should be running."""
         self.signals = 0
 
     def start_launcher(self) -> None:
@@ -162,10 +162,10 @@ class World:
         self.start_launcher()
         self.until_settled()
 
-    # --- what happens
+    # --- Faults and commands ---
 
     def strike(self, kind: Kind, moment: Moment) -> None:
-        """One blow, and all that must hold after it."""
+        """Inject one fault and check the invariants afterward."""
         before, self.runs = self.pid(), _runs_after(moment.deed, self.runs)
         answers: list[Any] = []
         doer = threading.Thread(target=lambda: answers.append(self.do(moment.deed)))
@@ -201,7 +201,7 @@ class World:
             self.network.fault = None
 
     def do(self, deed: Deed) -> bool | None:
-        """As a person does: who gets no answer says it again, but for a signal. None: nobody knows."""
+        """Perform the action, retrying commands other than signals. Return None if the result is unknown."""
         if deed is Deed.NOTHING:
             return True
         if deed is Deed.DEATH:
@@ -222,7 +222,7 @@ class World:
         return None
 
     def ask(self, method: str, path: str, **body: str) -> Any:
-        """The manager's answer, asked directly; None: it has none."""
+        """Send a request directly to the guard, and return its response or None."""
         request = urllib.request.Request(
             f"http://127.0.0.1:{self.port}{path}", json.dumps(body).encode() if body else None, method=method
         )
@@ -232,24 +232,24 @@ class World:
         except (OSError, ValueError, urllib.error.URLError):
             return None
 
-    # --- what must hold
+    # --- Invariants ---
 
     def pid(self) -> int | None:
-        """The worker's process, as the kernel has it."""
+        """Return the PID of the live worker process, if there is one."""
         started = [int(line.split()[1]) for line in lines(self.folder / "diary") if line.startswith("start")]
         living = self.guard.processes() & set(started)
         assert len(living) <= 1, f"{living} live\n{self.account()}"
         return next(iter(living), None)
 
     def until(self, condition: Callable[[], object], what: str) -> None:
-        """As the guard's; its failure tells the launcher's side, too."""
+        """Call ``Guard.until``, and add the remote agent's log to a failure."""
         try:
             self.guard.until(condition, what)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.account()}") from None
 
     def until_settled(self) -> None:
-        """The worker is as it should be, the manager knows it, and nothing is about to change."""
+        """Wait until the worker is in the requested state, the guard agrees, and no recovery is running."""
 
         def is_settled() -> bool:
             snapshot = self.guard.snapshot()
@@ -257,7 +257,7 @@ class World:
                 return False
             (worker,) = snapshot["workers"]
             pid = self.pid()
-            # Whose launcher is killed while it stops ends unseen, and so has failed.
+            # If the remote agent is killed during a stop, the exit is not observed and counts as a failure.
             states = ["running"] if self.runs else ["stopped", "failed"]
             return worker["state"] in states and worker["pid"] == pid and (pid is not None) == self.runs
 
@@ -268,7 +268,7 @@ class World:
         wanted = f"signal {signal.SIGRTMIN + self.signals}"
 
         def count() -> int:
-            """It may also have met a process that had no time to prepare for it."""
+            """Count deliveries, including those that killed a worker before it installed its handler."""
             deaths = (self.folder / "launcher.stderr").read_text().count(f"exited: killed by {wanted}\n")
             return Counter(lines(self.folder / "diary"))[wanted] + deaths
 
@@ -277,7 +277,7 @@ class World:
         assert count() <= 1, f"{wanted} has arrived {count()} times\n{self.account()}"
 
     def check_output(self) -> None:
-        """Stop the worker, and compare."""
+        """Stop the worker, and compare its output with the guard's copy."""
         self.runs = False
         assert self.do(Deed.STOP)
         self.until_settled()
@@ -312,7 +312,7 @@ class World:
 
 
 def play(folder: Path, kind: Kind, seed: int) -> None:
-    """One story; raises ``AssertionError`` that says how to play it again."""
+    """Run one seed. On failure, raise ``AssertionError`` with the command that reproduces it."""
     moments = moments_of(seed)
     try:
         with World(folder) as world:
@@ -331,7 +331,7 @@ def play(folder: Path, kind: Kind, seed: int) -> None:
 @click.option("--kind", type=click.Choice([kind.value for kind in Kind]), help="Left out: all.")
 def main(moments: int, seed: int, kind: str | None) -> None:
     """Kill a manager or a launcher, or cut the network, and see that nothing is lost or done twice."""
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # leave nobody behind
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))  # clean up child processes
     failed = 0
     for each in [Kind(kind)] if kind else list(Kind):
         began = time.monotonic()

@@ -1,10 +1,8 @@
-"""Hosts with a network between them that can be made bad, on one machine.
+"""Simulate several hosts and a faulty network between them on one machine.
 
-Each host is a network namespace with one interface, a TUN device whose other end is held here: every packet
-that one host sends to another passes through a thread of ours, which drops it, keeps it for a while, or
-passes it on. The hosts' TCP is the kernel's own, so what follows from a lost packet is what follows in life.
-This takes namespaces and TUN devices only; the kernel's own emulator (``tc netem``) and ``nft`` are missing
-on many machines that have both.
+Each host is a network namespace with one TUN device. A thread in this process reads every packet and drops,
+delays or forwards it. The hosts use the kernel's TCP stack, so packet loss has realistic effects. Only
+namespaces and TUN devices are required, because many machines that have them lack ``tc netem`` and ``nft``.
 """
 
 from __future__ import annotations
@@ -34,20 +32,20 @@ IFF_TUN_WITHOUT_HEADER = 0x0001 | 0x1000
 PACKET_BYTES_MAX = 1 << 16
 MTU_BYTES = 1_400
 NETWORKS = 512
-"""Of 256 addresses each, in 198.18.0.0/15, which is set aside for trials like these (RFC 2544)."""
+"""The number of /24 networks in 198.18.0.0/15, which is reserved for testing (RFC 2544)."""
 IDLE_S = 1.0
 
 
 class Weather(NamedTuple):
-    """What becomes of a packet on its way from one host to another."""
+    """The loss and delay of packets from one host to another."""
 
     loss: float = 0.0
-    """Share of packets that vanish."""
+    """The fraction of packets that are dropped."""
     delay_s: float = 0.0
     jitter_s: float = 0.0
-    """Up to so much is added to the delay, or taken from it, of each packet by itself."""
+    """The maximum random deviation from the delay, drawn per packet."""
     hole_bytes: int = PACKET_BYTES_MAX
-    """Packets longer than this vanish, and nobody is told: a router that sends no ICMP."""
+    """Longer packets are silently dropped, as by a router that sends no ICMP (an MTU black hole)."""
 
 
 FINE = Weather()
@@ -55,7 +53,7 @@ CUT = Weather(loss=1.0)
 
 
 def why_not() -> str:
-    """What this machine lacks for it; empty if nothing."""
+    """Return why this machine cannot run a ``Network``, or an empty string if it can."""
     if shutil.which("ip") is None:
         return "there is no `ip` command"
     if os.geteuid() != 0:
@@ -93,14 +91,14 @@ def _private_namespace() -> Iterator[None]:
 
 
 class Network:
-    """Hosts by name, each in its own namespace. The thread that enters the context runs on the first.
+    """Named hosts, each in its own namespace. The thread that enters the context runs on the first.
 
-    Use as a context manager: at its end no namespace is left, and no device.
+    Use it as a context manager, which removes all namespaces and devices on exit.
     """
 
     def __init__(self, here: str, *others: str, seed: int = 1) -> None:
         self._names = (here, *others)
-        number = os.getpid() % NETWORKS  # so that two test runs at once do not share one
+        number = os.getpid() % NETWORKS  # so that concurrent test runs use different networks
         self._prefix = f"198.{18 + number // 256}.{number % 256}"
         self._rng = random.Random(seed)
         self._weather: dict[tuple[str, str], Weather] = {}
@@ -113,11 +111,11 @@ class Network:
         return f"{self._prefix}.{self._names.index(name) + 1}"
 
     def on(self, name: str) -> list[str]:
-        """What to put in front of a command, for it to run on that host."""
+        """Return the command prefix that runs a program on this host."""
         return [] if name == self._names[0] else ["ip", "netns", "exec", self._space(name)]
 
     def between(self, origin: str, target: str, weather: Weather) -> None:
-        """The way from one host to another; not the way back."""
+        """Set the conditions from ``origin`` to ``target``, in that direction only."""
         self._weather[self.address(origin), self.address(target)] = weather
 
     def everywhere(self, weather: Weather) -> None:
@@ -145,7 +143,7 @@ class Network:
         self._cleanup.close()
 
     def _add(self, name: str) -> None:
-        """A device whose packets are read and written here, and which then moves to its host."""
+        """Create a TUN device, keep its file descriptor, and move the device to the host's namespace."""
         device = f"pg{os.getpid() % 100_000}-{self._names.index(name)}"
         tun = os.open(TUN, os.O_RDWR | os.O_NONBLOCK)
         self._tun[self.address(name)] = tun
@@ -166,7 +164,7 @@ class Network:
             _ip("netns", "del", self._space(name), check=False)
 
     def _route(self) -> None:
-        """Until ``__exit__``: take what is sent, and pass it on when it is due."""
+        """Read packets and forward each when it is due, until ``__exit__``."""
         under_way: list[tuple[float, int, int, bytes]] = []
         order = count()
         while True:
@@ -182,12 +180,12 @@ class Network:
                         heapq.heappush(under_way, (arrival[0], next(order), arrival[1], packet))
             while under_way and under_way[0][0] <= time.monotonic():
                 _, _, target, packet = heapq.heappop(under_way)
-                with suppress(OSError):  # its queue is full: one more that is lost
+                with suppress(OSError):  # the queue is full, so the packet is lost
                     os.write(target, packet)
                     self.passed += 1
 
     def _arrival(self, packet: bytes) -> tuple[float, int] | None:
-        """When, and where by its device; None: it vanishes."""
+        """Return the packet's arrival time and target device, or None to drop it."""
         if packet[0] >> 4 != 4:
             return None
         origin, target = socket.inet_ntoa(packet[12:16]), socket.inet_ntoa(packet[16:20])

@@ -1,13 +1,12 @@
-"""A guard killed in the middle of a reload, at a moment that a seed says, and started again.
+"""Kill and restart a guard at a seeded moment during a config reload.
 
     python -m tests.chaos.reload_moments --moments 50
     python -m tests.chaos.reload_moments --seed 17 --reload-s 0.51
 
-The file changes in every way at once: workers that are new, gone, changed, the same, and one that is called
-otherwise and keeps its task. Stops and starts take their time, so that a moment can fall into each of them.
-Every worker takes a lock on its name and on each of its tasks for as long as it lives, so the kernel itself
-tells if one ever runs twice. At the end exactly the workers of the file run, each with its settings, who has
-not changed is the process that it was, and an orderly stop leaves nothing.
+The new file has added, removed, changed and unchanged workers, and a renamed one that keeps its task. Stops
+and starts are slowed down, so that the kill can hit each of them. Every worker holds file locks on its name
+and its tasks, which detect duplicates. At the end, exactly the configured workers must run with their new
+settings, the unchanged worker must keep its process, and a graceful stop must leave no process behind.
 """
 
 from __future__ import annotations
@@ -31,7 +30,7 @@ from tests.cli.guards import Guard, environ_of, lines, python, worker
 
 STOP_S = 0.1
 BEYOND = 1.1
-"""Moments are drawn over so many times the length of a reload: some fall after its end."""
+"""Kill times range over this multiple of the reload duration, so some fall after its end."""
 SECTIONS = {
     "communication": {"adapter_type": "tests.chaos.guard_moments:SlowAdapter", "adapter_config": {}},
     "monitoring": {"zombie_detection": False},
@@ -39,16 +38,16 @@ SECTIONS = {
 
 
 class Plot(NamedTuple):
-    """What happens, all of it from the seed; seconds."""
+    """The fault schedule for one seed."""
 
     delays_s: tuple[float, ...]
-    """From the beginning of the reload to the guard's death; then from each start of a guard to its death."""
+    """The delay from the start of the reload to killing the guard, then from each guard start to its kill."""
     edited: bool
     """The file changes once more before the next guard starts."""
 
 
 def plot_of(seed: int, reload_s: float, moments: int = 20) -> Plot:
-    """Moments of successive seeds are spread over the reload; some guards are killed twice or three times."""
+    """Return a seed's schedule of one to three guard kills. Successive seeds sweep across the reload."""
     chance = random.Random(seed)
     first = (seed % moments + chance.random()) / moments * reload_s * BEYOND
     more = [chance.uniform(0, 2 * reload_s) for _ in range(chance.choice((0, 0, 1, 2)))]
@@ -56,7 +55,7 @@ def plot_of(seed: int, reload_s: float, moments: int = 20) -> Plot:
 
 
 def entry(folder: Path, name: str, version: int, **keys: Any) -> dict[str, Any]:
-    """A worker that holds the lock of its own name, too, as if that were a task."""
+    """Return the config of a worker that also locks its own name, as an extra task."""
     tasks = [f"is-{name}", *keys.pop("tasks", [])]
     env = {"NAME": name, "VERSION": str(version)}
     return worker(name, [*python(WORKS), str(folder), str(STOP_S)], tasks=tasks, env=env, **keys)
@@ -83,14 +82,14 @@ def second_file(folder: Path, version: int = 2) -> list[dict[str, Any]]:
 
 
 def begin(guard: Guard) -> tuple[int, threading.Thread]:
-    """The guard runs by the first file and has begun to follow the second; the pid of who is the same."""
+    """Start the guard and a reload. Return the unchanged worker's PID and the requesting thread."""
     guard.start()
     pids = guard.until_running()
     guard.until(lambda: len(lines(guard.folder / "diary")) == len(pids), "all work")
     guard.write(second_file(guard.folder), **SECTIONS)
 
     def ask() -> None:
-        with suppress(ProcGuardError):  # it dies meanwhile
+        with suppress(ProcGuardError):  # the guard is killed during the request
             guard.ask("reload")
 
     asking = threading.Thread(target=ask)
@@ -100,7 +99,7 @@ def begin(guard: Guard) -> tuple[int, threading.Thread]:
 
 
 def reload_length(folder: Path) -> float:
-    """Seconds from the beginning of a reload to its end, here and now."""
+    """Measure the duration of a reload on this machine, in seconds."""
     with Guard(folder, first_file(folder), **SECTIONS) as guard:
         _, asking = begin(guard)
         began = time.monotonic()
@@ -109,7 +108,7 @@ def reload_length(folder: Path) -> float:
 
 
 def strike(folder: Path, plot: Plot) -> None:
-    """Play it; raises ``AssertionError``."""
+    """Run the schedule, and raise ``AssertionError`` if an invariant is violated."""
     with Guard(folder, first_file(folder), **SECTIONS) as guard:
         same, asking = begin(guard)
         wanted = second_file(folder)
@@ -132,7 +131,7 @@ def strike(folder: Path, plot: Plot) -> None:
 
 
 def _runs(guard: Guard, wanted: list[dict[str, Any]]) -> bool:
-    """Each with its settings and its tasks; and no reload is under way."""
+    """Return whether exactly the wanted workers run with their settings, and no reload is in progress."""
     snapshot = guard.snapshot()
     if snapshot is None or guard.state()["reloading"]:
         return False
@@ -142,7 +141,7 @@ def _runs(guard: Guard, wanted: list[dict[str, Any]]) -> bool:
     try:
         environs = {name: environ_of(pid) for name, pid in living.items()}
         held = {task for environ in environs.values() for task in json.loads(environ["PROCGUARD_TASKS"])}
-    except (OSError, KeyError):  # it has just ended, or is in the middle of its exec
+    except (OSError, KeyError):  # the worker just exited or is in the middle of exec
         return False
     return "moves" in held and all(
         environs[one["worker_id"]]["VERSION"] == one["env"]["VERSION"] for one in wanted
@@ -150,12 +149,12 @@ def _runs(guard: Guard, wanted: list[dict[str, Any]]) -> bool:
 
 
 def command_of(seed: int, reload_s: float) -> str:
-    """What replays it."""
+    """Return the command that reproduces this run."""
     return f"python -m tests.chaos.reload_moments --seed {seed} --reload-s {reload_s:.4f}"
 
 
 def play(folder: Path, seed: int, reload_s: float) -> None:
-    """One moment; raises ``AssertionError`` that says how to play it again."""
+    """Run one seed. On failure, raise ``AssertionError`` with the command that reproduces it."""
     plot = plot_of(seed, reload_s)
     try:
         strike(folder, plot)

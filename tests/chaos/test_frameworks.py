@@ -1,8 +1,8 @@
-"""Trainings under blows: three replicas are killed, stopped, told to end and started again, twenty times.
+"""Train three replicas through twenty faults (SIGKILL, SIGSTOP or SIGTERM), restarting those that exit.
 
-In a loop of one's own, with Lightning and with Transformers, which log what they do. Whoever survives goes
-on, all have the same weights after the same step, and find that themselves, each sample is learned once an
-epoch, the loss falls as it does undisturbed, and checkpoints load.
+This covers a plain loop, Lightning and Transformers. Survivors must continue, weights must match after each
+step, and the replicas must report no divergence. Each sample must be used once per epoch, the loss must fall
+as it does without faults, and checkpoints must load.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ pytestmark = pytest.mark.chaos
 SEED = int(os.environ.get("CHAOS_SEED", "16"))
 REPLICAS, BLOWS = 3, 20
 BLOW_KINDS = [signal.SIGKILL, signal.SIGKILL, signal.SIGSTOP, signal.SIGTERM]
-"""SIGTERM is a notice, after which a replica leaves in good order."""
+"""SIGTERM is a preemption signal, after which a replica leaves gracefully."""
 ABSENT_S = 2.0
-"""Without a step for so long a replica has no part in the training."""
+"""A replica that has taken no step for this long counts as absent."""
 STOPPED_S = 2.0
 STEP_S = 0.1
 STEPS_AFTERWARDS = 50
@@ -42,14 +42,14 @@ Said = dict[str, list[dict[str, Any]]]
 
 
 class Replica(Child):
-    """One process."""
+    """A replica process and the read position in its log."""
 
     def __init__(self, log: Path) -> None:
         super().__init__(log)
         self._read_bytes = 0
 
     def news(self) -> Iterator[dict[str, Any]]:
-        """What it has said since the last time."""
+        """Yield the events printed since the last call."""
         if not self.log.exists():
             return
         with self.log.open("rb") as log:
@@ -63,7 +63,7 @@ class Replica(Child):
 
 
 class Job:
-    """Replicas by name, and all that any process of that name has said."""
+    """Replicas by name, and the events of all processes that ran under each name."""
 
     def __init__(self, framework: str, folder: Path, lighthouse: Lighthouse, **variables: object) -> None:
         folder.mkdir(exist_ok=True)
@@ -105,7 +105,7 @@ class Job:
             self.listen(0.1)
 
     def present(self) -> list[str]:
-        """Those that take steps."""
+        """Return the replicas that took a step recently."""
         now = time.monotonic()
         return sorted(name for name, at in self.heard_at.items() if now - at < ABSENT_S)
 
@@ -135,12 +135,12 @@ class Job:
         return max((event["step"] for event in steps(self.said)), default=0)
 
     def tail(self) -> str:
-        """The last that each has written and that is no event."""
+        """Return the last log lines of each replica, excluding events."""
         logs = [replica.log.read_text().splitlines() for replica in self.running.values()]
         return "\n".join(line for log in logs for line in [x for x in log if x and x[0] != "{"][-15:])
 
     def alarms(self) -> list[str]:
-        """What replicas have said of states that differ."""
+        """Return the log lines that report diverged state."""
         logs = [log.read_text(errors="replace").splitlines() for log in self._folder.glob("*.log")]
         return [line for log in logs for line in log if "have diverged" in line]
 
@@ -156,7 +156,7 @@ def steps(said: Said) -> Iterator[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("framework", ["loop", "lightning", "transformers"])
-def test_blows(framework: str, tmp_path: Path) -> None:
+def test_training_is_correct_under_repeated_faults(framework: str, tmp_path: Path) -> None:
     package = "torch" if framework == "loop" else framework
     if importlib.util.find_spec(package) is None:
         pytest.skip(f"{package} is not installed: pip install 'procguard[{package}]'")
@@ -178,14 +178,14 @@ def strike_often(job: Job, random: Random) -> None:
         job.start(name)
     job.until_present(job.running)
     for _ in range(BLOWS):
-        job.until_together(random.choice([2, 3]))  # or only two, while the third is still on its way
+        job.until_together(random.choice([2, 3]))  # with two, the third may still be restarting
         job.listen(random.uniform(0, 3))
         victim, blow = random.choice(job.present()), random.choice(BLOW_KINDS)
         others = {name: job.running[name] for name in job.present() if name != victim}
         job.strike(victim, blow)
         for name in others:
             job.heard_at.pop(name, None)
-        job.until_present(others)  # they go on, whatever becomes of the victim
+        job.until_present(others)  # the survivors continue regardless of the victim
         assert all(job.running[name] is replica and replica.code is None for name, replica in others.items())
     job.until_present(job.running)
     end = job.last_step() + STEPS_AFTERWARDS
@@ -193,7 +193,7 @@ def strike_often(job: Job, random: Random) -> None:
     job.until_present(job.running)
 
 
-# --- what must have come of it ------------------------------------------------------------------------
+# --- Checks ---
 
 
 def check_weights(said: Said) -> None:
@@ -206,7 +206,7 @@ def check_weights(said: Said) -> None:
 
 
 def check_samples(said: Said) -> None:
-    """Each one once an epoch: none of them is ever more than one ahead of another."""
+    """Check that each sample is used once per epoch, so that usage counts never differ by more than one."""
     from tests.chaos.framework_replica import PARTS, SAMPLES
 
     committed: dict[int, int] = {}
@@ -228,12 +228,12 @@ def check_samples(said: Said) -> None:
 
 
 def check_checkpoints(framework: str, folder: Path, said: Said) -> None:
-    """Each one is there, can be read, and is what the replicas had."""
+    """Check that the due checkpoints exist and load, and that the last one has the replicas' weights."""
     from tests.chaos.framework_replica import CHECKPOINT_EVERY_STEPS
 
     found = checkpoints(framework, folder / "struck")
     due = range(CHECKPOINT_EVERY_STEPS, max(event["step"] for event in steps(said)), CHECKPOINT_EVERY_STEPS)
-    if framework != "loop":  # that one does not see to it
+    if framework != "loop":  # the plain loop does not guarantee every checkpoint
         assert {*due} <= {*found}
     last = max(found)
     with (
@@ -250,7 +250,7 @@ def check_checkpoints(framework: str, folder: Path, said: Said) -> None:
 
 
 def checkpoints(framework: str, folder: Path) -> dict[int, Path]:
-    """By step; all can be read."""
+    """Load all checkpoints, and return their paths by step."""
     import torch
 
     if framework == "transformers":
@@ -266,15 +266,14 @@ def checkpoints(framework: str, folder: Path) -> dict[int, Path]:
 
 
 def losses(said: Said) -> dict[int, float]:
-    """Over all samples, after so many batches were learned (in units of LOSS_EVERY_BATCHES)."""
+    """Return the loss over the whole dataset, keyed by committed batches // LOSS_EVERY_BATCHES."""
     from tests.chaos.framework_replica import LOSS_EVERY_BATCHES
 
     return {event["batches"] // LOSS_EVERY_BATCHES: event["loss"] for event in steps(said) if "loss" in event}
 
 
 def check_losses(framework: str, folder: Path, said: Said) -> None:
-    """As many samples have taught the model as much as in three trainings that nobody disturbs, but for what
-    those differ by among themselves."""
+    """Check that the loss is no worse than in three equally long fault-free runs, within their spread."""
     disturbed, undisturbed = losses(said), []
     as_many = max(event["batches"] for event in steps(said)) // REPLICAS
     for seed in UNDISTURBED_SEEDS:

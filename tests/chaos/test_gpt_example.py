@@ -110,7 +110,7 @@ def worker_of(launcher, replica, rank):
     raise AssertionError(f"replica {replica} has no rank {rank}")
 
 
-@pytest.mark.filterwarnings("ignore")  # those of Transformers
+@pytest.mark.filterwarnings("ignore")  # warnings from Transformers
 def test_one_command_survives_a_kill_of_each_rank(tmp_path):
     save_small_model(tmp_path / "model")
     options = ["--replicas=2", "--nproc-per-node=2", "--warm-restart", f"--master-port={free_ports()}"]

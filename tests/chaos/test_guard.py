@@ -1,6 +1,6 @@
-"""The guard is killed in the middle of recoveries; ``guard_moments`` is the story.
+"""Kill the guard during recoveries, using the scenario in ``guard_moments``.
 
-A handful of moments in the default suite, spread over the chain, and fifty of each kind with ``-m chaos``.
+The default suite runs a few kill times across the recovery. ``-m chaos`` runs fifty per set of options.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ ChainLength = Callable[[Rules], float]
 
 @pytest.fixture(scope="module")
 def length_of(tmp_path_factory: pytest.TempPathFactory) -> ChainLength:
-    """How long a chain takes here, measured once for each kind."""
+    """Return a function that measures the recovery duration once per set of options."""
     measured: dict[Rules, float] = {}
 
     def length(rules: Rules) -> float:

@@ -1,6 +1,6 @@
-"""A manager, a launcher and the network between them fail; ``launcher_moments`` is the story.
+"""Fail the guard, the remote agent or the network between them, using the scenario in ``launcher_moments``.
 
-One story in the default suite, and fifty moments of each kind with ``-m chaos``.
+The default suite runs one seed. ``-m chaos`` runs fifty faults of each kind.
 """
 
 from __future__ import annotations
@@ -21,5 +21,5 @@ def test_no_worker_command_or_line_is_lost(tmp_path: Path) -> None:
 @pytest.mark.chaos
 @pytest.mark.parametrize("seed", range(MOMENTS // MOMENTS_A_STORY))
 @pytest.mark.parametrize("kind", Kind, ids=lambda kind: kind.value)
-def test_nor_at_any_moment(tmp_path: Path, kind: Kind, seed: int) -> None:
+def test_no_command_or_output_is_lost_under_any_fault(tmp_path: Path, kind: Kind, seed: int) -> None:
     play(tmp_path, kind, seed)

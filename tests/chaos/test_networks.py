@@ -1,6 +1,6 @@
-"""Trainers on hosts of their own, and a network between them that loses, delays, is cut or has a hole.
+"""Trainers on separate hosts under packet loss, delay, partitions and an MTU black hole.
 
-Skipped, with the reason, where this machine can make no such hosts.
+The tests are skipped, with the reason, if this machine cannot create the hosts.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ HOSTS = ("a", "b", "c")
 STEPS = 15
 LOSSY = Weather(loss=0.01, delay_s=0.02, jitter_s=0.02)
 HOLE = Weather(hole_bytes=200)
-"""Beats pass, and acknowledgements. Quorums do not."""
+"""Heartbeats and acknowledgments fit through. Quorum messages do not."""
 HOLE_S = 2.5
 
 pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
@@ -59,7 +59,7 @@ def committed(trainer: Trainer) -> int:
     return len(trainer.said("step", committed=True))
 
 
-def test_it_is_the_network_that_they_talk_over(network: Network, job: Job, trio: list[Trainer]) -> None:
+def test_trainers_use_the_simulated_network(network: Network, job: Job, trio: list[Trainer]) -> None:
     before = network.passed
     job.trains(*trio)
     assert network.passed > before
@@ -67,7 +67,7 @@ def test_it_is_the_network_that_they_talk_over(network: Network, job: Job, trio:
     assert addresses == {trainer.pid: trainer.replica_id for trainer in trio}
 
 
-def test_loss_and_delay_cost_time_and_nothing_else(network: Network, job: Job, trio: list[Trainer]) -> None:
+def test_packet_loss_and_delay_fail_no_step(network: Network, job: Job, trio: list[Trainer]) -> None:
     before = [(trainer.incarnation, len(trainer.said("step", committed=False))) for trainer in trio]
     steps = [committed(trainer) for trainer in trio]
     network.everywhere(LOSSY)
@@ -83,7 +83,7 @@ def test_loss_and_delay_cost_time_and_nothing_else(network: Network, job: Job, t
 @pytest.mark.parametrize(
     ("origin", "target"), [("c", LIGHTHOUSE), (LIGHTHOUSE, "c")], ids=["what it says", "what it hears"]
 )
-def test_a_host_that_is_cut_off_one_way_is_given_up_and_comes_back(
+def test_a_host_partitioned_in_one_direction_is_evicted_and_rejoins(
     network: Network, job: Job, trio: list[Trainer], origin: str, target: str
 ) -> None:
     *survivors, victim = trio
@@ -98,9 +98,7 @@ def test_a_host_that_is_cut_off_one_way_is_given_up_and_comes_back(
     assert victim.incarnation not in victim.struck
 
 
-def test_a_hole_for_long_packets_stops_the_job_and_kills_nobody(
-    network: Network, job: Job, trio: list[Trainer]
-) -> None:
+def test_an_mtu_black_hole_fails_no_member(network: Network, job: Job, trio: list[Trainer]) -> None:
     before = [trainer.incarnation for trainer in trio]
     dropped = network.dropped
     network.between("c", LIGHTHOUSE, HOLE)
@@ -114,13 +112,11 @@ def test_a_hole_for_long_packets_stops_the_job_and_kills_nobody(
     assert [trainer.incarnation for trainer in trio] == before
 
 
-def test_everyone_is_cut_off_for_a_moment_and_nobody_is_blamed(
-    network: Network, job: Job, trio: list[Trainer]
-) -> None:
-    """Shorter than the lease: what was lost is sent again."""
+def test_a_brief_full_partition_fails_no_member(network: Network, job: Job, trio: list[Trainer]) -> None:
+    """The partition is shorter than the lease, and lost packets are retransmitted."""
     before = [(trainer.incarnation, len(trainer.said("step", committed=False))) for trainer in trio]
     network.everywhere(CUT)
-    begun_at_s = job.snapshot().uptime_s  # on this machine itself, which nothing cuts off
+    begun_at_s = job.snapshot().uptime_s  # a local query, which the partition does not affect
     job.until(lambda: job.snapshot().uptime_s > begun_at_s + 0.3, "a moment has passed")
     network.everywhere(FINE)
     job.trains(*trio)

@@ -1,7 +1,6 @@
-"""Real processes on a machine with too much to do, and an end that takes its time.
+"""Real processes on an overloaded machine, and slow exits such as core dumps.
 
-What trainer, listener and lighthouse may die of where there is room is in ``tests/test_bad_luck.py``: kills,
-also of two at once, exits, exceptions, exec, signals, stops.
+``tests/test_bad_luck.py`` covers kills, exits, exceptions, exec, signals and suspension on an idle machine.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from procguard.wire.snapshot_messages import MemberState
 from tests.job import Job, Trainer
 
 CROWDING = 4
-"""Busy processes for each core."""
+"""Busy processes per core."""
 CROWDED_STEPS = 10
 DUMPED_BYTES = 64 << 20
 CORE_BYTES = 1 << 30
@@ -33,7 +32,7 @@ STORM_SEED = 1
 
 @contextmanager
 def crowd() -> Iterator[None]:
-    """Four times as many busy processes as there are cores."""
+    """Run ``CROWDING`` busy processes per core."""
     with ExitStack() as stack:
         for _ in range(CROWDING * len(os.sched_getaffinity(0))):
             busy = stack.enter_context(subprocess.Popen([sys.executable, "-c", "while True: pass"]))
@@ -45,8 +44,8 @@ def committed(trainer: Trainer) -> int:
     return len(trainer.said("step", committed=True))
 
 
-@pytest.mark.chaos  # it crowds the tests beside it, too
-def test_on_a_crowded_machine_nobody_is_blamed_and_the_dead_are_told(tmp_path: Path) -> None:
+@pytest.mark.chaos  # it also slows down concurrent tests
+def test_an_overloaded_machine_reports_only_real_failures(tmp_path: Path) -> None:
     with Job(tmp_path) as job:
         *survivors, victim = trio = job.fill(*REPLICAS)
         before = [(trainer.incarnation, len(trainer.said("step", committed=False))) for trainer in trio]
@@ -71,7 +70,7 @@ def test_on_a_crowded_machine_nobody_is_blamed_and_the_dead_are_told(tmp_path: P
     0 <= resource.getrlimit(resource.RLIMIT_CORE)[1] < CORE_BYTES,
     reason="this machine lets nobody dump so large a core (ulimit -H -c)",
 )
-def test_a_trainer_that_dumps_core_is_told_before_the_dump_has_ended(tmp_path: Path) -> None:
+def test_a_core_dump_is_reported_before_it_finishes(tmp_path: Path) -> None:
     dump = tmp_path / "dump"
     dump.mkdir()
     with Job(tmp_path) as job:
@@ -88,17 +87,17 @@ def test_a_trainer_that_dumps_core_is_told_before_the_dump_has_ended(tmp_path: P
         job.check()
 
 
-# --- longer ones: make chaos --------------------------------------------------------------------------
+# --- Longer tests (make chaos) ---
 
 
 def kill(victim: Trainer) -> None:
-    """And reap it: the survivors may be told before it counts as ended here."""
+    """Kill and reap the victim. Survivors may be notified before this process sees the exit."""
     victim.strike(signal.SIGKILL)
     victim.exit_code()
 
 
 class Storm:
-    """Blows in the order of a seed; after each the job must become whole again."""
+    """A seeded sequence of faults. The job must recover completely after each."""
 
     def __init__(self, job: Job, rng: random.Random) -> None:
         self.job = job
@@ -114,7 +113,7 @@ class Storm:
         )
 
     def strike(self) -> str:
-        """One blow; its name."""
+        """Inject one random fault, check the recovery, and return the fault's name."""
         blow = self.rng.choice(self.blows)
         blow(self.job.fill(*REPLICAS))
         self.job.fill(*REPLICAS)
@@ -169,7 +168,7 @@ class Storm:
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("crowded", [False, True], ids=["with room", "crowded"])
-def test_blow_after_blow(tmp_path: Path, crowded: bool) -> None:
+def test_the_job_recovers_from_a_random_sequence_of_faults(tmp_path: Path, crowded: bool) -> None:
     seed = int(os.environ.get("CHAOS_SEED", STORM_SEED))
     struck: list[str] = []
     with ExitStack() as stack:

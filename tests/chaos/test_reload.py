@@ -1,6 +1,6 @@
-"""Guards killed in the middle of reloads; ``reload_moments`` is the story.
+"""Kill the guard during reloads, using the scenario in ``reload_moments``.
 
-A few moments in the default suite, spread over the reload, and fifty with ``-m chaos``.
+The default suite runs a few kill times across the reload. ``-m chaos`` runs fifty.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ FEW = (1, 13)
 
 @pytest.fixture(scope="module")
 def reload_s(tmp_path_factory: pytest.TempPathFactory) -> float:
-    """How long a reload takes here."""
+    """Measure the duration of a reload on this machine."""
     return reload_length(tmp_path_factory.mktemp("reload"))
 
 

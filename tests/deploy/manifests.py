@@ -1,4 +1,4 @@
-"""What stands in ``deploy/kubernetes``, and what Kubernetes makes of it for a container."""
+"""Load the manifests in ``deploy/kubernetes`` and resolve their containers as Kubernetes does."""
 
 from __future__ import annotations
 
@@ -15,19 +15,21 @@ Manifest = dict[str, Any]
 
 
 class Container(NamedTuple):
-    """The one container of a kind of pod."""
+    """The only container of a pod template."""
 
     file: str
     pod: Manifest
-    """Its ``spec``."""
+    """The pod's ``spec``."""
     spec: Manifest
 
     def environment(self, labels: Mapping[str, str], secrets: Mapping[str, str]) -> dict[str, str]:
-        """The variables of a pod with these labels (or annotations); secrets by ``NAME/KEY``."""
+        """Return the environment for a pod with these labels or annotations. Secrets are keyed by
+        ``NAME/KEY``.
+        """
         return {entry["name"]: _value(entry, labels, secrets) for entry in self.spec["env"]}
 
     def command(self, environment: Mapping[str, str]) -> list[str]:
-        """With ``$(VARIABLE)`` replaced."""
+        """Return the command with ``$(VARIABLE)`` references expanded."""
         return [
             re.sub(r"\$\((\w+)\)", lambda found: environment[found[1]], word) for word in self.spec["command"]
         ]
@@ -44,13 +46,13 @@ def _value(entry: Manifest, labels: Mapping[str, str], secrets: Mapping[str, str
 
 
 def manifests() -> dict[str, list[Manifest]]:
-    """By file name."""
+    """Return the manifests by file name."""
     files = sorted(FOLDER.glob("*.yaml"))
     return {file.name: list(yaml.safe_load_all(file.read_text(encoding="utf-8"))) for file in files}
 
 
 def jobs(manifest: Manifest) -> Iterator[Manifest]:
-    """The ``spec`` of each Job in it."""
+    """Yield the ``spec`` of each Job in the manifest."""
     if manifest["kind"] == "Job":
         yield manifest["spec"]
     elif manifest["kind"] == "JobSet":
@@ -58,7 +60,7 @@ def jobs(manifest: Manifest) -> Iterator[Manifest]:
 
 
 def containers() -> dict[str, Container]:
-    """By file name."""
+    """Return the containers by file name."""
     found = {}
     for name, documents in manifests().items():
         for manifest in documents:

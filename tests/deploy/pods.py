@@ -1,7 +1,7 @@
-"""Runs what a manifest runs, as far as one machine can: each container is process 1 of a PID namespace.
+"""Run a manifest's containers locally, each as PID 1 of its own PID namespace.
 
-Volumes are folders of the test, and all pods share this machine's network, so that the lighthouse's name
-becomes a loopback address. Nothing here schedules or restarts.
+Volumes are test directories. All pods share this machine's network, so the lighthouse's name is replaced with
+a loopback address. Pods are not scheduled or restarted.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PROGRAMS = {
 
 
 def why_not() -> str:
-    """What this machine lacks for it; empty if nothing."""
+    """Return why this machine cannot run pods, or an empty string if it can."""
     if shutil.which("unshare") is None:
         return "there is no `unshare`"
     tried = subprocess.run([*NAMESPACE, "true"], capture_output=True, text=True, check=False)
@@ -36,12 +36,10 @@ def why_not() -> str:
 
 
 class Pod:
-    """One container, started.
+    """A running container.
 
-    Args:
-        folder: of this pod; its volumes without a folder in ``volumes`` are made there.
-        replaced: words of its command and variables that are others here.
-        volumes: folders by mount path.
+    ``folder`` is the pod's directory, which holds the volumes that ``volumes`` (directories by mount path)
+    does not list. ``replaced`` gives text substitutions for the command and the environment.
     """
 
     def __init__(
@@ -81,17 +79,17 @@ class Pod:
 
     @property
     def log(self) -> str:
-        """What it has written, as ``kubectl logs`` shows it."""
+        """The container's output, as ``kubectl logs`` shows it."""
         return self._log.read_text(errors="replace")
 
     @property
     def first_process(self) -> int:
-        """Process 1, as this machine knows it."""
+        """The host PID of the container's PID 1."""
         (pid,) = children_of(self._process.pid) or ()
         return pid
 
     def worker(self) -> int:
-        """The trainer, a child of ``procguard-run``."""
+        """Return the PID of the trainer, a child of ``procguard-run``."""
         (pid,) = [
             child.pid
             for child in psutil.Process(self.first_process).children()
@@ -100,7 +98,7 @@ class Pod:
         return pid
 
     def terminate(self) -> int:
-        """As the kubelet does it: SIGTERM to process 1. The exit code that follows."""
+        """Send SIGTERM to PID 1, as the kubelet does, and return the exit code."""
         os.kill(self.first_process, signal.SIGTERM)
         return self.exit_code()
 
@@ -108,6 +106,6 @@ class Pod:
         return self._process.wait(DEADLINE_S)
 
     def close(self) -> None:
-        """End it, whatever it does."""
+        """Kill the container."""
         self._process.kill()
         self._process.wait()

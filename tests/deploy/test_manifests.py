@@ -1,4 +1,4 @@
-"""The manifests are valid, agree with each other, and say what our programs understand."""
+"""The manifests are valid, agree with each other, and use options that ProcGuard accepts."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from procguard.lighthouse.cli import main as lighthouse
 from tests.deploy.manifests import REPOSITORY, Container, Manifest, containers, jobs, manifests
 
 VERSIONS = ["1.31", kubernetes_validate.latest_version()]
-"""The oldest in which all fields are on by default, and the newest that is known."""
+"""The oldest version that enables all used fields by default, and the newest known version."""
 NODE_GRACE_S = 50
-"""So long after its last word Kubernetes takes a node for lost."""
+"""Kubernetes considers a node lost this long after its last heartbeat."""
 LABELS = {
     "job-name": "digits",
     "batch.kubernetes.io/job-completion-index": "1",
@@ -50,8 +50,8 @@ def settings_of_lighthouse() -> Any:
 
 @pytest.mark.parametrize("version", VERSIONS)
 @pytest.mark.parametrize("manifest", ALL, ids=lambda each: f"{each['kind']}-{each['metadata']['name']}")
-def test_they_fit_the_published_schemas(manifest: Manifest, version: str) -> None:
-    if manifest["kind"] != "JobSet":  # its schema is its controller's own; its parts are Jobs
+def test_manifests_match_the_published_schemas(manifest: Manifest, version: str) -> None:
+    if manifest["kind"] != "JobSet":  # JobSet is a custom resource, so only its Jobs are validated
         kubernetes_validate.validate(manifest, version, strict=True)
     for job in jobs(manifest):
         whole = {"apiVersion": "batch/v1", "kind": "Job", "metadata": {"name": "part"}, "spec": job}
@@ -79,10 +79,11 @@ def test_ports_agree() -> None:
 def test_trainers_outlast_the_loss_of_the_lighthouses_node() -> None:
     tolerations = CONTAINERS["lighthouse.yaml"].pod["tolerations"]
     evicted_s = NODE_GRACE_S + max(toleration["tolerationSeconds"] for toleration in tolerations)
-    assert settings_of_lighthouse().standing_lease_ms > (evicted_s + 20) * 1000  # to start, and to be found
+    # 20 s to restart and reconnect
+    assert settings_of_lighthouse().standing_lease_ms > (evicted_s + 20) * 1000
 
 
-def test_the_address_that_the_lighthouse_tells_is_its_service() -> None:
+def test_the_lighthouse_hostname_is_a_service_name() -> None:
     assert of_kind("Service", CONTAINERS["lighthouse.yaml"].pod["hostname"])
 
 
@@ -104,7 +105,7 @@ def test_trainers_understand_their_command_and_variables(container: Container) -
 
 
 @pytest.mark.parametrize("job", JOBS, ids=["Job", "JobSet"])
-def test_exit_codes_are_those_that_we_promise(job: Manifest) -> None:
+def test_the_pod_failure_policy_uses_the_documented_exit_codes(job: Manifest) -> None:
     disrupted = [{"type": "DisruptionTarget", "status": "True"}]
 
     def among(*codes: int) -> dict[str, Any]:
@@ -115,12 +116,12 @@ def test_exit_codes_are_those_that_we_promise(job: Manifest) -> None:
         {"action": "Ignore", "onExitCodes": among(SIGNAL_BASE + signal.SIGTERM)},
         {"action": "FailJob", "onExitCodes": among(USAGE, DO_NOT_RETRY)},
     ]
-    assert job["template"]["spec"]["restartPolicy"] == "Never"  # or the API server refuses the rules
-    assert job["podReplacementPolicy"] == "Failed"  # the same
+    assert job["template"]["spec"]["restartPolicy"] == "Never"  # the API server requires it with these rules
+    assert job["podReplacementPolicy"] == "Failed"  # also required with these rules
 
 
 @pytest.mark.parametrize("container", CONTAINERS.values(), ids=lambda each: each.file)
-def test_keys_are_those_that_the_page_makes(container: Container) -> None:
+def test_key_secrets_match_the_documented_commands(container: Container) -> None:
     made = dict(
         re.findall(
             r"kubectl create secret generic (\S+) ((?:--from\S+ ?(?:\\\n +)?)+)",
@@ -133,7 +134,7 @@ def test_keys_are_those_that_the_page_makes(container: Container) -> None:
 
 
 def test_kubeflows_variables_are_understood() -> None:
-    """Those that its trainer v2 gives to each node of a TrainJob with the runtime torch-distributed."""
+    """Use the variables that Kubeflow Trainer v2 sets on each node with the torch-distributed runtime."""
     (job,) = re.findall(r"```yaml\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
     _, *arguments = yaml.safe_load(job)["spec"]["trainer"]["command"]
     variables = {

@@ -1,4 +1,4 @@
-"""The containers of lighthouse.yaml and job.yaml run, die and end as docs/deployment/kubernetes.md says."""
+"""The containers of lighthouse.yaml and job.yaml behave as docs/deployment/kubernetes.md describes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.lighthouse.running import DEADLINE_S, free_ports
 
 pytestmark = pytest.mark.skipif(bool(why_not()), reason=why_not())
 START_S = 3 * DEADLINE_S
-"""Trainers load scikit-learn, which takes seconds, and several do so at once."""
+"""Several trainers import scikit-learn concurrently, which takes seconds."""
 TOKEN = "0123456789abcdef"
 INDEX = "batch.kubernetes.io/job-completion-index"
 
@@ -30,7 +30,7 @@ class Cluster(NamedTuple):
     lighthouse: Pod
     page: httpx.Client
     start: Callable[[int], Pod]
-    """The pod of this index."""
+    """Starts the trainer pod with this index."""
 
     def members(self) -> dict[str, str]:
         """The state of each replica, by name."""
@@ -49,7 +49,7 @@ class Cluster(NamedTuple):
 
 @contextmanager
 def cluster(folder: Path) -> Iterator[Cluster]:
-    """A lighthouse with its keys and its page, and room for trainers."""
+    """Start a lighthouse with keys and a dashboard, and yield a cluster that can start trainers."""
     found, keys = containers(), folder / "keys"
     make_directory(keys, ["trainers", "page"], ["me"])
     os.rename(keys / "members" / "page.key", keys / "page.key")
@@ -79,14 +79,14 @@ def cluster(folder: Path) -> Iterator[Cluster]:
 
 
 def probe(page: httpx.Client, path: str) -> bool:
-    """As the kubelet asks, which has no token."""
+    """Probe an endpoint without a token, as the kubelet does."""
     try:
         return page.get(path, headers={"X-Forwarded-For": "192.0.2.1"}).is_success
     except httpx.TransportError:
         return False
 
 
-def test_a_job_of_three_pods(tmp_path: Path) -> None:
+def test_a_job_survives_a_killed_worker_and_a_replaced_pod(tmp_path: Path) -> None:
     with cluster(tmp_path) as here:
         pods = [here.start(index) for index in range(3)]
         for kind in ("readinessProbe", "livenessProbe"):
@@ -95,7 +95,7 @@ def test_a_job_of_three_pods(tmp_path: Path) -> None:
         here.until(lambda: here.members() == dict.fromkeys("012", "alive"), *pods)
         here.until(lambda: all("3 replicas" in pod.log for pod in pods), *pods)
 
-        os.kill(pods[0].worker(), signal.SIGKILL)  # its pod stays, and starts it again
+        os.kill(pods[0].worker(), signal.SIGKILL)  # the pod keeps running and restarts the worker
         here.until(lambda: "killed by SIGKILL" in pods[1].log, *pods)
         here.until(lambda: here.members() == dict.fromkeys("012", "alive"), *pods)
 

@@ -1,4 +1,4 @@
-"""A fixed share of the codec's fuzzing, and whether it would see what it looks for."""
+"""A fixed sample of codec fuzzing, and checks that the fuzzer detects bugs."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ SEED = 1
 INPUTS = 24_000
 
 
-def test_a_share_of_the_inputs() -> None:
+def test_a_fixed_sample_of_inputs_finds_no_failure() -> None:
     chunk = try_some(SEED, 0, INPUTS)
     replays = [
         f"python -m fuzz.codec --seed {SEED} --only {f.number} ({f.decoder}: {f.text})"
@@ -46,7 +46,7 @@ def test_a_share_of_the_inputs() -> None:
         assert share // 50 < chunk.taken[name] < share // 4, "mostly wrong, and sometimes right"
 
 
-def test_an_input_is_the_same_whenever_it_is_made() -> None:
+def test_inputs_are_deterministic_in_any_order() -> None:
     tried, rng = decoders(), Random()
     made = [payload_of(tried, SEED, number, rng) for number in range(500)]
     others = decoders()
@@ -54,13 +54,13 @@ def test_an_input_is_the_same_whenever_it_is_made() -> None:
     assert len({payload for _, payload in made}) > 450
 
 
-def test_it_replays_one_input() -> None:
+def test_the_command_line_replays_one_input() -> None:
     command = [sys.executable, "-m", "fuzz.codec", "--seed", "1", "--only", "2"]
     ran = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=60, check=True)
     assert ran.stdout.startswith("input 2 of seed 1, for wire, ")
 
 
-# --- it sees what it looks for ------------------------------------------------------------------------
+# --- The fuzzer detects bugs ---
 
 
 def caught(
@@ -68,7 +68,7 @@ def caught(
     inputs: int = 8_000,
     hostile: Callable[[Random], bytes] | None = None,
 ) -> str:
-    """What the fuzzer says first of a decoder of wire frames."""
+    """Fuzz a wire decoder, and return the first error or an empty string."""
     only = dict.fromkeys(TURNS, Decoder(hostile or decoders()["wire"].hostile, judge))
     rng = Random()
     for number in range(inputs):
@@ -80,7 +80,7 @@ def caught(
     return ""
 
 
-def test_the_real_decoder_is_not_caught() -> None:
+def test_the_real_decoder_passes() -> None:
     assert not caught(lambda payload: judge_message(WIRE, payload), inputs=1_000)
 
 
@@ -93,7 +93,7 @@ class AnyInt(NamedTuple):
 
 
 class AnyFloat(NamedTuple):
-    """A ``QuorumRequest`` with times that are none."""
+    """A ``QuorumRequest`` that accepts invalid durations."""
 
     token: Token
     ttl_s: float
@@ -101,14 +101,14 @@ class AnyFloat(NamedTuple):
 
 
 @pytest.mark.parametrize(("number", "careless"), [(4, AnyInt), (3, AnyFloat)])
-def test_a_field_that_is_declared_carelessly_is_caught(number: int, careless: Any) -> None:
+def test_a_field_without_constraints_is_caught(number: int, careless: Any) -> None:
     codec: Codec[Any] = Codec(WIRE.version, {number: careless})
     frames = frames_of(WIRE, [WIRE.kinds[number]], Random(SEED), 12)
     said = caught(lambda payload: judge_message(codec, payload), hostile=Mutator(frames).hostile)
     assert "should have been refused" in said
 
 
-def test_another_exception_is_caught() -> None:
+def test_an_unexpected_exception_type_is_caught() -> None:
     def unguarded(payload: bytes) -> bool:
         with suppress(ProtocolError):
             return bool(WIRE.decode(msgpack.packb(msgpack.unpackb(payload))))
@@ -117,23 +117,23 @@ def test_another_exception_is_caught() -> None:
     assert caught(unguarded)
 
 
-def test_an_input_that_costs_too_much_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_input_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("fuzz.codec.SLOW_S", 0.0)
     (failure,) = try_some(SEED, 0, 10).failures
     assert failure.text.endswith("s of CPU")
 
 
-def test_equal_is_not_the_same() -> None:
+def test_same_compares_types_as_well_as_values() -> None:
     assert same(HelloWanted(1), HelloWanted(1))
     assert not same(HelloWanted(1), HelloWanted(True))
     assert not same(Beacon(1, 2), (1, 2))
     assert not same((1, 2), (1, 2, 3))
 
 
-# --- frames -------------------------------------------------------------------------------------------
+# --- Frames ---
 
 
-def test_the_places_of_a_frame_are_its_values() -> None:
+def test_frame_places_delimit_each_encoded_value() -> None:
     payload = msgpack.packb([1, ["a", [b"bc", None]], 300])
     values = [msgpack.unpackb(payload[start:end]) for start, end in frame_of(payload).places]
     assert values == [
@@ -148,7 +148,7 @@ def test_the_places_of_a_frame_are_its_values() -> None:
     ]
 
 
-def test_every_mutation_makes_other_frames() -> None:
+def test_mutations_produce_varied_frames_with_every_special_value() -> None:
     frames = [frame_of(WIRE.encode(Beacon(1, 2))), frame_of(WIRE.encode(HelloWanted(3)))]
     mutator, rng = Mutator(frames), Random(SEED)
     made = {mutator.hostile(rng) for _ in range(20_000)}

@@ -1,4 +1,4 @@
-"""The attack on a running lighthouse, in small: harm is looked for, times mean nothing."""
+"""A short fuzzing run against a live lighthouse. It checks for damage and ignores timings."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_a_small_attack_does_no_harm() -> None:
     assert "crash, under the flood" in {case["name"] for case in report["cases"]}
 
 
-def test_what_strangers_say_is_mostly_no_handshake() -> None:
+def test_invalid_handshakes_are_varied() -> None:
     rng = Random(1)
     said = {zmtp.stranger(rng) for _ in range(500)}
     assert len(said) > 200
@@ -38,18 +38,18 @@ def test_what_strangers_say_is_mostly_no_handshake() -> None:
     assert any(not words.startswith(zmtp.SIGNATURE) for words in said)
 
 
-def test_what_guests_say_is_of_many_kinds() -> None:
+def test_traffic_after_a_handshake_is_varied() -> None:
     rng = Random(1)
     assert len({zmtp.guest(rng) for _ in range(500)}) > 400
 
 
-def test_a_long_frame_says_so() -> None:
+def test_a_frame_over_255_bytes_uses_the_long_header() -> None:
     assert zmtp.frame(b"x" * 255) == b"\x00\xff" + b"x" * 255
     assert zmtp.frame(b"x" * 256) == b"\x02" + (256).to_bytes(8, "big") + b"x" * 256
     assert len(zmtp.GREETING) == 64
 
 
-def test_a_handmade_subscriber_is_taken_for_one() -> None:
+def test_zeromq_accepts_a_raw_socket_subscriber() -> None:
     with zmq.Context() as context, context.socket(zmq.XPUB) as publisher:
         publisher.linger = 0
         port = publisher.bind_to_random_port("tcp://127.0.0.1")

@@ -1,4 +1,4 @@
-"""Virtual time: in order, and only as far as asked."""
+"""The virtual clock runs callbacks in order, and only up to the requested time."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from sim.clock import VirtualClock
 
 
-def test_what_is_due_happens_in_order_and_at_its_time() -> None:
+def test_callbacks_run_in_order_at_their_scheduled_time() -> None:
     clock, seen = VirtualClock(), list[tuple[str, float]]()
     for name, when in (("late", 2.0), ("first", 1.0), ("second", 1.0), ("beyond", 3.5)):
         clock.at(when, lambda name=name: seen.append((name, clock.now)))
@@ -16,7 +16,7 @@ def test_what_is_due_happens_in_order_and_at_its_time() -> None:
     assert (clock.now, clock.events) == (3.0, 3)
 
 
-def test_what_happens_may_ask_for_more_and_take_back_what_was_asked() -> None:
+def test_a_callback_can_schedule_and_cancel_others() -> None:
     clock, seen = VirtualClock(), list[str]()
     doomed = clock.at(1.5, seen.append, "never")
     clock.at(1.0, lambda: clock.after(0.2, seen.append, "child"))
@@ -25,7 +25,7 @@ def test_what_happens_may_ask_for_more_and_take_back_what_was_asked() -> None:
     assert seen == ["child"]
 
 
-def test_the_past_is_now() -> None:
+def test_a_callback_scheduled_in_the_past_runs_now() -> None:
     clock, seen = VirtualClock(), list[float]()
     clock.run_until(5.0)
     clock.at(1.0, lambda: seen.append(clock.now))
@@ -33,7 +33,7 @@ def test_the_past_is_now() -> None:
     assert seen == [5.0]
 
 
-def test_time_that_stands_still_is_noticed() -> None:
+def test_a_loop_that_never_advances_time_is_detected() -> None:
     clock = VirtualClock()
 
     def spin() -> None:

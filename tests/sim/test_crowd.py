@@ -1,4 +1,4 @@
-"""Crowds: healthy members live, dead ones are told of, and the settings are the lighthouse's own."""
+"""Large simulated memberships: healthy members survive, failures are reported, and defaults match."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_the_settings_are_the_defaults_of_the_lighthouse() -> None:
     ]
 
 
-def test_who_beats_is_never_failed_and_who_is_silent_is() -> None:
+def test_only_a_member_without_heartbeats_fails() -> None:
     crowd = Crowd(20, DEFAULTS)
     assert not any(crowd.tick() for _ in range(100))
     crowd.hush(3, 0)
@@ -32,14 +32,14 @@ def test_who_beats_is_never_failed_and_who_is_silent_is() -> None:
     assert sum(map(len, failed)) == 1
 
 
-def test_the_dead_are_told_of_each_once() -> None:
+def test_each_failure_is_reported_once() -> None:
     crowd, died = crowded(500, 3.0, 0.1, seed=1)
     assert died == 50
     assert len({notice.replica_id for notice in crowd.notices}) == len(crowd.notices) == 50
     assert crowd.events > 500 * 30 * 0.9
 
 
-def test_pauses_of_300_ms_fail_nobody_and_half_of_all_packets_lost_do() -> None:
+def test_pauses_of_300_ms_fail_no_member_but_50_percent_packet_loss_does() -> None:
     assert sum(soaked(Crowd(50, DEFAULTS), Luck(Random(1), 0.0, 5.0, 0.1), 600)) == 0
     luck = Luck(Random(1), 0.5, 0.0, 0.1)
     assert sum(soaked(Crowd(50, DEFAULTS), luck, 100)) > 0

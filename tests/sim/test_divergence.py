@@ -1,4 +1,4 @@
-"""A state that goes wrong is found at the next check and healed in that step; a sound one never is."""
+"""Corrupted state is detected at the next check and healed in that step, with no false positives."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from sim.schedule import Fault, Kind, undisturbed
 STEP_S = 0.05
 
 
-def test_nothing_is_found_in_a_thousand_sound_steps_with_kills_and_joins() -> None:
-    """That would be a violation."""
+def test_no_divergence_is_reported_in_a_thousand_steps_with_kills_and_joins() -> None:
+    """A false report would be an invariant violation."""
     kinds = (Kind.CRASH, Kind.LEAVE, Kind.MASS_CRASH)
     calm = undisturbed(4)
     faults = tuple(
@@ -34,8 +34,8 @@ def test_nothing_is_found_in_a_thousand_sound_steps_with_kills_and_joins() -> No
     assert result.commits > 4 * 1_000
 
 
-def test_a_flipped_bit_is_found_by_all_and_healed_before_it_does_harm() -> None:
-    """Harm, such as a gradient of the odd one that counts, would be a violation."""
+def test_a_flipped_bit_is_detected_by_all_replicas_and_healed_before_it_spreads() -> None:
+    """Using a gradient from the corrupted replica would be an invariant violation."""
     fleet = Fleet(replace(undisturbed(3), step_s=STEP_S))
     (watch,) = fleet.watches.values()
     commits = watch.commits

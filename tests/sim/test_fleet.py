@@ -1,4 +1,4 @@
-"""Whole runs: a fixed set of schedules keeps every promise, and a seed is a run, bit for bit."""
+"""Full simulations: fixed schedules keep every invariant, and a seed reproduces a run exactly."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.test_architecture import REPOSITORY
 
 
 def calm(*faults: Fault) -> Schedule:
-    """Three members on a good network, and these faults only."""
+    """Return a schedule with three members, a reliable network and only these faults."""
     return replace(undisturbed(3), faults=faults)
 
 
@@ -25,14 +25,14 @@ def fault(kind: Kind, *who: str, at: float = 5.0, length_s: float = 1.0, mode: s
 
 
 def lines(schedule: Schedule) -> list[str]:
-    """What happened; nothing that must not."""
+    """Run the schedule, assert that it has no violations, and return its trace."""
     told: list[str] = []
     assert run(schedule, told.append).violations == []
     return told
 
 
 @pytest.mark.parametrize("first", range(1, 31, 10))
-def test_a_fixed_set_of_schedules_keeps_every_promise(first: int) -> None:
+def test_fixed_schedules_keep_every_invariant(first: int) -> None:
     for seed in range(first, first + 10):
         violations = run(schedule_of(seed, 2, 8)).violations
         assert not violations, f"{violations[0]}\n{replay_line(seed, (2, 8))}"
@@ -60,39 +60,39 @@ def test_a_delayed_request_does_not_redirect_the_answers_to_a_later_one():
     assert run(schedule_of(1429, 2, 8)).violations == []
 
 
-def test_nothing_happens_where_nothing_goes_wrong() -> None:
+def test_a_run_without_faults_commits_and_has_no_violations() -> None:
     result = run(calm())
     assert result.violations == []
     assert result.commits > 3 * 15
 
 
-def test_thirty_that_die_at_once_are_all_told() -> None:
+def test_thirty_simultaneous_crashes_are_all_reported() -> None:
     told = lines(mass_death(36, 30))
     assert sum(" is over: killed by SIGKILL" in line for line in told) == 30
 
 
-def test_one_that_hangs_is_waited_for_and_all_go_on_together() -> None:
+def test_a_temporary_hang_fails_no_member() -> None:
     assert not [line for line in lines(one_hangs()) if " is over" in line]
 
 
-def test_a_dead_trainer_is_told_at_once_and_its_successor_let_in() -> None:
+def test_a_crash_is_reported_immediately_and_the_replacement_joins() -> None:
     told = lines(calm(fault(Kind.CRASH, "m01")))
     (over,) = [line for line in told if " is over" in line]
     assert float(over.split()[0]) < 5.01
     assert [line for line in told if "m01" in line and "joined" in line and float(line.split()[0]) > 6.0]
 
 
-def test_a_listener_that_dies_is_replaced_and_nobody_is_failed() -> None:
+def test_a_listener_crash_fails_no_member() -> None:
     assert not [line for line in lines(calm(fault(Kind.LISTENER, "m01"))) if " is over" in line]
 
 
-def test_a_stopped_trainer_is_failed_and_comes_back() -> None:
+def test_a_suspended_trainer_fails_and_rejoins() -> None:
     told = lines(calm(fault(Kind.STOP, "m01", length_s=3.0)))
     assert [line for line in told if "process stopped (SIGSTOP)" in line]
     assert [line for line in told if "m01" in line and "joined" in line and float(line.split()[0]) > 8.0]
 
 
-def test_a_lighthouse_that_is_killed_while_it_sends_comes_back_and_fails_nobody() -> None:
+def test_a_lighthouse_killed_at_any_point_restarts_and_fails_no_member() -> None:
     modes = ("while sending, own state", "after persisting, older state", "at once, none state")
     for mode in modes:
         told = lines(calm(fault(Kind.LIGHTHOUSE_KILL, mode=mode)))

@@ -1,4 +1,4 @@
-"""Each gray failure ends with its culprit in quarantine, and the invariants catch code that gets it wrong."""
+"""Only the faulty replica of a gray failure is quarantined, and the invariants catch broken code."""
 
 from __future__ import annotations
 

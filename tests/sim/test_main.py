@@ -1,4 +1,4 @@
-"""The command line: many schedules, one that is told in full, and what fails."""
+"""The simulator's command line: traces, failure reports and argument errors."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from sim.invariants import Violation
 from sim.schedule import schedule_of
 
 
-def test_a_trace_tells_what_happens() -> None:
+def test_a_trace_shows_quorums_and_faults() -> None:
     ran = CliRunner().invoke(front.main, ["--seed", "3", "--members", "3", "--trace"])
     assert ran.exit_code == 0
     assert "lighthouse: quorum" in ran.output
     assert ran.output.count("FAULT") == len(schedule_of(3, 3, 3).faults)
 
 
-def test_a_failing_seed_names_the_line_that_replays_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failing_seed_prints_its_replay_command(monkeypatch: pytest.MonkeyPatch) -> None:
     good = run(schedule_of(3, 2, 3))
     bad = good._replace(seed=4, violations=[Violation(1.5, "stuck", "a waits")])
 
@@ -40,5 +40,5 @@ def test_a_failing_seed_names_the_line_that_replays_it(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("members", ["1-3", "4-2", "many"])
-def test_a_range_that_is_none_is_refused(members: str) -> None:
+def test_an_invalid_member_range_is_rejected(members: str) -> None:
     assert CliRunner().invoke(front.main, ["--members", members]).exit_code == 2

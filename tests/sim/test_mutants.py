@@ -1,4 +1,4 @@
-"""The simulator notices broken code; that each mutant can still be made is looked at for all."""
+"""Every mutant still applies to the source, and the simulator catches a sample of them."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ QUICK = (
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=[mutant.name for mutant in MUTANTS])
-def test_a_mutant_can_be_made(mutant: Mutant) -> None:
+def test_each_mutant_matches_the_source_exactly_once(mutant: Mutant) -> None:
     module, _, qualified = mutant.where.partition(":")
     found = importlib.import_module(f"{PACKAGE}.{module}")
     for name in qualified.split("."):
@@ -30,7 +30,7 @@ def test_a_mutant_can_be_made(mutant: Mutant) -> None:
     assert mutant.text != mutant.instead
 
 
-def test_there_are_twenty_and_more_of_them_with_different_names() -> None:
+def test_there_are_at_least_twenty_mutants_with_unique_names() -> None:
     assert len({mutant.name for mutant in MUTANTS}) == len(MUTANTS) >= 20
 
 

@@ -1,4 +1,4 @@
-"""The network: delays, retransmission, cuts, partitions, and what is published."""
+"""The simulated network: delays, retransmission, disconnects, partitions and publishing."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ DELAY_S = 0.01
 
 
 class Stage:
-    """A lighthouse and members that note what arrives, and when."""
+    """A simulated network that records what reaches the lighthouse, and when."""
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
@@ -44,7 +44,7 @@ def stage() -> Stage:
     return Stage()
 
 
-def test_a_frame_takes_the_paths_delay_and_what_was_said_before_connecting_is_kept(stage: Stage) -> None:
+def test_frames_are_delayed_and_queued_until_connected(stage: Stage) -> None:
     member = stage.member()
     member.send(b"early")
     stage.clock.run_until(1.0)
@@ -90,7 +90,7 @@ def test_retransmission_backs_off_by_doubling(stage: Stage) -> None:
     assert stage.heard == [(4.01, Frame(stage.heard[0][1].peer, b"at last"))]  # type: ignore[attr-defined]
 
 
-def test_a_partition_has_a_direction(stage: Stage) -> None:
+def test_a_partition_can_block_one_direction(stage: Stage) -> None:
     path = stage.path()
     member = stage.member(path)
     stage.clock.run_until(1.0)
@@ -103,7 +103,7 @@ def test_a_partition_has_a_direction(stage: Stage) -> None:
     assert member.receive(10) == []
 
 
-def test_a_cut_loses_what_was_under_way_and_the_member_connects_anew(stage: Stage) -> None:
+def test_a_disconnect_loses_frames_in_flight_and_the_member_reconnects(stage: Stage) -> None:
     member = stage.member()
     stage.clock.run_until(1.0)
     (connection,) = stage.lighthouse.connections.values()
@@ -119,7 +119,7 @@ def test_a_cut_loses_what_was_under_way_and_the_member_connects_anew(stage: Stag
     assert list(stage.lighthouse.connections) != [connection.peer]
 
 
-def test_what_the_lighthouse_had_accepted_goes_with_the_connection() -> None:
+def test_a_disconnect_discards_the_lighthouses_unread_frames() -> None:
     clock = VirtualClock()
     network = Network(clock, Random(1))
     lighthouse = network.open(lambda: None)
@@ -132,7 +132,7 @@ def test_what_the_lighthouse_had_accepted_goes_with_the_connection() -> None:
     assert network.weather["frames lost though accepted"] == 1
 
 
-def test_notices_reach_only_who_has_subscribed_by_then(stage: Stage) -> None:
+def test_notifications_reach_only_current_subscribers(stage: Stage) -> None:
     early, late = stage.member(), stage.member()
     early.listen(29511, [b"train\0", b"\0early"])
     stage.clock.run_until(1.0)
@@ -159,7 +159,7 @@ def test_a_published_frame_may_be_lost(stage: Stage) -> None:
     assert 20 < len(member.notices(100)) < 80
 
 
-def test_a_process_that_ends_hangs_up_after_its_last_word_and_a_machine_that_vanishes_does_not(
+def test_a_process_exit_flushes_and_disconnects_but_a_lost_host_does_not(
     stage: Stage,
 ) -> None:
     ending, vanishing = stage.member(), stage.member(gone := stage.path())
@@ -176,7 +176,7 @@ def test_a_process_that_ends_hangs_up_after_its_last_word_and_a_machine_that_van
     assert stage.heard[1][1] == Unsubscribed(b"\0ending")
 
 
-def test_a_lighthouse_that_was_restarted_is_found_again(stage: Stage) -> None:
+def test_a_member_reconnects_to_a_restarted_lighthouse(stage: Stage) -> None:
     member = stage.member()
     stage.clock.run_until(1.0)
     stage.network.kill_lighthouse(0.0)

@@ -1,4 +1,4 @@
-"""Rounds of agents in the simulator: a few schedules hold, and say the same each time."""
+"""Simulated rendezvous rounds keep their invariants and are deterministic."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ import pytest
 from sim.rounds import Rounds
 
 FOUND = (101, 105, 111, 277)
-"""Each has shown a bug once."""
+"""Regression seeds, each of which exposed a bug."""
 
 
 @pytest.mark.parametrize("seed", [*range(1, 9), *FOUND])
-def test_what_must_hold_does(seed: int) -> None:
+def test_rounds_keep_their_invariants(seed: int) -> None:
     assert Rounds(seed).run() == []
 
 
-def test_a_seed_is_a_schedule() -> None:
+def test_the_same_seed_gives_the_same_rounds() -> None:
     def digest() -> str:
         rounds = Rounds(3)
         rounds.run()

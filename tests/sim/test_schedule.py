@@ -1,4 +1,4 @@
-"""Schedules: long enough, bad enough, and the same for the same seed."""
+"""Generated schedules are long enough, have enough faults, and are deterministic."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def test_a_schedule_lasts_20_seconds_and_has_three_faults_or_more() -> None:
     assert {fault.kind for schedule in schedules for fault in schedule.faults} == set(Kind)
 
 
-def test_enough_stay_for_a_quorum() -> None:
+def test_enough_members_remain_for_a_quorum() -> None:
     for schedule in map(schedule_of, SEEDS):
         gone = sum(fault.kind is Kind.GONE for fault in schedule.faults)
         assert len(schedule.names) - gone >= max(2, schedule.min_replicas)
@@ -28,6 +28,6 @@ def test_the_number_of_members_can_be_chosen() -> None:
     assert max(sizes) > 32
 
 
-def test_a_seed_is_a_schedule() -> None:
+def test_the_same_seed_gives_the_same_schedule() -> None:
     assert schedule_of(7) == schedule_of(7)
     assert schedule_of(7) != schedule_of(8)

@@ -1,4 +1,4 @@
-"""Code that blocks, run by the virtual clock: one at a time, stopped and killed where it waits."""
+"""Blocking code on the virtual clock: tasks run one at a time and are suspended or killed while waiting."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from sim.tasks import Computer, Task, TaskWorker
 
 
 class Stage:
-    """One process with one task, which says what it does."""
+    """A simulated process that records its tasks' events and exceptions."""
 
     def __init__(self) -> None:
         self.clock = VirtualClock()
@@ -41,7 +41,7 @@ def test_a_task_sleeps_in_virtual_time(stage: Stage) -> None:
     assert stage.said == [(10.0, "awake"), (20.0, "awake")]
 
 
-def test_a_task_waits_for_what_another_brings_or_for_its_deadline(stage: Stage) -> None:
+def test_a_task_waits_for_a_condition_or_its_deadline(stage: Stage) -> None:
     brought: list[str] = []
 
     def run(task: Task) -> None:
@@ -59,7 +59,7 @@ def test_a_task_waits_for_what_another_brings_or_for_its_deadline(stage: Stage) 
     assert stage.said == [(2.0, "True"), (9.0, "False")]
 
 
-def test_a_stopped_process_does_nothing_until_it_goes_on(stage: Stage) -> None:
+def test_a_suspended_process_does_nothing_until_resumed(stage: Stage) -> None:
     def run(task: Task) -> None:
         task.sleep(1.0)
         stage.say("awake")
@@ -71,7 +71,7 @@ def test_a_stopped_process_does_nothing_until_it_goes_on(stage: Stage) -> None:
     assert stage.said == [(4.0, "awake")]
 
 
-def test_a_killed_process_ends_where_it_waits_whatever_it_catches(stage: Stage) -> None:
+def test_a_killed_task_unwinds_even_if_it_catches_exception(stage: Stage) -> None:
     def run(task: Task) -> None:
         try:
             while True:
@@ -90,7 +90,7 @@ def test_a_killed_process_ends_where_it_waits_whatever_it_catches(stage: Stage) 
     assert stage.failed == []
 
 
-def test_what_a_task_raises_is_told(stage: Stage) -> None:
+def test_an_exception_in_a_task_is_reported(stage: Stage) -> None:
     def run(task: Task) -> None:
         task.sleep(1.0)
         raise ValueError("so it goes")
