@@ -1,4 +1,4 @@
-"""Files of variables: what people write in them, what is said of mistakes, and who wins."""
+"""Environment files: syntax, error messages and precedence."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from procguard.errors import UsageError
         ("A=${HOME}/$x", {"A": "${HOME}/$x"}),
     ],
 )
-def test_what_people_write(text: str, variables: dict[str, str]) -> None:
+def test_valid_syntax_is_parsed(text: str, variables: dict[str, str]) -> None:
     assert parsed(text) == (variables, [])
 
 
@@ -50,9 +50,7 @@ def test_what_people_write(text: str, variables: dict[str, str]) -> None:
         ("A='1'secret", 1, "unexpected text"),
     ],
 )
-def test_a_mistake_is_told_by_its_line_and_without_what_may_be_secret(
-    text: str, line: int, wrong: str
-) -> None:
+def test_error_names_the_line_without_revealing_its_content(text: str, line: int, wrong: str) -> None:
     variables, [said] = parsed(text + "\nLAST=1")
     assert said.startswith(f"has an error on line {line}: {wrong}")
     assert "secret" not in said
@@ -60,7 +58,7 @@ def test_a_mistake_is_told_by_its_line_and_without_what_may_be_secret(
 
 
 @given(st.dictionaries(st.from_regex(r"[A-Za-z_][A-Za-z0-9_]{0,5}", fullmatch=True), st.text()))
-def test_whatever_a_value_is_it_can_be_written(variables: dict[str, str]) -> None:
+def test_any_value_round_trips_in_double_quotes(variables: dict[str, str]) -> None:
     variables = {name: value.replace("\0", "").replace("\r", "") for name, value in variables.items()}
     escaped = {
         n: v.replace("\\", "\\\\").replace('"', '\\"').replace("$", "\\$") for n, v in variables.items()
@@ -69,12 +67,12 @@ def test_whatever_a_value_is_it_can_be_written(variables: dict[str, str]) -> Non
 
 
 @given(st.text(alphabet="A=#'\"\\ \n$x\t"))
-def test_whatever_stands_there_it_is_read_to_its_end(text: str) -> None:
+def test_parser_reaches_the_end_of_any_input(text: str) -> None:
     variables, _ = parsed(f"{text}\n'\n\"\nLAST=1")
     assert variables.get("LAST") == "1" or "LAST=1" in "".join(variables.values())
 
 
-def test_a_windows_file_and_one_with_a_mark(tmp_path: Path) -> None:
+def test_bom_and_crlf_are_accepted_and_binary_or_oversized_files_are_rejected(tmp_path: Path) -> None:
     path = tmp_path / ".env"
     path.write_bytes(b"\xef\xbb\xbfA=1\r\nB='2\r\n3'\r\n")
     assert read_env_file(path) == ({"A": "1", "B": "2\n3"}, [])
@@ -87,7 +85,7 @@ def test_a_windows_file_and_one_with_a_mark(tmp_path: Path) -> None:
     assert "larger than" in read_env_file(path)[1][0]
 
 
-def test_env_wins_then_the_last_file(tmp_path: Path) -> None:
+def test_env_overrides_env_files_and_later_files_override_earlier_ones(tmp_path: Path) -> None:
     (tmp_path / "sub").mkdir()
     (tmp_path / "one.env").write_text("A=one\nB=one\nC=one")
     (tmp_path / "sub" / "two.env").write_text("B=two\nC=two")
@@ -103,7 +101,7 @@ def test_env_wins_then_the_last_file(tmp_path: Path) -> None:
     assert b.env == {"A": "one", "B": "one", "C": "one"}
 
 
-def test_all_mistakes_are_told_with_both_places(tmp_path: Path) -> None:
+def test_all_errors_name_the_config_line_and_the_env_file_line(tmp_path: Path) -> None:
     (tmp_path / "x.env").write_text("A=1\nhello\n\nB='")
     config = tmp_path / "g.yaml"
     config.write_text(
@@ -132,7 +130,7 @@ def test_all_mistakes_are_told_with_both_places(tmp_path: Path) -> None:
     assert [problem.key for problem in problems] == ["workers[3].env_file"]
 
 
-def test_check_config_tells_the_names_and_no_value(tmp_path: Path) -> None:
+def test_check_config_prints_variable_names_but_no_values(tmp_path: Path) -> None:
     (tmp_path / ".env").write_text("TOKEN=secret")
     config = tmp_path / "g.yaml"
     config.write_text("workers: [{worker_id: a, command: 'true', env_file: .env}]")
@@ -142,7 +140,7 @@ def test_check_config_tells_the_names_and_no_value(tmp_path: Path) -> None:
     assert "secret" not in done.stdout
 
 
-def test_a_worker_registered_from_python_has_them_too(tmp_path: Path) -> None:
+def test_env_file_applies_to_workers_registered_from_python(tmp_path: Path) -> None:
     path = tmp_path / ".env"
     path.write_text("A=1\nB=1")
     entry = {"command": "true", "env_file": str(path), "env": {"B": "2"}}

@@ -1,4 +1,4 @@
-"""``${VAR}`` and ``~``."""
+"""Expansion of ``${VAR}`` and ``~`` in configuration values."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ ENVIRON = {"HOME": "/home/ada", "RUN": "run", "EMPTY": "", "NESTED": "${RUN}"}
         ("${NESTED}", "${RUN}"),
     ],
 )
-def test_variables(text: str, means: str) -> None:
+def test_variables_are_expanded(text: str, means: str) -> None:
     assert expand_variables(text, ENVIRON) == means
 
 
@@ -35,7 +35,7 @@ def test_variables(text: str, means: str) -> None:
     ("text", "said"),
     [("${NONE}", "NONE"), ("${1}", "invalid"), ("${RUN", "invalid"), ("${RUN:x}", "invalid")],
 )
-def test_what_cannot_be_filled_in(text: str, said: str) -> None:
+def test_unset_or_malformed_variable_is_rejected(text: str, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         expand_variables(text, ENVIRON)
 
@@ -53,12 +53,12 @@ def test_what_cannot_be_filled_in(text: str, said: str) -> None:
         (".", "/etc/pg"),
     ],
 )
-def test_paths(text: str, means: str) -> None:
+def test_paths_are_expanded_and_made_absolute(text: str, means: str) -> None:
     assert expand_path(text, Path("/etc/pg"), ENVIRON) == means
 
 
 @given(st.text(alphabet="${}:-~/RUN \0x", max_size=20))
-def test_whatever_is_written_is_a_text_or_a_reason(text: str) -> None:
+def test_any_input_expands_or_raises_a_clear_error(text: str) -> None:
     for expand in (
         lambda: expand_variables(text, ENVIRON),
         lambda: expand_path(text, Path("/etc/pg"), ENVIRON),

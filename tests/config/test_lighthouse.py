@@ -1,4 +1,4 @@
-"""The lighthouse's configuration: three sources, one model, and what is said of what cannot work."""
+"""Loading and validating the lighthouse configuration from a file, the environment and flags."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def problem_of(
     return str(caught.value)
 
 
-# --- what can be read ---
+# --- valid configurations ---
 
 
 def test_the_shipped_file_holds_the_defaults_of_every_key() -> None:
@@ -48,7 +48,7 @@ def test_the_shipped_file_holds_the_defaults_of_every_key() -> None:
     assert load_lighthouse_config(SHIPPED, {}, {}) == LighthouseConfig() == load_lighthouse_config(environ={})
 
 
-def test_the_shipped_file_tells_the_default_and_the_unit_of_each_key() -> None:
+def test_shipped_file_documents_the_default_and_unit_of_each_key() -> None:
     told: dict[str, str] = {}
     comment = ""
     for line in SHIPPED.read_text(encoding="utf-8").splitlines():
@@ -61,7 +61,7 @@ def test_the_shipped_file_tells_the_default_and_the_unit_of_each_key() -> None:
         assert "milliseconds" in told[key] or not key.endswith("_ms"), key
 
 
-def test_flags_go_over_variables_over_the_file(write_yaml: WriteYaml) -> None:
+def test_flags_override_the_environment_which_overrides_the_file(write_yaml: WriteYaml) -> None:
     path = write_yaml("port: 1\nmin_replicas: 1\nlog_format: json\n")
     environ = {"PROCGUARD_LIGHTHOUSE_MIN_REPLICAS": "2", "PROCGUARD_LIGHTHOUSE_PORT": "2"}
     config = load_lighthouse_config(path, {"port": 3, "bind": None}, environ)
@@ -69,7 +69,7 @@ def test_flags_go_over_variables_over_the_file(write_yaml: WriteYaml) -> None:
     assert config.bind == "127.0.0.1"
 
 
-def test_a_variable_for_every_key() -> None:
+def test_every_key_has_an_environment_variable() -> None:
     environ = {
         "PROCGUARD_LIGHTHOUSE_BIND": "0.0.0.0",
         "PROCGUARD_LIGHTHOUSE_PORT": "0",
@@ -126,12 +126,12 @@ def test_an_empty_file_is_the_defaults(write_yaml: WriteYaml, text: str) -> None
     assert load_lighthouse_config(write_yaml(text), environ={}) == LighthouseConfig()
 
 
-def test_the_home_directory_can_be_meant(write_yaml: WriteYaml, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tilde_expands_to_the_home_directory(write_yaml: WriteYaml, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/ada")
     assert load_lighthouse_config(write_yaml("state_dir: ~/lh"), environ={}).state_dir == Path("/home/ada/lh")
 
 
-def test_a_path_in_the_file_is_seen_from_its_folder(write_yaml: WriteYaml, tmp_path: Path) -> None:
+def test_path_in_the_file_is_relative_to_its_directory(write_yaml: WriteYaml, tmp_path: Path) -> None:
     path = write_yaml("keys: keys\nstate_dir: ../${JOB}/state\n")
     config = load_lighthouse_config(path, environ={"JOB": "a"})
     assert (config.keys, config.state_dir) == (tmp_path / "keys", tmp_path.parent / "a" / "state")
@@ -143,7 +143,7 @@ def test_a_path_in_the_file_is_seen_from_its_folder(write_yaml: WriteYaml, tmp_p
 
 
 @pytest.mark.parametrize(("text", "address"), [("localhost", "127.0.0.1"), ("127.0.0.2",) * 2, ("::1",) * 2])
-def test_loopback_needs_no_word(text: str, address: str) -> None:
+def test_loopback_bind_does_not_require_insecure(text: str, address: str) -> None:
     assert load_lighthouse_config(None, {"bind": text}, {}).bind == address
 
 
@@ -157,7 +157,7 @@ def test_loopback_needs_no_word(text: str, address: str) -> None:
         ("::1", "::1", 29510),
     ],
 )
-def test_the_port_may_stand_in_the_bind(write_yaml: WriteYaml, text: str, bind: str, port: int) -> None:
+def test_bind_may_include_the_port(write_yaml: WriteYaml, text: str, bind: str, port: int) -> None:
     for config in (
         load_lighthouse_config(None, {"bind": text}, {}),
         load_lighthouse_config(None, None, {"TORCHFT_LIGHTHOUSE_BIND": text}),
@@ -166,29 +166,29 @@ def test_the_port_may_stand_in_the_bind(write_yaml: WriteYaml, text: str, bind: 
         assert (config.bind, config.port) == (bind, port)
 
 
-def test_the_port_in_a_bind_has_the_rank_of_its_source(write_yaml: WriteYaml) -> None:
+def test_port_in_bind_has_the_precedence_of_its_source(write_yaml: WriteYaml) -> None:
     path = write_yaml("bind: 127.0.0.1:1\n")
     assert load_lighthouse_config(path, {"port": 2}, {}).port == 2
     flags = {"bind": "127.0.0.1:4", "port": 4}
     assert load_lighthouse_config(path, flags, {"PROCGUARD_LIGHTHOUSE_PORT": "3"}).port == 4
 
 
-def test_a_configuration_does_not_change() -> None:
+def test_configuration_is_frozen() -> None:
     with pytest.raises(ValueError, match="frozen"):
         LighthouseConfig().port = 1  # type: ignore[misc]
 
 
-# --- what cannot ---
+# --- invalid values ---
 
 
-def test_an_unknown_key_is_told_the_nearest_known_one(write_yaml: WriteYaml) -> None:
+def test_unknown_key_error_suggests_the_closest_key(write_yaml: WriteYaml) -> None:
     path = write_yaml("port: 1\nmin_replica: 3\n")
     assert problem_of(path) == (
         f"{path}, line 2: min_replica = 3 is not a key of the lighthouse; did you mean min_replicas?"
     )
 
 
-def test_an_unknown_key_like_no_other_is_told_all(write_yaml: WriteYaml) -> None:
+def test_unknown_key_without_a_close_match_lists_the_valid_keys(write_yaml: WriteYaml) -> None:
     problem = problem_of(write_yaml("zebra: 1\n"))
     assert "bind, port, keys, insecure, min_replicas" in problem
 
@@ -216,14 +216,14 @@ def test_an_unknown_key_like_no_other_is_told_all(write_yaml: WriteYaml) -> None
         ("state_dir: 5", "state_dir = 5 must be the path of a directory"),
     ],
 )
-def test_a_value_that_does_not_fit(write_yaml: WriteYaml, line: str, said: str) -> None:
+def test_invalid_value_is_reported_with_its_line(write_yaml: WriteYaml, line: str, said: str) -> None:
     path = write_yaml(f"# a comment\n{line}\n")
     problem = problem_of(path)
     assert problem.startswith(f"{path}, line 2: {said}")
     assert len(problem.splitlines()) == 1
 
 
-def test_the_place_of_a_bad_value_is_named() -> None:
+def test_invalid_value_is_reported_with_its_source() -> None:
     assert problem_of(environ={"PROCGUARD_LIGHTHOUSE_PORT": "http"}) == (
         "PROCGUARD_LIGHTHOUSE_PORT: port = 'http' must be an integer"
     )
@@ -233,7 +233,7 @@ def test_the_place_of_a_bad_value_is_named() -> None:
     assert problem_of(overrides={"min_replicas": 0}).startswith("--min-replicas: min_replicas = 0 must be")
 
 
-def test_all_that_is_wrong_is_said_at_once(write_yaml: WriteYaml) -> None:
+def test_all_errors_are_reported_together(write_yaml: WriteYaml) -> None:
     path = write_yaml("min_replica: 3\nlog_format: xml\n")
     problem = problem_of(path, {"bind": "nowhere"}, {"PROCGUARD_LIGHTHOUSE_PORT": "x"})
     assert sorted(line.split(":")[0] for line in problem.splitlines()) == sorted(
@@ -241,7 +241,7 @@ def test_all_that_is_wrong_is_said_at_once(write_yaml: WriteYaml) -> None:
     )
 
 
-def test_a_wrong_value_is_told_also_where_a_later_source_hides_it(write_yaml: WriteYaml) -> None:
+def test_invalid_value_is_reported_even_if_overridden(write_yaml: WriteYaml) -> None:
     path = write_yaml("port: many\n")
     assert problem_of(path, {"port": 1}, {"PROCGUARD_LIGHTHOUSE_PORT": "-1"}).splitlines() == [
         f"{path}, line 1: port = 'many' must be an integer",
@@ -249,12 +249,12 @@ def test_a_wrong_value_is_told_also_where_a_later_source_hides_it(write_yaml: Wr
     ]
 
 
-def test_a_pair_is_judged_by_what_counts_in_the_end(write_yaml: WriteYaml) -> None:
+def test_cross_key_constraints_use_the_effective_values(write_yaml: WriteYaml) -> None:
     path = write_yaml("heartbeat_timeout_ms: 100\ndisconnect_grace_ms: 50\n")
     assert load_lighthouse_config(path, {"heartbeat_timeout_ms": 300}, {}).heartbeat_timeout_ms == 300
 
 
-def test_a_pair_that_cannot_stand_together_is_named_with_values_and_places(write_yaml: WriteYaml) -> None:
+def test_conflicting_keys_are_reported_with_values_and_sources(write_yaml: WriteYaml) -> None:
     path = write_yaml("heartbeat_timeout_ms: 299\ndisconnect_grace_ms: 100\n")
     assert problem_of(path).endswith(" 300")
     assert problem_of(path).startswith(
@@ -269,19 +269,19 @@ def test_a_pair_that_cannot_stand_together_is_named_with_values_and_places(write
         ("disconnect_grace_ms", 1000, "--disconnect-grace-ms", "lower it below 1000"),
     ],
 )
-def test_each_pair_has_its_remedy(key: str, value: int, flag: str, remedy: str) -> None:
+def test_each_key_conflict_suggests_a_fix(key: str, value: int, flag: str, remedy: str) -> None:
     problem = problem_of(overrides={key: value})
     assert problem.startswith(f"{key} = {value} ({flag}) and heartbeat_timeout_ms = 1000 (default): ")
     assert problem.endswith(remedy)
 
 
-def test_several_impossible_pairs_are_all_named() -> None:
+def test_all_key_conflicts_are_reported() -> None:
     problem = problem_of(overrides={"heartbeat_timeout_ms": 100, "thread_heartbeat_timeout_ms": 50})
     assert len(problem.splitlines()) == 3
 
 
 @pytest.mark.parametrize("bind", ["0.0.0.0", "::", "10.0.0.7", "::ffff:10.0.0.7"])
-def test_beyond_this_machine_only_when_it_is_said_out_loud(bind: str) -> None:
+def test_non_loopback_bind_without_keys_requires_insecure(bind: str) -> None:
     problem = problem_of(overrides={"bind": bind})
     assert problem.startswith(f"bind = {bind!r} (--bind) and insecure = False (default): ")
     assert "--insecure" in problem
@@ -289,7 +289,7 @@ def test_beyond_this_machine_only_when_it_is_said_out_loud(bind: str) -> None:
     assert load_lighthouse_config(None, {"bind": bind, "insecure": True}, {}).bind == bind
 
 
-def test_two_ports_from_one_source() -> None:
+def test_two_ports_from_one_source_are_rejected() -> None:
     assert problem_of(overrides={"bind": "127.0.0.1:1", "port": 2}) == (
         "bind = '127.0.0.1:1' (--bind) and port = 2 (--port): two different ports; specify the port only once"
     )
@@ -307,52 +307,52 @@ def test_two_ports_from_one_source() -> None:
         ("127.0.0.1:٣", "--bind: bind = '127.0.0.1:٣' must be an IP address of this machine"),
     ],
 )
-def test_a_bind_that_makes_no_sense(bind: str, said: str) -> None:
+def test_invalid_bind_is_rejected(bind: str, said: str) -> None:
     problem = problem_of(overrides={"bind": bind})
     assert problem.startswith(said)
     assert len(problem.splitlines()) == 1
 
 
-def test_a_port_in_the_bind_does_not_make_it_safe() -> None:
+def test_non_loopback_bind_with_a_port_still_requires_insecure() -> None:
     assert "--insecure" in problem_of(overrides={"bind": "[::]:29510"})
     config = load_lighthouse_config(None, {"bind": "[::]:29510", "insecure": True}, {})
     assert (config.bind, config.port) == ("::", 29510)
 
 
-# --- files that are no configuration ---
+# --- invalid files ---
 
 
-def test_a_missing_file(tmp_path: Path) -> None:
+def test_missing_file_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "missing.yaml"
     assert problem_of(path) == (
         f"{path}: cannot be read (No such file or directory); check the --config path"
     )
 
 
-def test_a_directory(tmp_path: Path) -> None:
+def test_directory_is_rejected(tmp_path: Path) -> None:
     assert "cannot be read (Is a directory)" in problem_of(tmp_path)
 
 
 @pytest.mark.parametrize(
     ("text", "shown"), [("- port\n", "['port']"), ("port 29510\n", "'port 29510'"), ("5", "5")]
 )
-def test_a_file_that_is_no_mapping(write_yaml: WriteYaml, text: str, shown: str) -> None:
+def test_file_that_is_not_a_mapping_is_rejected(write_yaml: WriteYaml, text: str, shown: str) -> None:
     path = write_yaml(text)
     assert problem_of(path) == f"{path}: expected a mapping (key: value), got {shown}"
 
 
-def test_a_key_that_stands_twice(write_yaml: WriteYaml) -> None:
+def test_duplicate_key_is_rejected(write_yaml: WriteYaml) -> None:
     path = write_yaml("port: 1\nbind: ::1\nport: 2\n")
     assert problem_of(path) == f"{path}, line 3: the key port is already set; remove the duplicate"
 
 
-def test_a_key_that_stands_twice_deep_inside(write_yaml: WriteYaml) -> None:
+def test_nested_duplicate_key_is_rejected(write_yaml: WriteYaml) -> None:
     path = write_yaml("port:\n  a: [{b: 1,\n    b: 2}]\n")
     assert problem_of(path).startswith(f"{path}, line 3: the key b is already set")
 
 
 @pytest.mark.parametrize("key", ["on", "8080", "~", "[a]", "{a: b}"])
-def test_a_key_that_is_no_text(write_yaml: WriteYaml, key: str) -> None:
+def test_non_string_key_is_rejected(write_yaml: WriteYaml, key: str) -> None:
     path = write_yaml(f"? {key}\n: 1\n")
     problem = problem_of(path)
     assert problem.startswith(f"{path}, line 1: the key ")
@@ -376,24 +376,24 @@ def test_a_key_that_is_no_text(write_yaml: WriteYaml, key: str) -> None:
         "port: \0\n",
     ],
 )
-def test_what_is_not_yaml(write_yaml: WriteYaml, text: str) -> None:
+def test_invalid_yaml_is_reported_in_one_line(write_yaml: WriteYaml, text: str) -> None:
     path = write_yaml(text)
     problem = problem_of(path)
     assert problem.startswith(str(path))
     assert len(problem.splitlines()) == 1
 
 
-def test_what_is_not_text(tmp_path: Path) -> None:
+def test_binary_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "l.yaml"
     path.write_bytes(b"port: \xff\xfe\x00")
     assert problem_of(path).startswith(f"{path}, line 1: ")
 
 
-def test_a_file_nested_beyond_reason(write_yaml: WriteYaml) -> None:
+def test_deeply_nested_file_is_rejected(write_yaml: WriteYaml) -> None:
     assert problem_of(write_yaml("port: " + "[" * 5_000)).endswith("nested too deeply for a configuration")
 
 
-def test_a_file_larger_than_any_configuration(tmp_path: Path) -> None:
+def test_oversized_file_is_rejected(tmp_path: Path) -> None:
     path = tmp_path / "l.yaml"
     path.write_bytes(b"#" * (FILE_BYTES_MAX + 1))
     assert (
@@ -402,20 +402,18 @@ def test_a_file_larger_than_any_configuration(tmp_path: Path) -> None:
     )
 
 
-def test_a_bomb_of_aliases_is_shown_in_part(write_yaml: WriteYaml) -> None:
+def test_alias_bomb_yields_a_bounded_error_message(write_yaml: WriteYaml) -> None:
     levels = ["l0: &l0 [x, x, x, x, x, x, x, x, x, x]"]
     levels += [f"l{n}: &l{n} [{', '.join([f'*l{n - 1}'] * 10)}]" for n in range(1, 30)]
     assert len(problem_of(write_yaml("\n".join(levels)))) < 20_000
 
 
-def test_a_value_that_holds_itself(write_yaml: WriteYaml) -> None:
+def test_recursive_value_is_rejected(write_yaml: WriteYaml) -> None:
     assert "port = [[" in problem_of(write_yaml("port: &a [*a]\n"))
 
 
 @given(st.text(alphabet=st.sampled_from("portbind:{}[]&*!<>|-?#'\"\n\t 0129.~%@`,\\"), max_size=80))
-def test_whatever_the_file_holds_it_is_a_configuration_or_a_clear_error(
-    tmp_path_factory: pytest.TempPathFactory, text: str
-) -> None:
+def test_any_file_loads_or_raises_a_config_error(tmp_path_factory: pytest.TempPathFactory, text: str) -> None:
     path = tmp_path_factory.getbasetemp() / "any.yaml"
     path.write_text(text, encoding="utf-8")
     try:

@@ -1,4 +1,4 @@
-"""The guard's YAML: what can be read, what is said of what cannot, and that all of it is said at once."""
+"""Loading and validating the guard's YAML file. All errors are reported together."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def write_yaml(tmp_path: Path) -> WriteYaml:
 
 
 def problems_of(path: Path, environ: dict[str, str] | None = None) -> list[str]:
-    """Each problem, without the file's name."""
+    """Return the problem messages without the file name."""
     _, problems = ConfigLoader(path, environ if environ is not None else {"HOME": "/home/ada"}).check()
     return [str(problem).removeprefix(f"{path}, ") for problem in problems]
 
@@ -36,7 +36,7 @@ def problems_of(path: Path, environ: dict[str, str] | None = None) -> list[str]:
 WORKER = "workers:\n- worker_id: a\n  command: sleep 1\n"
 
 
-# --- what can be read ---
+# --- valid configurations ---
 
 
 @pytest.mark.parametrize("text", ["", "workers:\n", "workers: []\n", "recovery:\n", "web: {}\n"])
@@ -64,7 +64,7 @@ def test_a_command_is_a_line_or_a_list(write_yaml: WriteYaml) -> None:
     assert line.command == listed.command == ("sh", "-c", "echo ${RANK} ~")
 
 
-def test_every_section_is_taken(write_yaml: WriteYaml) -> None:
+def test_every_section_is_loaded(write_yaml: WriteYaml) -> None:
     text = """
 monitoring: {interval: 2, heartbeat_timeout: 6, zombie_detection: false, cpu_threshold: 0.5,
              memory_threshold: 3}
@@ -85,19 +85,19 @@ web: {enabled: true, host: localhost, port: 1}
     assert (config.web.enabled, config.web.port) == (True, 1)
 
 
-def test_a_class_of_ones_own_is_told_whatever_stands_there(write_yaml: WriteYaml) -> None:
+def test_custom_adapter_accepts_any_adapter_config(write_yaml: WriteYaml) -> None:
     text = "communication: {adapter_type: 'my.place:Adapter', adapter_config: {colour: red, depth: [1]}}\n"
     config = ConfigLoader(write_yaml(text)).load().communication
     assert config.adapter_config.model_extra == {"colour": "red", "depth": [1]}
 
 
 @pytest.mark.parametrize(("written", "taken"), [("TERM", "SIGTERM"), ("sigint", "SIGINT"), ("SIGUSR1",) * 2])
-def test_a_signal_by_any_of_its_names(write_yaml: WriteYaml, written: str, taken: str) -> None:
+def test_stop_signal_names_are_normalized(write_yaml: WriteYaml, written: str, taken: str) -> None:
     [worker] = ConfigLoader(write_yaml(WORKER + f"  stop_signal: {written}\n")).load().workers
     assert worker.stop_signal == taken
 
 
-def test_a_configuration_does_not_change(write_yaml: WriteYaml) -> None:
+def test_configuration_is_frozen(write_yaml: WriteYaml) -> None:
     config = ConfigLoader(write_yaml(WORKER)).load()
     with pytest.raises(ValueError, match="frozen"):
         config.workers[0].max_restarts = 1  # type: ignore[misc]
@@ -118,7 +118,7 @@ def test_a_relative_path_is_relative_to_the_files_folder(
         assert worker.working_dir == str(path.parent)
 
 
-def test_ten_workers_alike_are_written_once(write_yaml: WriteYaml) -> None:
+def test_workers_share_settings_through_merge_keys(write_yaml: WriteYaml) -> None:
     text = """
 x-trainer: &trainer
   command: sleep 60
@@ -145,7 +145,7 @@ def test_numbers_in_env_are_taken_as_they_are_written(write_yaml: WriteYaml) -> 
     assert worker.env == env
 
 
-def test_variables_and_the_home_directory_in_paths_and_variables_alone_in_env(write_yaml: WriteYaml) -> None:
+def test_paths_expand_variables_and_tilde_but_env_expands_only_variables(write_yaml: WriteYaml) -> None:
     text = WORKER + (
         "  pid_file: ~/${RUN}/a.pid\n"
         "  log_file: ${LOGS:-/var/log}/a.log\n"
@@ -158,14 +158,14 @@ def test_variables_and_the_home_directory_in_paths_and_variables_alone_in_env(wr
     assert worker.env == {"X": "~/run", "Y": "$RUN ${RUN}", "Z": "z", "E": ""}
 
 
-def test_what_was_filled_in_is_not_filled_in_again(write_yaml: WriteYaml) -> None:
+def test_values_are_expanded_only_once(write_yaml: WriteYaml) -> None:
     path = write_yaml("state: {state_file: 'a$${HOME}/s.json'}\n" + WORKER + "  log_file: 'a$${HOME}/l'\n")
     config = ConfigLoader(path, {"HOME": "/x"}).load()
     assert config.state.state_file == str(path.parent / "a${HOME}/s.json")
     assert config.workers[0].log_file == str(path.parent / "a${HOME}/l")
 
 
-def test_the_state_file_is_known_whatever_else_is_wrong(write_yaml: WriteYaml) -> None:
+def test_state_file_is_resolved_despite_other_errors(write_yaml: WriteYaml) -> None:
     for text, file in [
         ("state: {state_file: ~/s.json}\nworkers: 5\n", Path("/home/ada/s.json")),
         ("state: {state_file: a/s.json, auto_save: 7}\n", None),
@@ -182,7 +182,7 @@ def test_the_state_file_is_known_whatever_else_is_wrong(write_yaml: WriteYaml) -
         ConfigLoader(path.parent / "no.yaml").state_file()
 
 
-def test_workers_that_share_an_alias_are_filled_in_each(write_yaml: WriteYaml) -> None:
+def test_values_shared_through_an_alias_are_expanded_once_per_worker(write_yaml: WriteYaml) -> None:
     text = """workers:
 - {worker_id: a, command: sleep 1, env: &env {X: "${HOME}"}}
 - {worker_id: b, command: sleep 1, env: *env}
@@ -203,12 +203,12 @@ def test_workers_that_share_an_alias_are_filled_in_each(write_yaml: WriteYaml) -
         ("pid_file: '${EMPTY:-}'", "pid_file = '${EMPTY:-}' is empty"),
     ],
 )
-def test_what_cannot_be_filled_in(write_yaml: WriteYaml, line: str, said: str) -> None:
+def test_expansion_errors_are_reported(write_yaml: WriteYaml, line: str, said: str) -> None:
     [problem] = problems_of(write_yaml(WORKER + f"  {line}\n"))
     assert problem.startswith(f"line 4: workers[0].{said}")
 
 
-# --- what cannot be ---
+# --- invalid configurations ---
 
 
 @pytest.mark.parametrize(
@@ -248,7 +248,7 @@ def test_what_cannot_be_filled_in(write_yaml: WriteYaml, line: str, said: str) -
         ("on_supervisor_death: die", "on_supervisor_death = 'die' must be 'keep' or 'kill'"),
     ],
 )
-def test_a_workers_key_that_cannot_be(write_yaml: WriteYaml, line: str, said: str) -> None:
+def test_invalid_worker_setting_is_reported(write_yaml: WriteYaml, line: str, said: str) -> None:
     [problem] = problems_of(write_yaml(WORKER + f"  {line}\n"))
     assert problem.startswith(f"line 4: workers[0].{said}")
 
@@ -274,7 +274,7 @@ def test_a_command_that_cannot_run(write_yaml: WriteYaml, command: str, said: st
     assert problem.startswith(f"line 3: workers[0].command = {said}")
 
 
-def test_each_word_of_a_command_is_text(write_yaml: WriteYaml) -> None:
+def test_command_arguments_must_be_strings(write_yaml: WriteYaml) -> None:
     path = write_yaml("workers: [{worker_id: a, command: [sleep, 1]}]\n")
     assert problems_of(path) == ["line 1: workers[0].command[1] = 1 must be a string; put it in quotes"]
 
@@ -304,7 +304,7 @@ def test_each_word_of_a_command_is_text(write_yaml: WriteYaml) -> None:
         ("logging: {file: /}", "logging.file = '/' is a directory; specify a file"),
     ],
 )
-def test_a_key_of_the_guard_that_cannot_be(write_yaml: WriteYaml, text: str, said: str) -> None:
+def test_invalid_guard_setting_is_reported(write_yaml: WriteYaml, text: str, said: str) -> None:
     [problem] = problems_of(write_yaml(text + "\n"))
     assert problem.startswith(f"line 1: {said}")
 
@@ -314,13 +314,13 @@ def test_a_timeout_of_less_than_three_intervals_names_both(write_yaml: WriteYaml
     assert re.match(r"line 1: monitoring.heartbeat_timeout = 10.0 .*monitoring.interval = 4 .* 12$", problem)
 
 
-def test_tasks_do_not_move_where_that_may_be_forgotten(write_yaml: WriteYaml) -> None:
+def test_task_reassignment_requires_auto_save(write_yaml: WriteYaml) -> None:
     text = "recovery: {task_reassignment: true}\nstate: {auto_save: false}\n"
     [problem] = problems_of(write_yaml(text))
     assert re.match(r"line 2: state.auto_save = False .*recovery.task_reassignment", problem)
 
 
-def test_the_keys_of_the_lighthouse_adapter(write_yaml: WriteYaml) -> None:
+def test_lighthouse_adapter_settings_are_validated(write_yaml: WriteYaml) -> None:
     text = "communication: {adapter_type: lighthouse, adapter_config: {job_id: 7, keys: '', jobs: x}}\n"
     assert [problem.split(";")[0] for problem in problems_of(write_yaml(text))] == [
         "line 1: communication.adapter_config.job_id = 7 must be a job name of 1 to 255 bytes",
@@ -329,7 +329,7 @@ def test_the_keys_of_the_lighthouse_adapter(write_yaml: WriteYaml) -> None:
     ]
 
 
-def test_workers_that_get_in_each_others_way(write_yaml: WriteYaml) -> None:
+def test_duplicate_ids_tasks_and_files_are_rejected(write_yaml: WriteYaml) -> None:
     text = """workers:
 - {worker_id: a, command: sleep 1, tasks: [t], pid_file: p, log_file: l}
 - {worker_id: b, command: sleep 1, tasks: [u, t], pid_file: p, log_file: l}
@@ -353,9 +353,7 @@ def test_workers_that_get_in_each_others_way(write_yaml: WriteYaml) -> None:
         ("w", "w.log", "sends stderr to '{folder}/w.err', which is also the stderr file of a"),
     ],
 )
-def test_what_goes_to_stderr_is_not_mixed_either(
-    write_yaml: WriteYaml, first: str, second: str, phrase: str
-) -> None:
+def test_shared_stderr_file_is_rejected(write_yaml: WriteYaml, first: str, second: str, phrase: str) -> None:
     text = f"""workers:
 - {{worker_id: a, command: sleep 1, log_file: {first}}}
 - {{worker_id: b, command: sleep 1, log_file: {second}}}
@@ -367,7 +365,7 @@ def test_what_goes_to_stderr_is_not_mixed_either(
     assert phrase.format(folder=path.parent) in problem
 
 
-def test_each_circle_is_named_once_and_nobody_else_is_blamed(write_yaml: WriteYaml) -> None:
+def test_each_dependency_cycle_is_reported_once_with_only_its_members(write_yaml: WriteYaml) -> None:
     text = "workers:\n" + "".join(
         f"- {{worker_id: {name}, command: sleep 1, depends_on: [{needs}]}}\n"
         for name, needs in [("a", "b"), ("b", "c"), ("c", "a"), ("d", "e"), ("e", "d"), ("f", "a"), ("g", "")]
@@ -379,7 +377,7 @@ def test_each_circle_is_named_once_and_nobody_else_is_blamed(write_yaml: WriteYa
     assert circles[1] in ("d -> e -> d", "e -> d -> e")
 
 
-def test_whom_a_mistake_hides_is_not_called_unknown(write_yaml: WriteYaml) -> None:
+def test_dependency_on_an_invalid_worker_is_not_reported_as_unknown(write_yaml: WriteYaml) -> None:
     text = "workers:\n- {worker_id: a, command: sleep 1, depends_on: [b]}\n- {worker_id: b}\n"
     assert problems_of(write_yaml(text)) == [
         "line 3: workers[1].command is missing; write command: python train.py"
@@ -410,7 +408,7 @@ def test_a_wrong_value_is_not_blamed_on_another_key(write_yaml: WriteYaml, wrong
     assert len(problems_of(write_yaml(f"workers: [{{worker_id: a, {entry}}}]\n"))) == 1
 
 
-def test_all_that_is_wrong_is_said_at_once_from_top_to_bottom(write_yaml: WriteYaml) -> None:
+def test_all_errors_are_reported_together_in_line_order(write_yaml: WriteYaml) -> None:
     text = """workers:
 - worker_id: a
   command: no-such-program
@@ -439,29 +437,29 @@ logging: {level: loud}
         "state: &x {state_file: *x}\n",
     ],
 )
-def test_what_holds_itself(write_yaml: WriteYaml, text: str) -> None:
+def test_recursive_values_are_rejected(write_yaml: WriteYaml, text: str) -> None:
     config, problems = ConfigLoader(write_yaml(text)).check()
     assert config is None
     assert all(len(str(problem)) < 2000 for problem in problems)
 
 
-def test_more_workers_than_a_guard_takes(write_yaml: WriteYaml) -> None:
+def test_too_many_workers_are_rejected(write_yaml: WriteYaml) -> None:
     [problem] = problems_of(write_yaml("workers:\n" + "- {}\n" * 10_001))
     assert "has 10001 workers, but the limit is 10000" in problem
 
 
-def test_a_key_that_stands_twice(write_yaml: WriteYaml) -> None:
+def test_duplicate_key_is_rejected(write_yaml: WriteYaml) -> None:
     path = write_yaml(WORKER + "  command: sleep 2\n")
     with pytest.raises(ConfigError, match=r"line 4: the key command is already set"):
         ConfigLoader(path).load()
 
 
-def test_a_missing_file(tmp_path: Path) -> None:
+def test_missing_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"no\.yaml: cannot be read \(No such file"):
         ConfigLoader(tmp_path / "no.yaml").load()
 
 
-def test_thousands_of_mistakes_are_told_in_part(write_yaml: WriteYaml) -> None:
+def test_long_error_list_is_truncated(write_yaml: WriteYaml) -> None:
     path = write_yaml("workers:\n" + "- {}\n" * 5_000)
     with pytest.raises(ConfigError) as caught:
         ConfigLoader(path).load()
@@ -482,9 +480,7 @@ WORDS = ["workers", "worker_id", "command", "env", "state", "a", "${X}", "~", "5
         ),
     )
 )
-def test_whatever_the_file_holds_it_is_a_configuration_or_a_clear_error(
-    tmp_path_factory: pytest.TempPathFactory, text: str
-) -> None:
+def test_any_file_loads_or_yields_located_errors(tmp_path_factory: pytest.TempPathFactory, text: str) -> None:
     path = tmp_path_factory.getbasetemp() / "any_guard.yaml"
     path.write_text(f"workers: {text}\n", encoding="utf-8")
     config, problems = ConfigLoader(path, {}).check()

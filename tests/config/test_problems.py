@@ -1,4 +1,4 @@
-"""pydantic's errors in our words, and where in a model a key stands."""
+"""Translating pydantic errors into ProcGuard's messages, and locating keys in a model."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def told(content: object, path: KeyPath = ()) -> list[str]:
     return [str(problem) for problem in problems]
 
 
-def test_what_fits_is_the_model() -> None:
+def test_valid_content_yields_the_model() -> None:
     model, problems = validated(Outer, {"inner": {"name": "x"}}, place)
     assert (model, problems) == (Outer(inner=Inner(name="x")), [])
 
@@ -70,17 +70,17 @@ def test_what_fits_is_the_model() -> None:
         ({"inner": {"name": "x", "size": True}}, "at inner.size: inner.size = True must be an integer"),
     ],
 )
-def test_what_does_not_fit_is_one_line(content: object, said: str) -> None:
+def test_each_validation_error_is_one_line(content: object, said: str) -> None:
     assert told(content) == [said]
 
 
-def test_the_path_above_is_part_of_the_key() -> None:
+def test_parent_path_is_prefixed_to_the_key() -> None:
     assert told({"ratio": None}, ("workers", 3)) == [
         "at workers[3].ratio: workers[3].ratio = None must be a number"
     ]
 
 
-def test_all_problems_are_told_and_none_names_pydantic() -> None:
+def test_all_problems_are_reported_without_pydantic_wording() -> None:
     found = told({"ratio": "x", "inner": {"size": "y"}, "other": 1, "many": ({"name": "x"},) * 3})
     assert len(found) == 5
     assert not any("pydantic" in line or "Input" in line or "type=" in line for line in found)
@@ -92,7 +92,7 @@ def test_a_value_of_any_length_is_one_short_line() -> None:
     assert "\n" not in shown(value)
 
 
-def test_the_model_that_holds_a_key() -> None:
+def test_model_at_returns_the_model_for_a_key_path() -> None:
     assert model_at(Outer, ()) is Outer
     assert model_at(Outer, ("inner",)) is Inner
     assert model_at(Outer, ("many", 5)) is Inner
@@ -100,11 +100,11 @@ def test_the_model_that_holds_a_key() -> None:
         assert model_at(Outer, path) is None
 
 
-def test_the_nearest_or_all() -> None:
+def test_nearest_suggests_a_close_match_or_lists_all_choices() -> None:
     assert nearest("tiem", ["time", "space"]) == "did you mean time?"
     assert nearest("zebra", ["time", "space"], "there are") == "there are time, space"
 
 
-def test_a_problem_without_a_place_is_its_sentence() -> None:
+def test_problem_without_a_location_has_no_prefix() -> None:
     problems = [Problem("", "a", "a = 1 is wrong"), Problem("f, line 2", "b", "b = 2 is too")]
     assert one_line_each(problems) == "a = 1 is wrong\nf, line 2: b = 2 is too"

@@ -1,4 +1,4 @@
-"""Commands that only a shell would understand are named, with the remedy; all others pass."""
+"""Detecting commands that contain shell syntax."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from procguard.config.shell_syntax import shells_own
         ("make data\npython3 train.py", "'python3'"),
     ],
 )
-def test_what_only_a_shell_understands(command: str, words: str) -> None:
+def test_shell_syntax_is_detected(command: str, words: str) -> None:
     assert words in shells_own(command)
 
 
@@ -61,5 +61,5 @@ def test_what_only_a_shell_understands(command: str, words: str) -> None:
         r"cat my\ file",
     ],
 )
-def test_what_needs_no_shell(command: str) -> None:
+def test_command_without_shell_syntax_is_accepted(command: str) -> None:
     assert shells_own(command) == ""

@@ -1,4 +1,4 @@
-"""A worker's settings as given from Python, and what this machine must have for it."""
+"""Parsing worker settings from Python, and checking their paths on this machine."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.closed_folder import close
 COMMAND = {"command": "sleep 1"}
 
 
-def test_a_mapping_with_the_yamls_keys() -> None:
+def test_parse_worker_accepts_a_mapping_with_the_yaml_keys() -> None:
     worker = parse_worker(
         "a", {"command": "sleep '1 2'", "max_restarts": 0, "depends_on": ["b"], "stop_timeout": 3}
     )
@@ -59,19 +59,19 @@ def test_lines_are_joined_as_a_shell_joins_them() -> None:
         ("a", {**COMMAND, "worker_type": 5}, "worker_type = 5"),
     ],
 )
-def test_what_cannot_be(worker_id: str, config: Any, said: str) -> None:
+def test_invalid_settings_are_rejected(worker_id: str, config: Any, said: str) -> None:
     with pytest.raises(UsageError) as caught:
         parse_worker(worker_id, config)
     assert said in str(caught.value)
 
 
-def test_all_of_it_at_once() -> None:
+def test_all_errors_are_reported_together() -> None:
     with pytest.raises(UsageError) as caught:
         parse_worker("a", {"comand": "x", "max_restarts": -1})
     assert len(str(caught.value).splitlines()) == 3
 
 
-# --- what this machine must have
+# --- path checks
 
 
 def missing(tmp_path: Path, **settings: Any) -> list[tuple[str, str]]:
@@ -79,14 +79,14 @@ def missing(tmp_path: Path, **settings: Any) -> list[tuple[str, str]]:
     return [(found.key, found.phrase) for found in missing_places(worker)]
 
 
-def test_nothing_is_missing_and_nothing_is_made(tmp_path: Path) -> None:
+def test_path_checks_create_no_files(tmp_path: Path) -> None:
     assert missing(tmp_path, pid_file=f"{tmp_path}/a.pid", log_file="logs/today/a.log") == []
     assert list(tmp_path.iterdir()) == []
     [(key, phrase)] = missing(tmp_path, pid_file="run/a.pid")
     assert (key, f"{tmp_path}/run does not exist" in phrase) == ("pid_file", True)
 
 
-def test_a_program_is_looked_for_where_the_worker_would(tmp_path: Path) -> None:
+def test_executable_is_resolved_with_the_workers_directory_and_path(tmp_path: Path) -> None:
     program = tmp_path / "bin" / "mine"
     program.parent.mkdir()
     program.write_text("#!/bin/sh\n")
@@ -101,7 +101,7 @@ def test_a_program_is_looked_for_where_the_worker_would(tmp_path: Path) -> None:
     assert "not executable" in phrase
 
 
-def test_a_folder_that_is_none(tmp_path: Path) -> None:
+def test_invalid_working_dir_is_reported(tmp_path: Path) -> None:
     file = tmp_path / "file"
     file.write_text("")
     assert "not a directory" in dict(missing(tmp_path, working_dir=str(file)))["working_dir"]
@@ -118,13 +118,13 @@ def test_files_that_could_not_be_written(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may write anywhere")
-def test_a_folder_in_which_one_may_not_write(tmp_path: Path) -> None:
+def test_unwritable_directory_is_reported(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)
     [(key, phrase)] = missing(tmp_path, pid_file="a.pid")
     assert (key, "not writable" in phrase) == ("pid_file", True)
 
 
-def test_a_folder_that_one_may_not_enter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_inaccessible_directory_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     shut = tmp_path / "shut"
     close(shut, monkeypatch)
     [(key, phrase)] = missing(tmp_path, working_dir=str(shut / "job"))
@@ -134,7 +134,7 @@ def test_a_folder_that_one_may_not_enter(tmp_path: Path, monkeypatch: pytest.Mon
     assert found[0][1].startswith("starts with shut/train, which")
 
 
-def test_where_errors_go() -> None:
+def test_stderr_path_is_derived_from_the_log_path() -> None:
     assert error_file_of(Path("logs/w0.log")) == Path("logs/w0.err")
     assert error_file_of(Path("logs/w0.err")) == Path("logs/w0.err.err")
     assert error_file_of(Path("w0")) == Path("w0.err")

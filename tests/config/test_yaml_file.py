@@ -1,4 +1,4 @@
-"""Where in a YAML file things stand; what is no configuration is in tests/config/test_lighthouse.py."""
+"""YAML parsing and the line numbers of keys. More invalid files are tested in test_lighthouse.py."""
 
 from __future__ import annotations
 
@@ -58,9 +58,7 @@ def test_a_key_and_an_item_have_their_line(file: YamlFile, path: KeyPath, line: 
     ("path", "line"),
     [(("list", 0, "nothing"), 4), (("list", 9), 3), (("first", "x"), 2), (("nothing",), 2), ((), 2)],
 )
-def test_what_is_not_there_has_the_line_of_what_would_hold_it(
-    file: YamlFile, path: KeyPath, line: int
-) -> None:
+def test_missing_key_has_the_line_of_its_parent(file: YamlFile, path: KeyPath, line: int) -> None:
     assert file.place(path) == f"{file.path}, line {line}"
 
 
@@ -80,7 +78,7 @@ def test_what_is_not_there_has_the_line_of_what_would_hold_it(
         ("a: [b\n", "line 2: expected ',' or ']', but got '<stream end>'"),
     ],
 )
-def test_what_is_no_yaml_is_told_with_what_is_usually_wrong(tmp_path: Path, text: str, words: str) -> None:
+def test_yaml_syntax_error_includes_a_hint(tmp_path: Path, text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(words)):
         read(tmp_path, text)
 
@@ -92,7 +90,7 @@ def test_an_empty_file_has_no_lines(tmp_path: Path) -> None:
     assert read_yaml(path, remedy="").place(("a",)) == str(path)
 
 
-def test_a_path_through_a_circle_ends(tmp_path: Path) -> None:
+def test_key_path_through_a_recursive_alias_terminates(tmp_path: Path) -> None:
     path = tmp_path / "f.yaml"
     path.write_text("a: &x [*x]\n", encoding="utf-8")
     assert read_yaml(path, remedy="").place(("a", *(0,) * 1000)) == f"{path}, line 1"
@@ -120,7 +118,7 @@ def test_merge_keys_bring_in_what_is_not_set_here_and_the_first_one_wins(tmp_pat
         ),
     ],
 )  # fmt: skip
-def test_merge_keys_that_cannot_be(tmp_path: Path, text: str, words: str) -> None:
+def test_invalid_merge_keys_are_rejected(tmp_path: Path, text: str, words: str) -> None:
     with pytest.raises(ConfigError, match=re.escape(words)):
         read(tmp_path, text)
 

@@ -1,4 +1,4 @@
-"""Real processes in tests: a manager of its own for each, and nothing of it left afterwards."""
+"""Fixtures that give each test its own ProcessManager and check that it leaks no processes."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from procguard.process.manager import ProcessManager
 from tests.guard.processes import MARK, Heard, carriers_of, kill
 
 GRACE_S = 2.0
-"""For a keeper on its way home."""
+"""How long to wait for a reaper process that is still exiting."""
 
 
 @pytest.fixture(autouse=True)
 def nothing_left(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """All that a test starts inherits a mark, by which it is found when the test is over."""
+    """Tag the test's processes with an environment variable, and fail if any outlives the test."""
     mark = secrets.token_hex(8)
     monkeypatch.setenv(MARK, mark)
     yield
@@ -38,5 +38,5 @@ def manager(tmp_path: Path, nothing_left: None) -> Iterator[ProcessManager]:
 
 @pytest.fixture
 def heard(manager: ProcessManager) -> Heard:
-    """What happens to the manager's workers."""
+    """Record the events of the manager's workers."""
     return Heard(manager)

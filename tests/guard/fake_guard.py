@@ -1,4 +1,4 @@
-"""A guard that does nothing and remembers what it was told, behind a real socket."""
+"""A fake guard that records the commands that it receives on a real control socket."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STARTED_AT = 1_700_000_000.0
 
 
 def worker(worker_id: str, state: str = "running", **fields: Any) -> dict[str, Any]:
-    """A worker as a guard's snapshot has it."""
+    """Return a worker entry for a guard snapshot."""
     return {
         "worker_id": worker_id,
         "state": state,
@@ -39,7 +39,10 @@ def worker(worker_id: str, state: str = "running", **fields: Any) -> dict[str, A
 
 
 class FakeCommands:
-    """``slow`` verbs wait until ``go_on`` is set; ``refusal`` is raised by each but ``snapshot``."""
+    """Records guard commands. Commands in ``slow`` block until ``go_on`` is set.
+
+    If ``refusal`` is set, start, stop, restart, kill and reload raise it.
+    """
 
     def __init__(self, *workers: Mapping[str, Any]) -> None:
         self.workers = list(workers) or [worker("w0"), worker("w1")]
@@ -53,7 +56,7 @@ class FakeCommands:
         self.reloaded: dict[str, Any] = {"workers": {"w0": "unchanged"}, "troubles": {}, "needs_restart": []}
         self.happened: list[dict[str, Any]] = []
         self.failed: list[dict[str, Any]] = []
-        """Whole reports, oldest first."""
+        """Full failure reports, oldest first."""
         self.guard: dict[str, Any] = {
             "pid": 4242,
             "started_at": STARTED_AT,
@@ -131,7 +134,7 @@ def fake_guard(
     config: Path | None = None,
     folders: Sequence[Path] = (),
 ) -> Iterator[tuple[ControlServer, FakeCommands]]:
-    """One that listens, with its state file in ``folder``."""
+    """Serve a fake guard whose state file is in ``folder``."""
     commands = commands or FakeCommands()
     with ControlServer(commands, folder / "s.json", config=config, folders=folders) as server:
         try:

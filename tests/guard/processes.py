@@ -1,4 +1,4 @@
-"""Looking at real processes, with deadlines."""
+"""Helpers that inspect real processes and wait for them with a deadline."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def python(code: str) -> list[str]:
 
 
 def until(look: Callable[[], T | None], what: str) -> T:
-    """The first answer that is true; fails after the deadline."""
+    """Poll ``look`` and return its first truthy result. Fail after the deadline."""
     deadline = time.monotonic() + DEADLINE_S
     while not (answer := look()):
         assert time.monotonic() < deadline, f"not in time: {what}"
@@ -41,13 +41,13 @@ def until(look: Callable[[], T | None], what: str) -> T:
 
 
 def lives(pid: int) -> bool:
-    """Whether it runs; a zombie does not."""
+    """Return whether the process exists and is not a zombie."""
     stat = proc.find_stat(pid)
     return stat is not None and not stat.ended
 
 
 def living_of(manager: ProcessManager, worker_id: str) -> list[int]:
-    """All processes of any start of this worker, oldest first."""
+    """Return the PIDs of the processes from all runs of this worker, oldest first."""
     key = manager._book.key_of(worker_id)
     return [found.pid for _, found in find_by_token({key}).get(key, [])]
 
@@ -64,14 +64,14 @@ def process(
     *,
     environment: Mapping[str, str] | None = None,
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """One that is no manager's; killed in the end, whatever comes."""
+    """Run a process outside any ProcessManager, and always kill it on exit."""
     with subprocess.Popen(
         command,
         env={**(os.environ if environment is None else environment), START_VARIABLE: token},
         start_new_session=True,
     ) as running:
         try:
-            # After exec, which is what Popen waits for, it is a moment until the environment can be seen.
+            # Popen waits for exec, but the new environment appears in /proc slightly later.
             until(lambda: running.poll() is not None or tokens_of(running.pid), "its environment")
             yield running
         finally:
@@ -79,7 +79,7 @@ def process(
 
 
 def pids_in(file: Path, number: int = 1) -> list[int]:
-    """What a worker has written there, once it is so many whole lines."""
+    """Wait until ``file`` has at least ``number`` complete lines, and return them as PIDs."""
 
     def look() -> list[int] | None:
         text = file.read_text() if file.exists() else ""
@@ -90,7 +90,7 @@ def pids_in(file: Path, number: int = 1) -> list[int]:
 
 
 def carriers_of(mark: str) -> list[int]:
-    """The living processes with this mark in their environment, but for this one."""
+    """Return the PIDs of the other live processes that have this mark in their environment."""
     wanted = f"{MARK}={mark}".encode()
     found = []
     for pid in proc.all_pids():
@@ -102,14 +102,14 @@ def carriers_of(mark: str) -> list[int]:
 
 
 class Heard:
-    """The events of a manager, in their order."""
+    """Records the events of a ProcessManager in order."""
 
     def __init__(self, manager: ProcessManager) -> None:
         self.events: list[WorkerEvent] = []
         manager.subscribe(self.events.append)
 
     def end_of(self, worker_id: str) -> Exit:
-        """The exit of a worker's first end that is not taken yet; waits for it."""
+        """Wait for the worker's next WorkerEnded event, consume it, and return its exit."""
 
         def look() -> Exit | None:
             for event in self.events:

@@ -1,4 +1,4 @@
-"""Real processes for tests of what looks at them: waited for with a deadline, never left behind."""
+"""Real processes for monitoring tests. Waits have a deadline, and processes are always cleaned up."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ POLL_S = 0.005
 
 
 def until(condition: Callable[[], object], what: str = "it") -> None:
-    """Wait until this holds; fails the test when it does not within the deadline."""
+    """Wait until ``condition`` is true. Fail after the deadline."""
     end = time.monotonic() + DEADLINE_S
     while not condition():
         assert time.monotonic() < end, f"{what} did not come about within {DEADLINE_S} s"
@@ -28,7 +28,7 @@ def until(condition: Callable[[], object], what: str = "it") -> None:
 
 
 def letter_of(pid: int) -> str | None:
-    """The scheduler's letter for a process: ``S`` sleeps, ``Z`` is a zombie; None when there is none."""
+    """Return the process state (``S``: sleeping, ``Z``: zombie), or None if the process is gone."""
     stat = find_stat(pid)
     return stat.letter if stat is not None else None
 
@@ -41,7 +41,7 @@ def process(
     output: Path | None = None,
     python: bool = True,
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """A Python program (or a shell's) in a session of its own, killed with all of its group at the end."""
+    """Run a Python or shell program in a new session, and kill its process group on exit."""
     command = [sys.executable, "-S", "-c", program] if python else ["/bin/sh", "-c", program, "sh"]
     with contextlib.ExitStack() as stack:
         sink = stack.enter_context(open(output, "ab")) if output else subprocess.DEVNULL
@@ -62,17 +62,17 @@ def process(
 
 @contextlib.contextmanager
 def forked_child() -> Iterator[int]:
-    """A fork of this process that lives until the end, with copies of all that was open; its pid."""
+    """Yield the PID of an idle fork of this process, which holds copies of all open descriptors."""
     told, tell = os.pipe()
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of forks beside threads, which are the point
+        warnings.simplefilter("ignore", DeprecationWarning)  # Forking with threads is intended.
         pid = os.fork()
     if pid == 0:
         os.write(tell, b"x")
         while True:
             signal.pause()
     try:
-        os.read(told, 1)  # it has done what a child does first
+        os.read(told, 1)  # Wait until the child has run its at-fork handlers.
         yield pid
     finally:
         os.kill(pid, signal.SIGKILL)
@@ -91,12 +91,12 @@ def say(text, fds=()):
     if fds: socket.send_fds(notify, [text.encode()], fds)
     else: notify.send(text.encode())
 """
-"""Says a word on NOTIFY_SOCKET, as sd_notify(3) does."""
+"""Source code of ``say()``, which sends a message to NOTIFY_SOCKET like sd_notify(3)."""
 
 
 @contextlib.contextmanager
 def no_descriptor_left() -> Iterator[None]:
-    """Within it this process cannot open anything."""
+    """Exhaust this process's file descriptors for the duration of the block."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     highest = max(map(int, os.listdir("/proc/self/fd")))
     resource.setrlimit(resource.RLIMIT_NOFILE, (highest, hard))

@@ -1,4 +1,4 @@
-"""The list of what happened: numbered, bounded, read from any point on."""
+"""The guard's event log: sequence numbers, the size limit, and reading from an offset."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ def test_events_are_numbered_and_timed() -> None:
     ]
 
 
-def test_who_has_ended_is_not_told_to_be_healthy_afterwards() -> None:
-    """The monitor hears of a start and an end on a thread of its own, and may be late."""
+def test_exited_worker_is_not_logged_as_healthy() -> None:
+    """The monitor handles starts and exits on its own thread, so its updates can be late."""
     event_log = EventLog()
     for pid in (7, 8):
         event_log.add_event(WorkerStarted("w", pid, at=1.0))
@@ -41,7 +41,7 @@ def test_who_has_ended_is_not_told_to_be_healthy_afterwards() -> None:
     ]
 
 
-def test_one_reads_on_from_where_one_was() -> None:
+def test_since_resumes_after_a_sequence_number() -> None:
     event_log = EventLog()
     for number in range(1, 6):
         event_log.add("health", f"{number}")
@@ -51,7 +51,7 @@ def test_one_reads_on_from_where_one_was() -> None:
     assert event_log.since(None, 0) == []
 
 
-def test_only_so_many_are_kept_and_numbers_go_on() -> None:
+def test_oldest_events_are_dropped_and_numbering_continues() -> None:
     event_log = EventLog()
     for _ in range(EVENTS_KEPT_MAX + 3):
         event_log.add("health", "")

@@ -1,6 +1,7 @@
-"""A guard in a user's program that forks without exec, as a data loader does, and what its children hold.
+"""A guard embedded in a program that forks without exec, as a DataLoader does.
 
-Each child here lives for as long as the test wants: whoever waited for it would wait for ever.
+Forked children inherit the guard's descriptors. They stay alive throughout each test, so code that waits for
+them to close a descriptor blocks.
 """
 
 from __future__ import annotations
@@ -30,20 +31,20 @@ from procguard.transport.zmq.endpoints import ZmqLighthouseTransport
 from tests.guard.programs import DEADLINE_S, WAIT, forked_child, process, until
 
 HELD_S = 30.0
-"""A child that a start waits for lives so long; then the test fails instead of hanging."""
+"""Lifetime of a forked child. A start that waits for the child then fails the test instead of hanging."""
 FORK_S = 0.2
-"""A fork that is not held back is done within this time."""
+"""A fork that is not blocked completes within this time."""
 
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """One whose path leaves room in a socket's address."""
+    """Yield a directory whose path is short enough for a Unix socket address."""
     with tempfile.TemporaryDirectory(prefix="pg-") as name:
         yield Path(name)
 
 
 class Stranger:
-    """Another thread, which forks at the worst moment, if it can."""
+    """A thread that tries to fork at the moment that the test chooses."""
 
     def __init__(self) -> None:
         self._thread = threading.Thread(target=self._fork)
@@ -51,7 +52,7 @@ class Stranger:
         self._ends_at = 0.0
 
     def fork(self) -> None:
-        """Once; returns when it is done, or has to wait."""
+        """Fork on the first call only. Return when the fork is complete or appears to be blocked."""
         if self._thread.ident is None:
             self._thread.start()
             self._thread.join(FORK_S)
@@ -64,7 +65,7 @@ class Stranger:
             os._exit(0)
 
     def lives(self) -> bool:
-        """Whether the child still did when this was called; it is ended."""
+        """Kill the child, and return whether it was still alive at the time of the call."""
         asked_at = time.monotonic()
         self._thread.join()
         os.kill(self._pid, signal.SIGKILL)
@@ -97,7 +98,7 @@ def test_a_start_does_not_wait_for_a_child_that_was_forked_meanwhile(
 
     def pipe_and_fork() -> tuple[int, int]:
         ends = pipe()
-        if sys._getframe(1).f_code.co_name == "_execute_child":  # the one by which Popen hears of errors
+        if sys._getframe(1).f_code.co_name == "_execute_child":  # Popen's pipe for exec errors.
             stranger.fork()
         return ends
 
@@ -106,8 +107,8 @@ def test_a_start_does_not_wait_for_a_child_that_was_forked_meanwhile(
     assert stranger.lives()
 
 
-def test_nothing_is_started_without_the_lock() -> None:
-    """Whoever adds a start to the guard reads here why it needs one."""
+def test_every_subprocess_start_holds_the_fork_lock() -> None:
+    """The previous test shows why every new subprocess call needs the lock."""
     rooms = Path(stacks.__file__).parent.parent.rglob("*.py")
     lines = [line for room in rooms for line in room.read_text().splitlines()]
     starts = [at for at, line in enumerate(lines) if "subprocess.Popen(" in line or "subprocess.run(" in line]
@@ -115,7 +116,7 @@ def test_nothing_is_started_without_the_lock() -> None:
     assert all(lines[at - 1].strip() == "with fork_lock:" for at in starts)
 
 
-def test_the_next_guard_may_listen_and_write(folder: Path) -> None:
+def test_forked_child_does_not_hold_the_socket_or_state_lock(folder: Path) -> None:
     state, path = StateFile(folder / "state.json"), folder / "s.sock"
     state.lock()
     listener = claim(path)
@@ -128,7 +129,7 @@ def test_the_next_guard_may_listen_and_write(folder: Path) -> None:
         after.close()
 
 
-def test_a_worker_whose_guard_has_ended_is_refused(folder: Path) -> None:
+def test_closed_notify_socket_rejects_workers_despite_a_forked_child(folder: Path) -> None:
     notify = NotifySocket(folder / "notify.sock")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as worker:
         worker.connect(str(notify.path))
@@ -160,8 +161,8 @@ def test_a_workers_barrier_does_not_wait_for_a_child(folder: Path, monkeypatch: 
     notify.close()
 
 
-def test_who_asks_a_guard_that_ends_hears_of_it(folder: Path) -> None:
-    guard: Any = None  # nothing is asked
+def test_control_client_sees_eof_despite_a_forked_child(folder: Path) -> None:
+    guard: Any = None  # The client sends no request.
     server = ControlServer(guard, folder / "s")
     server.start()
     with closing(socket.socket(socket.AF_UNIX)) as client:
@@ -173,8 +174,8 @@ def test_who_asks_a_guard_that_ends_hears_of_it(folder: Path) -> None:
             assert client.recv(1) == b""
 
 
-def test_a_dead_worker_keeps_no_monitor_awake() -> None:
-    """The kernel forgets a closed descriptor in an epoll set when its last copy is closed, not before."""
+def test_dead_worker_leaves_the_epoll_set_despite_a_forked_child() -> None:
+    """The kernel removes a closed descriptor from an epoll set only when its last copy is closed."""
     monitor = ProcessMonitor([], heartbeat_timeout=1000.0, zombie_detection=False)
     monitor.start()
     try:
@@ -189,7 +190,7 @@ def test_a_dead_worker_keeps_no_monitor_awake() -> None:
         monitor.stop()
 
 
-def test_the_next_guard_gets_the_port_and_its_workers_hear_of_the_end() -> None:
+def test_forked_child_does_not_hold_the_zmq_port_or_connections() -> None:
     first = ZmqLighthouseTransport("127.0.0.1", 0)
     port = first.port
     with closing(socket.create_connection(("127.0.0.1", port), DEADLINE_S)) as worker:

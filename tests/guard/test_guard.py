@@ -1,7 +1,7 @@
-"""Real guards with real workers: what a user does to them, and what becomes of it.
+"""End-to-end tests with real guard and worker processes.
 
-Each test is a short story on one guard process. The parts alone, and every rule of theirs, are tested in
-``tests/supervisor``; here is held that they are joined.
+These tests check that the components work together. The detailed rules of each component are tested in the
+other modules under ``tests/guard`` and ``tests/process``.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ QUICK = {"interval": 0.1, "heartbeat_timeout": 0.5}
 APART = {"stop_all_on_failure": False}
 
 
-def test_a_death_stops_all_and_starts_all_each_with_its_tasks(tmp_path: Path) -> None:
+def test_crash_restarts_all_workers_with_their_tasks(tmp_path: Path) -> None:
     workers = [worker("a", tasks=["s0", "s1"]), worker("b", tasks=["s2"])]
     with Guard(tmp_path, workers) as guard:
         guard.start()
@@ -51,7 +51,7 @@ def test_a_death_stops_all_and_starts_all_each_with_its_tasks(tmp_path: Path) ->
         assert guard.stop() == 0
 
 
-def test_apart_only_the_failed_one_restarts(tmp_path: Path) -> None:
+def test_without_stop_all_only_the_failed_worker_restarts(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a"), worker("b")], recovery=APART) as guard:
         guard.start()
         before = guard.until_running("a", "b")
@@ -84,12 +84,12 @@ def test_reassignment_leaves_the_failed_one_out_until_an_operator_starts_it(
         guard.until_running("a", "b", "c")
 
 
-def test_several_failing_together_are_one_chain(tmp_path: Path) -> None:
+def test_simultaneous_failures_cause_one_recovery(tmp_path: Path) -> None:
     ids = [f"w{n}" for n in range(4)]
     with Guard(tmp_path, [worker(name) for name in ids]) as guard:
         guard.start()
         before = guard.until_running(*ids)
-        guard.signal(signal.SIGSTOP)  # so that it sees them together, however slow this machine is
+        guard.signal(signal.SIGSTOP)  # The guard then sees all exits together, even on a slow machine.
         for pid in list(before.values())[:3]:
             os.kill(pid, signal.SIGKILL)
         guard.signal(signal.SIGCONT)
@@ -110,7 +110,7 @@ for n in range(10 ** 6):
 """
 
 
-def test_a_worker_that_beat_and_fell_silent_is_replaced(tmp_path: Path) -> None:
+def test_worker_whose_heartbeats_stop_is_replaced(tmp_path: Path) -> None:
     port = free_ports()
     zmq = {"adapter_type": "zmq", "adapter_config": {"port_base": port}}
     entry = worker(
@@ -154,12 +154,12 @@ class _Answers(BaseHTTPRequestHandler):
         self.end_headers()
 
     def log_message(self, format: str, *args: Any) -> None:
-        """Say nothing."""
+        """Suppress request logging."""
 
 
 @contextmanager
 def health_server() -> Iterator[tuple[str, type[_Answers]]]:
-    """A URL, and what it answers."""
+    """Yield a health check URL and the handler class whose ``status`` sets the response."""
 
     class Answers(_Answers):
         pass
@@ -187,7 +187,7 @@ def test_a_worker_whose_health_url_fails_is_replaced(tmp_path: Path) -> None:
             assert "health checks failed" in guard.workers()["a"]["last_exit"]["text"]
 
 
-def test_a_guard_killed_and_started_again_adopts_its_workers_and_guards_them(tmp_path: Path) -> None:
+def test_guard_restarted_after_sigkill_adopts_and_supervises_its_workers(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a", tasks=["s0"]), worker("b")]) as guard:
         guard.start()
         before = guard.until_running("a", "b")
@@ -206,7 +206,7 @@ def test_a_guard_killed_and_started_again_adopts_its_workers_and_guards_them(tmp
         assert not any(map(lives, after.values()))
 
 
-def test_tasks_of_a_worker_that_the_file_no_longer_names_go_to_the_next_that_starts(tmp_path: Path) -> None:
+def test_tasks_of_a_removed_worker_go_to_the_next_worker_that_starts(tmp_path: Path) -> None:
     a, b = worker("a", tasks=["s0"]), worker("b", tasks=["s1"])
     with Guard(tmp_path, [a, b], orderly=False) as guard:
         guard.start()
@@ -235,7 +235,7 @@ def test_a_worker_that_died_while_no_guard_was_there_is_recovered(tmp_path: Path
         assert after["a"] != before["a"]
 
 
-def test_workers_that_are_to_die_with_their_guard_do(tmp_path: Path) -> None:
+def test_on_supervisor_death_kill_kills_only_that_worker(tmp_path: Path) -> None:
     workers = [worker("a", on_supervisor_death="kill"), worker("b")]
     with Guard(tmp_path, workers) as guard:
         guard.start()
@@ -253,7 +253,7 @@ time.sleep(1000)
 """
 
 
-def test_sigterm_leaves_nothing_and_a_second_one_does_not_wait(tmp_path: Path) -> None:
+def test_sigterm_stops_all_workers_and_a_second_sigterm_forces_the_stop(tmp_path: Path) -> None:
     workers = [worker("a"), worker("b", python(DEAF), stop_timeout=1000, working_dir=str(tmp_path))]
     with Guard(tmp_path, workers) as guard:
         guard.start()
@@ -268,7 +268,7 @@ def test_sigterm_leaves_nothing_and_a_second_one_does_not_wait(tmp_path: Path) -
         assert not guard.processes()
 
 
-def test_a_guard_that_is_killed_while_it_ends_leaves_the_rest_to_the_next(tmp_path: Path) -> None:
+def test_next_guard_completes_an_interrupted_shutdown(tmp_path: Path) -> None:
     workers = [worker("a"), worker("b", python(DEAF), stop_timeout=2, working_dir=str(tmp_path))]
     with Guard(tmp_path, workers) as guard:
         guard.start()
@@ -284,7 +284,7 @@ def test_a_guard_that_is_killed_while_it_ends_leaves_the_rest_to_the_next(tmp_pa
         assert guard.state()["chains_count"] == 0, "nobody has failed"
 
 
-def test_what_ignores_sigterm_is_killed_after_its_time(tmp_path: Path) -> None:
+def test_worker_that_ignores_sigterm_is_killed_after_stop_timeout(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a", python(DEAF), stop_timeout=0.2, working_dir=str(tmp_path))]) as guard:
         guard.start()
         pid = guard.until_running("a")["a"]
@@ -297,7 +297,7 @@ def test_what_ignores_sigterm_is_killed_after_its_time(tmp_path: Path) -> None:
         guard.until_running("a")
 
 
-def test_what_an_operator_stopped_stays_down_also_after_a_crash_of_the_guard(tmp_path: Path) -> None:
+def test_manually_stopped_worker_stays_stopped_after_a_guard_crash(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a"), worker("b")]) as guard:
         guard.start()
         pids = guard.until_running("a", "b")
@@ -312,7 +312,7 @@ def test_what_an_operator_stopped_stays_down_also_after_a_crash_of_the_guard(tmp
         assert guard.states()["a"] == "stopped"
 
 
-def test_a_recovery_that_leads_nowhere_gives_up_with_an_exit_code_and_a_reason(tmp_path: Path) -> None:
+def test_restart_limit_exits_the_guard_with_a_code_and_a_reason(tmp_path: Path) -> None:
     crashes = worker("a", python("raise SystemExit(3)"), max_restarts=2)
     with Guard(tmp_path, [crashes, worker("b")]) as guard:
         guard.start()
@@ -323,7 +323,7 @@ def test_a_recovery_that_leads_nowhere_gives_up_with_an_exit_code_and_a_reason(t
         assert guard.state()["gave_up"]["exit_code"] == 1
 
 
-def test_apart_what_crashes_for_ever_backs_off_and_is_left_out_while_the_others_go_on(tmp_path: Path) -> None:
+def test_without_stop_all_a_crash_loop_backs_off_and_affects_no_other_worker(tmp_path: Path) -> None:
     crashes = worker("a", python("raise SystemExit(3)"), max_restarts=3)
     with Guard(tmp_path, [crashes, worker("b")], recovery=APART) as guard:
         guard.start()
@@ -338,14 +338,14 @@ def test_apart_what_crashes_for_ever_backs_off_and_is_left_out_while_the_others_
         assert guard.stop() == 0
 
 
-def test_a_guard_ends_with_0_when_every_worker_has_finished(tmp_path: Path) -> None:
+def test_guard_exits_with_0_when_every_worker_has_finished(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a", "true"), worker("b", "true")]) as guard:
         guard.start()
         assert guard.wait() == 0
         assert "every worker has finished" in guard.said
 
 
-def test_a_guard_after_a_killed_one_ends_also_when_a_worker_had_finished_before(tmp_path: Path) -> None:
+def test_restarted_guard_counts_workers_that_finished_before_its_start(tmp_path: Path) -> None:
     waits = "import os, time\nwhile not os.path.exists('go'): time.sleep(0.01)"
     workers = [worker("short", "true"), worker("long", python(waits), working_dir=str(tmp_path))]
     with Guard(tmp_path, workers, recovery=APART) as guard:
@@ -361,7 +361,7 @@ def test_a_guard_after_a_killed_one_ends_also_when_a_worker_had_finished_before(
 
 
 @pytest.mark.parametrize("recovers", [True, False])
-def test_a_worker_that_cannot_start_at_all_does_not_keep_the_guard(tmp_path: Path, recovers: bool) -> None:
+def test_guard_exits_with_1_when_a_worker_cannot_start(tmp_path: Path, recovers: bool) -> None:
     script = tmp_path / "script"
     script.write_text("#!/no/such/interpreter\n")
     script.chmod(0o755)
@@ -374,14 +374,14 @@ def test_a_worker_that_cannot_start_at_all_does_not_keep_the_guard(tmp_path: Pat
         assert "Traceback" not in guard.said
 
 
-def test_without_recovery_a_guard_ends_though_its_worker_would_always_run_again(tmp_path: Path) -> None:
+def test_disabled_recovery_overrides_restart_always(tmp_path: Path) -> None:
     entry = worker("a", "true", restart="always")
     with Guard(tmp_path, [entry], recovery={"enable_auto_recovery": False}) as guard:
         guard.start()
         assert guard.wait() == 0
 
 
-def test_a_guard_ends_with_1_when_what_never_restarts_has_failed(tmp_path: Path) -> None:
+def test_guard_exits_with_1_when_a_restart_never_worker_has_failed(tmp_path: Path) -> None:
     with Guard(
         tmp_path, [worker("a", "false", restart="never"), worker("b", "true")], recovery=APART
     ) as guard:
@@ -390,7 +390,7 @@ def test_a_guard_ends_with_1_when_what_never_restarts_has_failed(tmp_path: Path)
         assert "failed permanently: a" in guard.said
 
 
-def test_restart_always_runs_again_after_a_clean_end_and_disturbs_nobody(tmp_path: Path) -> None:
+def test_restart_always_reruns_only_that_worker_after_a_clean_exit(tmp_path: Path) -> None:
     counts = "open('runs', 'a').write('x\\n')"
     entry = worker("a", python(counts), restart="always", working_dir=str(tmp_path), max_restarts=1000)
     with Guard(tmp_path, [entry, worker("b")]) as guard:
@@ -419,7 +419,7 @@ time.sleep(1000)
 """
 
 
-def test_what_depends_on_a_worker_waits_until_that_is_ready(tmp_path: Path) -> None:
+def test_dependent_waits_until_its_dependency_is_ready(tmp_path: Path) -> None:
     workers = [
         worker("a", python(READY_LATE), worker_type="notify", working_dir=str(tmp_path)),
         worker("b", depends_on=["a"]),
@@ -434,7 +434,7 @@ def test_what_depends_on_a_worker_waits_until_that_is_ready(tmp_path: Path) -> N
         guard.until_running("a", "b")
 
 
-def test_a_second_guard_on_the_same_state_is_refused_and_harms_nobody(tmp_path: Path) -> None:
+def test_second_guard_on_the_same_state_is_rejected_without_side_effects(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start()
         pids = guard.until_running("a")
@@ -445,7 +445,7 @@ def test_a_second_guard_on_the_same_state_is_refused_and_harms_nobody(tmp_path: 
         assert guard.until_running("a") == pids
 
 
-def test_what_a_worker_leaves_behind_is_swept_before_it_starts_again(tmp_path: Path) -> None:
+def test_orphans_are_killed_before_their_worker_restarts(tmp_path: Path) -> None:
     forks = (
         "import os, subprocess, sys, time\n"
         "p = subprocess.Popen(['sleep', '1000'], start_new_session=True)\n"
@@ -465,7 +465,7 @@ def test_what_a_worker_leaves_behind_is_swept_before_it_starts_again(tmp_path: P
         guard.until(only_the_last_lives, "nothing of the dead ones lives")
 
 
-def test_a_worker_that_floods_stdout_harms_nobody(tmp_path: Path) -> None:
+def test_stdout_flood_does_not_block_recovery(tmp_path: Path) -> None:
     floods = "import sys, time\nwhile True: sys.stdout.write(('x' * 99 + '\\n') * 200); time.sleep(0.001)"
     rotation = {"max_bytes": 1 << 20, "backups": 1}
     with Guard(
@@ -503,8 +503,8 @@ def test_a_state_file_of_a_newer_version_is_refused_and_kept(tmp_path: Path) -> 
         assert guard.state_file.read_text() == '{"version": 999}'
 
 
-def test_guards_whose_state_files_stand_in_one_folder_share_nothing(tmp_path: Path) -> None:
-    """Not even where the names differ in what looks like an ending alone, and the workers not at all."""
+def test_guards_with_state_files_in_one_directory_share_nothing(tmp_path: Path) -> None:
+    """The state file names differ only in their suffix, and the worker IDs are identical."""
     with Guard(tmp_path / "x", []) as one, Guard(tmp_path / "y", []) as other:
         for guard, name in ((one, "job.1"), (other, "job.2")):
             guard.state_file = tmp_path / name
@@ -530,7 +530,7 @@ def test_guards_whose_state_files_stand_in_one_folder_share_nothing(tmp_path: Pa
         assert other.stop() == 0
 
 
-def test_a_pid_that_is_another_process_by_now_is_not_touched(tmp_path: Path) -> None:
+def test_process_that_reuses_a_recorded_pid_is_not_touched(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard, Guard(tmp_path / "other", [worker("x")]) as other:
         guard.start()
         pid = guard.until_running("a")["a"]
@@ -548,7 +548,7 @@ def test_a_pid_that_is_another_process_by_now_is_not_touched(tmp_path: Path) -> 
         assert lives(stranger)
 
 
-def test_without_standard_streams_nothing_is_written_where_it_does_not_belong(tmp_path: Path) -> None:
+def test_closed_standard_streams_are_reopened_on_dev_null(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start(at=["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh"])
         pids = guard.until_running("a")
@@ -559,9 +559,10 @@ def test_without_standard_streams_nothing_is_written_where_it_does_not_belong(tm
         assert guard.stop() == 0
 
 
-def test_a_guard_whose_lock_is_removed_says_so(tmp_path: Path) -> None:
+def test_removal_of_the_lock_file_is_logged_once(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
-        guard.environ = {"NOTIFY_SOCKET": "/nowhere", "WATCHDOG_USEC": "300000"}  # it looks more often then
+        # The short watchdog interval makes the guard check its lock more often.
+        guard.environ = {"NOTIFY_SOCKET": "/nowhere", "WATCHDOG_USEC": "300000"}
         guard.start()
         guard.until_running("a")
         guard.state_file.with_name("state.json.lock").unlink()
@@ -570,7 +571,7 @@ def test_a_guard_whose_lock_is_removed_says_so(tmp_path: Path) -> None:
         assert guard.said.count("was removed") == 1
 
 
-def test_a_guard_may_open_more_files_than_it_was_given_and_its_workers_may_not(tmp_path: Path) -> None:
+def test_guard_raises_its_open_file_limit_but_not_that_of_its_workers(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start(at=["sh", "-c", 'ulimit -Sn 200; exec "$@"', "sh"])
         worker_pid = guard.until_running("a")["a"]
@@ -578,7 +579,7 @@ def test_a_guard_may_open_more_files_than_it_was_given_and_its_workers_may_not(t
         assert own > workers == 200
 
 
-def test_systemd_hears_that_it_is_ready_alive_and_stopping(tmp_path: Path) -> None:
+def test_systemd_receives_ready_watchdog_and_stopping(tmp_path: Path) -> None:
     path = tmp_path / "systemd.sock"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(str(path))
@@ -595,13 +596,13 @@ def test_systemd_hears_that_it_is_ready_alive_and_stopping(tmp_path: Path) -> No
 
 
 def _word(systemd: socket.socket) -> bytes:
-    """The next that is said besides being alive."""
+    """Return the next message that is not a watchdog ping."""
     while (heard := systemd.recv(4096)) == b"WATCHDOG=1":
         pass
     return heard
 
 
-def test_under_nohup_the_end_of_the_terminal_ends_nothing(tmp_path: Path) -> None:
+def test_sighup_under_nohup_does_not_stop_the_guard(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start(at=["nohup"])
         pids = guard.until_running("a")
@@ -611,12 +612,12 @@ def test_under_nohup_the_end_of_the_terminal_ends_nothing(tmp_path: Path) -> Non
         assert "received SIGTERM" in guard.said
 
 
-def test_a_guard_that_ignores_signals_has_workers_that_hear_them(tmp_path: Path) -> None:
+def test_workers_do_not_inherit_ignored_signals(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a", stop_signal="SIGINT", stop_timeout=1000)]) as guard:
         guard.start(at=["sh", "-c", 'trap "" INT QUIT HUP; exec "$@"', "sh"])
         pid = guard.until_running("a")["a"]
         ignored = next(line for line in lines(Path(f"/proc/{pid}/status")) if line.startswith("SigIgn"))
-        # Those that can be ignored by a program: two of the numbers are glibc's own.
+        # Check only valid signals: glibc reserves two signal numbers for itself.
         known = sum(1 << (number - 1) for number in signal.valid_signals())
         assert int(ignored.split()[1], 16) & known == 0
         guard.signal(signal.SIGINT)
@@ -625,7 +626,7 @@ def test_a_guard_that_ignores_signals_has_workers_that_hear_them(tmp_path: Path)
         assert guard.stop() == 0
 
 
-def test_ctrl_c_ends_it_in_good_order(tmp_path: Path) -> None:
+def test_sigint_stops_the_guard_gracefully(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start()
         guard.until_running("a")
@@ -635,7 +636,7 @@ def test_ctrl_c_ends_it_in_good_order(tmp_path: Path) -> None:
         assert not guard.processes()
 
 
-def test_a_worker_that_was_ready_under_an_earlier_guard_is_not_asked_again(tmp_path: Path) -> None:
+def test_adopted_worker_need_not_report_readiness_again(tmp_path: Path) -> None:
     ready = NOTIFIES.replace("WATCHDOG=1", "STATUS=x")
     entry = worker("a", python(ready), worker_type="notify", start_period=0.5)
     with Guard(tmp_path, [entry, worker("b", depends_on=["a"])], recovery=APART) as guard:

@@ -1,4 +1,4 @@
-"""The guard's own wiring, in this process: what it does when a part of it cannot be opened or closed."""
+"""In-process tests of the guard's wiring, including components that fail to open or close."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.guard.programs import until
 
 
 class Unreachable(MockCommunicationAdapter):
-    """Anybody's adapter, which raises what it likes."""
+    """A third-party adapter that raises an arbitrary exception."""
 
     def initialize(self) -> None:
         raise OSError("no route to host")
@@ -34,7 +34,7 @@ class Sticky(MockCommunicationAdapter):
 
 @pytest.fixture
 def told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
-    """The service manager."""
+    """Yield a socket that stands in for systemd's notification socket."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
         listening.bind(str(tmp_path / "n"))
         listening.settimeout(30)
@@ -54,16 +54,14 @@ def guard_with(tmp_path: Path, adapter: type | None = None, command: str = "slee
     return ProcGuard(config)
 
 
-def test_an_adapter_that_cannot_be_initialized_ends_the_guard_and_is_named(tmp_path: Path) -> None:
+def test_adapter_initialization_error_exits_the_guard_and_names_the_adapter(tmp_path: Path) -> None:
     assert guard_with(tmp_path, Unreachable).run() == 1
     log = (tmp_path / "guard.log").read_text()
     assert "Unreachable' could not be initialized: OSError: no route to host; correct" in log
     assert "bug" not in log
 
 
-def test_a_page_whose_modules_are_missing_is_a_mistake_in_the_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_missing_web_extra_is_a_configuration_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     guard = guard_with(tmp_path)
     with guard.config_path.open("a") as file:
         file.write("web: {enabled: true, port: 0}\n")
@@ -72,7 +70,7 @@ def test_a_page_whose_modules_are_missing_is_a_mistake_in_the_file(
     assert "pip install 'procguard[web]'" in (tmp_path / "guard.log").read_text()
 
 
-def test_a_port_in_use_may_be_free_at_the_next_try(tmp_path: Path) -> None:
+def test_port_in_use_exits_with_a_retryable_code(tmp_path: Path) -> None:
     guard = guard_with(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as other, guard.config_path.open("a") as file:
         file.write(f"web: {{enabled: true, port: {other.getsockname()[1]}}}\n")
@@ -81,25 +79,25 @@ def test_a_port_in_use_may_be_free_at_the_next_try(tmp_path: Path) -> None:
     assert "is in use on 127.0.0.1" in (tmp_path / "guard.log").read_text()
 
 
-def test_a_good_end_leaves_the_next_guard_nobody_to_stop(tmp_path: Path) -> None:
+def test_graceful_shutdown_clears_the_ending_flag(tmp_path: Path) -> None:
     guard = guard_with(tmp_path)
     guard.start_workers()
     guard.close()
     assert not StateManager(tmp_path / "state.json").document.ending
 
 
-def test_an_adapter_that_cannot_be_closed_keeps_nothing_else_open(tmp_path: Path) -> None:
+def test_adapter_close_error_does_not_keep_the_state_locked(tmp_path: Path) -> None:
     assert guard_with(tmp_path, Sticky, command="'true'").run() == 0
     assert "RuntimeError: not now" in (tmp_path / "guard.log").read_text()
     assert guard_with(tmp_path, command="'true'").run() == 0, "the state is nobody's any more"
 
 
-def test_who_has_ended_is_not_told_to_be_healthy_afterwards(tmp_path: Path) -> None:
+def test_late_health_update_of_an_exited_worker_is_not_logged(tmp_path: Path) -> None:
     guard = guard_with(tmp_path, command="'false', restart: never")
     try:
         guard.start_workers()
         until(lambda: "exit code 1" in [event["text"] for event in guard.event_log.since(None, 9)])
-        told = guard.process_monitor._status_callback  # as when the monitor's thread is late
+        told = guard.process_monitor._status_callback  # Simulates a late call from the monitor thread.
         assert told is not None
         guard.event_log.add("mark", "from here on")
         told("w0", HealthStatus.HEALTHY, ())
@@ -109,7 +107,7 @@ def test_who_has_ended_is_not_told_to_be_healthy_afterwards(tmp_path: Path) -> N
         guard.close()
 
 
-def test_a_worker_that_hangs_can_be_saved_before_it_is_stopped(tmp_path: Path) -> None:
+def test_before_stop_is_called_while_a_hung_worker_is_still_running(tmp_path: Path) -> None:
     states = []
 
     class Checkpoints(CheckpointAdapter):
@@ -133,7 +131,7 @@ def test_a_worker_that_hangs_can_be_saved_before_it_is_stopped(tmp_path: Path) -
         guard.close()
 
 
-def test_who_starts_the_workers_before_running_is_ready_too(tmp_path: Path, told: socket.socket) -> None:
+def test_start_workers_notifies_systemd_without_run(tmp_path: Path, told: socket.socket) -> None:
     guard = guard_with(tmp_path)
     try:
         guard.load_config()
@@ -146,7 +144,7 @@ def test_who_starts_the_workers_before_running_is_ready_too(tmp_path: Path, told
     assert guard.process_manager.get_worker_status("w0").pid is None
 
 
-def test_the_end_of_a_terminal_comes_twice_and_forces_nothing(
+def test_repeated_sighup_from_a_closed_terminal_does_not_force_the_stop(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     guard, told = guard_with(tmp_path), []

@@ -1,6 +1,6 @@
-"""The interface that users know, as they have written it down: each snippet runs, with real processes.
+"""Usage examples of the guard's public API, run with real processes.
 
-Not how well it is done, which other tests hold, but that these names, arguments and results are there.
+These tests check that the names, arguments and results exist. Other modules test the detailed behavior.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def test_procguard_step_by_step(tmp_path: Path) -> None:
     assert "INFO Supervising 2 workers" in log
 
 
-def test_procguard_from_another_thread_and_from_start_to_end(tmp_path: Path) -> None:
+def test_procguard_runs_to_completion_in_another_thread(tmp_path: Path) -> None:
     text = yaml.safe_dump({"workers": [{"worker_id": "a", "command": "true"}]})
     guard = ProcGuard(str(written(tmp_path, text)))
     codes: list[int] = []
@@ -163,7 +163,7 @@ def test_procguard_calls_a_checkpoint_adapter_around_a_recovery(tmp_path: Path) 
         guard.close()
 
 
-def test_procguard_says_all_that_is_wrong_with_its_file(tmp_path: Path) -> None:
+def test_load_config_reports_all_errors(tmp_path: Path) -> None:
     text = "workers:\n  - worker_id: a\n  - {worker_id: a, command: sleep 1, restart_dealy: 3}\n"
     with pytest.raises(ConfigError) as caught:
         ProcGuard(written(tmp_path, text)).load_config()
@@ -172,7 +172,7 @@ def test_procguard_says_all_that_is_wrong_with_its_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("command", [["procguard.main"], ["procguard.main", "--config"]])
-def test_the_command_without_a_file_says_what_to_do(command: list[str]) -> None:
+def test_command_without_a_file_mentions_the_config_option(command: list[str]) -> None:
     done = subprocess.run(
         [sys.executable, "-m", *command], cwd=REPOSITORY, capture_output=True, text=True, check=False
     )
@@ -180,7 +180,7 @@ def test_the_command_without_a_file_says_what_to_do(command: list[str]) -> None:
     assert "Traceback" not in done.stderr
 
 
-def test_the_command_with_a_file_that_cannot_be_exits_with_2(tmp_path: Path) -> None:
+def test_command_with_an_invalid_config_exits_with_2(tmp_path: Path) -> None:
     with Guard(tmp_path, [{"worker_id": "a", "command": "no-such-program"}]) as guard:
         started = guard.run_another()
         assert started.returncode == 2
@@ -203,7 +203,7 @@ def test_python_m_procguard_main_with_every_key(tmp_path: Path) -> None:
         assert not (tmp_path / "trainer-0.pid").exists()
 
 
-def test_a_file_without_workers_is_a_manager_for_remote_ones(tmp_path: Path) -> None:
+def test_guard_runs_without_local_workers(tmp_path: Path) -> None:
     with Guard(tmp_path, []) as guard:
         guard.config.write_text("state: {state_file: state.json}\n")
         guard.start()
@@ -249,7 +249,7 @@ def test_process_manager(manager: ProcessManager) -> None:
         manager.start_worker("w9")
 
 
-def test_process_monitor_tells_which_workers_have_failed() -> None:
+def test_process_monitor_reports_failed_workers() -> None:
     failed: list[list[str]] = []
     told = threading.Event()
 
@@ -368,7 +368,7 @@ def test_mock_adapter() -> None:
     until(lambda: heard == ["w0"], "the beat is told")
 
 
-def test_zmq_adapter_and_a_worker_that_beats_with_one_line() -> None:
+def test_zmq_adapter_receives_heartbeats_from_beat() -> None:
     heard = threading.Event()
     adapter = ZMQCommunicationAdapter(host="127.0.0.1", port_base=free_ports(), timeout=5000)
     adapter.set_heartbeat_callback(lambda worker_id: heard.set())
@@ -402,12 +402,12 @@ def test_zmq_adapter_sends_commands() -> None:
     assert done == [("save", {"step": 3}), ("save", {"step": 4})]
 
 
-def test_lighthouse_adapter_is_one_too() -> None:
+def test_lighthouse_adapter_is_a_communication_adapter() -> None:
     assert issubclass(LighthouseAdapter, CommunicationAdapter)
 
 
 class OwnAdapter(MockCommunicationAdapter):
-    """What a user may write: made with ``adapter_config`` as keyword arguments."""
+    """A user-defined adapter, which receives ``adapter_config`` as keyword arguments."""
 
     def __init__(self, greeting: str = "", **rest: Any) -> None:
         super().__init__()
@@ -417,7 +417,7 @@ class OwnAdapter(MockCommunicationAdapter):
         return {"GREETING": f"{self.greeting}, {worker_id}"}
 
 
-def test_an_adapter_of_ones_own_by_its_place(tmp_path: Path) -> None:
+def test_custom_adapter_is_loaded_by_import_path(tmp_path: Path) -> None:
     says = python(f"import os; open({str(tmp_path / 'said')!r}, 'w').write(os.environ['GREETING'])")
     own = {"adapter_type": "tests.guard.test_interface:OwnAdapter", "adapter_config": {"greeting": "hello"}}
     with Guard(tmp_path, [{"worker_id": "w0", "command": says}], communication=own) as guard:

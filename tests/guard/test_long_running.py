@@ -20,7 +20,7 @@ INDEPENDENT = {"recovery": {"stop_all_on_failure": False}, "monitoring": {"zombi
 
 @pytest.fixture
 def start():
-    """Starts guards in this process."""
+    """Yield a function that starts a guard in this process."""
     started = []
 
     def start(path, **options):

@@ -1,4 +1,4 @@
-"""A running guard and its changed file: who starts, stops, is restarted, and who notices nothing."""
+"""Reloading the configuration of a running guard: which workers start, stop, restart or keep running."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ time.sleep(1000)
 
 
 def noting(folder: Path, name: str, **keys: Any) -> dict[str, Any]:
-    """A worker that writes down when it begins and ends."""
+    """Return a worker that logs its start and exit to the file "diary"."""
     env = {"NAME": name, **keys.pop("env", {})}
     return worker(name, python(NOTES), working_dir=str(folder), env=env, **keys)
 
 
-def test_who_is_new_starts_who_is_gone_stops_and_who_has_changed_is_restarted(tmp_path: Path) -> None:
+def test_reload_starts_new_stops_removed_and_restarts_changed_workers(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("same"), worker("gone", tasks=["t"]), worker("changed")]) as guard:
         guard.start()
         before = guard.until_running("same", "gone", "changed")
@@ -98,7 +98,7 @@ def test_stops_and_starts_keep_the_order_of_depends_on(tmp_path: Path) -> None:
         assert starts[-3:] == ["a", "b", "c"]
 
 
-def test_a_mistake_changes_nothing_and_is_told_as_check_config_tells_it(tmp_path: Path) -> None:
+def test_invalid_config_changes_nothing_and_is_reported_like_check_config(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a"), worker("b")]) as guard:
         guard.start()
         before = guard.until_running("a", "b")
@@ -120,7 +120,7 @@ def test_a_mistake_changes_nothing_and_is_told_as_check_config_tells_it(tmp_path
         assert not guard.state()["reloading"]
 
 
-def test_settings_of_the_guard_itself_are_named_and_the_workers_follow(tmp_path: Path) -> None:
+def test_reload_lists_settings_that_need_a_guard_restart_and_updates_workers(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start()
         guard.until_running("a")
@@ -134,7 +134,7 @@ def test_settings_of_the_guard_itself_are_named_and_the_workers_follow(tmp_path:
             ]
 
 
-def test_what_stands_in_an_env_file_is_a_setting_of_the_worker(tmp_path: Path) -> None:
+def test_changed_env_file_values_restart_the_worker(tmp_path: Path) -> None:
     (tmp_path / ".env").write_text("TOKEN=1")
     with Guard(tmp_path, [worker("a", env_file=".env"), worker("b")]) as guard:
         guard.start()
@@ -147,7 +147,7 @@ def test_what_stands_in_an_env_file_is_a_setting_of_the_worker(tmp_path: Path) -
         assert environ_of(guard.until_running("a", "b")["a"])["TOKEN"] == "2"
 
 
-def test_who_was_stopped_by_hand_stays_stopped_unless_it_has_changed(tmp_path: Path) -> None:
+def test_manually_stopped_worker_stays_stopped_unless_its_config_changed(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a"), worker("b"), worker("c")]) as guard:
         guard.start()
         guard.until_running("a", "b", "c")
@@ -158,7 +158,7 @@ def test_who_was_stopped_by_hand_stays_stopped_unless_it_has_changed(tmp_path: P
         assert guard.states()["a"] == "stopped"
 
 
-def test_sighup_is_a_reload_and_tells_the_log(tmp_path: Path) -> None:
+def test_sighup_reloads_and_logs_the_result(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start()
         pids = guard.until_running("a")
@@ -173,7 +173,10 @@ def test_sighup_is_a_reload_and_tells_the_log(tmp_path: Path) -> None:
 
 
 def start_on_terminal(guard: Guard, *at: str) -> tuple[int, int]:
-    """Its pid, and its terminal, which ends when that is closed; ``at`` is a program that runs the guard."""
+    """Start the guard on a pseudo-terminal, and return its PID and the master descriptor.
+
+    Closing the descriptor hangs up the terminal. ``at`` is a wrapper command that runs the guard.
+    """
     pid, terminal = pty.fork()
     if pid == 0:
         os.chdir(REPOSITORY)
@@ -183,9 +186,9 @@ def start_on_terminal(guard: Guard, *at: str) -> tuple[int, int]:
     return pid, terminal
 
 
-def test_under_nohup_sighup_is_a_reload_and_the_end_of_its_terminal_is_nothing(tmp_path: Path) -> None:
+def test_under_nohup_sighup_reloads_and_a_terminal_hangup_is_ignored(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
-        # It writes nohup.out where it stands, if its output is a terminal.
+        # If its output is a terminal, nohup writes nohup.out to the working directory.
         pid, terminal = start_on_terminal(guard, "sh", "-c", 'exec nohup "$@" >/dev/null 2>&1', "sh")
         worker_pid = guard.until_running("a")["a"]
         os.kill(pid, signal.SIGHUP)
@@ -202,7 +205,7 @@ def has_terminal(pid: int) -> bool:
     return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[4]) != 0
 
 
-def test_the_end_of_its_terminal_is_no_reload(tmp_path: Path) -> None:
+def test_terminal_hangup_stops_the_guard_instead_of_reloading(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         pid, terminal = start_on_terminal(guard)
         worker_pid = guard.until_running("a")["a"]
@@ -214,7 +217,7 @@ def test_the_end_of_its_terminal_is_no_reload(tmp_path: Path) -> None:
         assert not lives(worker_pid)
 
 
-def test_a_reload_after_a_restart_of_the_guard_knows_who_is_outdated_and_who_is_gone(tmp_path: Path) -> None:
+def test_reload_after_a_guard_restart_detects_changed_and_removed_workers(tmp_path: Path) -> None:
     slow = python("import signal, time; signal.signal(signal.SIGTERM, signal.SIG_IGN); time.sleep(1000)")
     gone = worker("gone", slow, stop_signal="SIGINT", stop_timeout=100)
     with Guard(tmp_path, [worker("same"), worker("changed"), gone]) as guard:
@@ -237,7 +240,7 @@ def test_a_reload_after_a_restart_of_the_guard_knows_who_is_outdated_and_who_is_
         assert set(guard.ask("reload")["workers"].values()) == {"unchanged"}
 
 
-def test_all_workers_may_go_and_others_come(tmp_path: Path) -> None:
+def test_reload_can_replace_or_remove_all_workers(tmp_path: Path) -> None:
     with Guard(tmp_path, [worker("a")]) as guard:
         guard.start()
         guard.until_running("a")
@@ -251,7 +254,7 @@ def test_all_workers_may_go_and_others_come(tmp_path: Path) -> None:
         guard.until_running("c")
 
 
-def test_a_worker_of_a_lighthouse_is_the_member_that_its_new_settings_say(tmp_path: Path) -> None:
+def test_reload_updates_the_replica_id_of_lighthouse_workers(tmp_path: Path) -> None:
     lighthouse = {"adapter_type": "lighthouse", "adapter_config": {"port_base": 1, "timeout": 1}}
     with Guard(tmp_path, [worker("a")], communication=lighthouse) as guard:
         guard.start()

@@ -1,4 +1,4 @@
-"""What the service manager is told, over a real datagram socket."""
+"""Notifications to systemd, over a real datagram socket."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def told(tmp_path: Path) -> Iterator[socket.socket]:
         yield listening
 
 
-def test_it_is_told_of_ready_alive_and_stopping(told: socket.socket) -> None:
+def test_ready_watchdog_and_stopping_are_sent(told: socket.socket) -> None:
     environ = {"NOTIFY_SOCKET": told.getsockname(), "WATCHDOG_USEC": "3000000", "PATH": "/bin"}
     service = ServiceManager(environ)
     assert environ == {"PATH": "/bin"}, "the guard's own socket is not its workers'"
@@ -35,7 +35,7 @@ def test_it_is_told_of_ready_alive_and_stopping(told: socket.socket) -> None:
     ]
 
 
-def test_an_abstract_socket_will_do() -> None:
+def test_abstract_socket_is_supported() -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listening:
         listening.bind(f"\0procguard-test-{os.getpid()}")
         listening.setblocking(False)
@@ -54,7 +54,7 @@ def test_an_abstract_socket_will_do() -> None:
         {"NOTIFY_SOCKET": "relative", "WATCHDOG_USEC": ""},
     ],
 )
-def test_without_one_or_with_another_ones_nothing_is_told_and_nothing_raised(environ: dict[str, str]) -> None:
+def test_missing_or_invalid_settings_disable_the_watchdog_without_errors(environ: dict[str, str]) -> None:
     service = ServiceManager(environ)
     assert service.watchdog_interval_s is None
     service.ready("guarding")

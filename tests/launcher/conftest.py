@@ -1,4 +1,4 @@
-"""Real launchers in tests: nothing of one is left afterwards."""
+"""Fixtures that run real remote agents (launchers) and clean up after them."""
 
 from __future__ import annotations
 
@@ -30,7 +30,10 @@ def guard() -> Iterator[FakeManager]:
 
 @pytest.fixture
 def launch(tmp_path: Path, nothing_left: None) -> Iterator[Launch]:
-    """``launch(manager, command, *options)`` in the test's folder; each is ended with its worker."""
+    """Yield ``launch(manager, command, *options)``, which starts a remote agent in ``tmp_path``.
+
+    Teardown stops each agent and its worker.
+    """
     launchers = []
 
     def start(manager: FakeManager, command: str, *options: str) -> subprocess.Popen[str]:

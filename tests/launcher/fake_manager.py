@@ -1,4 +1,4 @@
-"""A manager for launchers, over HTTP: keeps what it hears, and gives commands. No recovery."""
+"""A fake HTTP guard that records remote agents' messages and sends commands. It does no recovery."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.guard.processes import until
 
 
 class FakeManager:
-    """``restart`` is what a guard's death and return look like from outside."""
+    """The guard as a remote agent sees it. ``restart`` simulates a guard crash and restart."""
 
     def __init__(self, *, timeout_s: float = 2.0, recovers: bool = False, token: str = "") -> None:
         self.timeout_s, self.recovers, self.token = timeout_s, recovers, token
@@ -64,7 +64,7 @@ class FakeManager:
                 self.changed.notify_all()
 
     def restart(self) -> None:
-        """Another guard: it knows no launcher, and its commands begin anew."""
+        """Simulate a new guard, which has no registrations and numbers its commands from 1."""
         self.close()
         with self.changed:
             self.epoch += 1
@@ -74,7 +74,7 @@ class FakeManager:
         self.start()
 
     def command(self, verb: CommandVerb, **fields: Any) -> CommandResult:
-        """Have the launcher do this, and wait for its answer."""
+        """Send a command to the remote agent and wait for its result."""
         number = self.ask(verb, **fields)
         return until(lambda: self.results.get(number), f"the result of {verb}")
 
@@ -87,7 +87,7 @@ class FakeManager:
             return self._number
 
     def event(self, kind: EventKind, after: int = 0) -> RemoteEvent:
-        """The first one of this kind with a greater number; waits for it."""
+        """Wait for the first event of this kind whose sequence number is greater than ``after``."""
         return until(
             lambda: next((e for e in list(self.events) if e.kind is kind and e.seq > after), None), str(kind)
         )
@@ -155,10 +155,10 @@ class _Server(ThreadingHTTPServer):
         super().shutdown_request(request)
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """A launcher that goes away is no error."""
+        """Ignore errors, since remote agents may disconnect at any time."""
 
     def cut(self) -> None:
-        """As when the process is killed."""
+        """Drop all connections, as if the server process had been killed."""
         for connection in list(self.open):
             with suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
@@ -199,4 +199,4 @@ class _Requests(BaseHTTPRequestHandler):
         self.wfile.write(text.encode())
 
     def log_message(self, format: str, *arguments: Any) -> None:
-        """Nobody reads it."""
+        """Suppress request logging."""

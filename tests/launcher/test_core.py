@@ -1,4 +1,4 @@
-"""What a launcher decides, in virtual time: who restarts, and that no command, event or answer is lost."""
+"""The remote agent's core in virtual time: restarts, and reliable delivery of commands and events."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ NEW = LauncherRecord(launcher_id="0" * 32, wanted=True)
 
 
 class Stage:
-    """A launcher's core, its clock, and what it wants done."""
+    """A LauncherCore with a virtual clock."""
 
     def __init__(self, record: LauncherRecord = NEW, *, max_restarts: int = 5) -> None:
         self.policy = RestartPolicy(max_restarts=max_restarts)
@@ -55,12 +55,12 @@ class Stage:
         self.begin(record)
 
     def begin(self, record: LauncherRecord) -> None:
-        """Also after a SIGKILL: what was saved is all that is left."""
+        """Create a new core from ``record``, which is the only state that survives a SIGKILL."""
         self.saved = record
         self.core = LauncherCore(record, self.policy, lambda: 0.0)
 
     def step(self, event: Event) -> list[Effect]:
-        """What is to be done, but for what is to be remembered."""
+        """Apply the event and return its effects, except Save and Say."""
         effects = self.core.step(event, self.now)
         for effect in effects:
             if isinstance(effect, Save):
@@ -82,7 +82,7 @@ class Stage:
         )
 
     def beat(self, *commands: RemoteCommand, event_seq: int | None = None, epoch: int = 1) -> list[Effect]:
-        """A heartbeat that is answered; all its events are confirmed unless told otherwise."""
+        """Simulate an answered heartbeat. By default, the answer acknowledges all events."""
         heartbeat = self.core.heartbeat(RUNNING, 0.0)
         assert heartbeat is not None
         seq = self.core.record.next_event - 1 if event_seq is None else event_seq
@@ -90,7 +90,7 @@ class Stage:
         return self.step(GuardAnswered(heartbeat, answer))
 
     def pass_time(self, seconds: float) -> list[Effect]:
-        """With a tick at the deadline, if there is one."""
+        """Advance the clock, with a Tick at each deadline, and return the effects."""
         end = self.now + seconds
         effects = []
         while (due := self.core.next_deadline()) <= end:
@@ -119,7 +119,7 @@ def stage() -> Stage:
     return Stage()
 
 
-# --- the beginning ---
+# --- startup ---
 
 
 def test_the_worker_starts_at_once_whether_or_not_a_guard_is_there(stage: Stage) -> None:
@@ -127,18 +127,18 @@ def test_the_worker_starts_at_once_whether_or_not_a_guard_is_there(stage: Stage)
 
 
 @pytest.mark.parametrize("changes", [{"wanted": False}, {"finished": True}])
-def test_one_that_was_stopped_or_has_finished_stays_down(changes: dict[str, bool]) -> None:
+def test_stopped_or_finished_worker_is_not_started(changes: dict[str, bool]) -> None:
     assert Stage(NEW.model_copy(update=changes)).step(Begun(lives=False)) == []
 
 
-def test_one_that_lives_is_left_alone(stage: Stage) -> None:
+def test_running_worker_is_not_started_twice(stage: Stage) -> None:
     assert stage.step(Begun(lives=True)) == []
 
 
-# --- who restarts ---
+# --- restarts ---
 
 
-def test_a_guard_in_touch_decides(stage: Stage) -> None:
+def test_connected_guard_decides_about_restarts(stage: Stage) -> None:
     stage.register()
     assert stage.happens(EventKind.FAILED, text="killed") == []
     stage.now += TIMEOUT_S - 1
@@ -157,14 +157,14 @@ def test_a_guard_that_dies_before_its_command_leaves_no_worker_dead(stage: Stage
 
 
 @pytest.mark.parametrize("recovers", [True, False])
-def test_a_guard_that_dies_between_its_stop_and_its_start(stage: Stage, recovers: bool) -> None:
+def test_agent_restarts_the_worker_if_the_guard_dies_during_a_recovery(stage: Stage, recovers: bool) -> None:
     stage.register(recovers=recovers)
     (asked,) = stage.beat(stop(1, StopReason.RECOVERY))
     assert isinstance(asked, Stop)
     assert stage.pass_time(TIMEOUT_S + 1) == [OWN_START]
 
 
-def test_a_guard_in_touch_that_leaves_a_worker_down_means_it(stage: Stage) -> None:
+def test_worker_stays_down_if_the_connected_guard_does_not_restart_it(stage: Stage) -> None:
     stage.register()
     stage.happens(EventKind.FAILED, text="killed")
     for _ in range(int(GUARD_DECIDES_S)):
@@ -174,7 +174,7 @@ def test_a_guard_in_touch_that_leaves_a_worker_down_means_it(stage: Stage) -> No
 
 
 @pytest.mark.parametrize("guard", ["none", "recovers nobody", "silent"])
-def test_without_a_guard_that_recovers_the_launcher_does(stage: Stage, guard: str) -> None:
+def test_agent_restarts_the_worker_if_no_guard_recovers_it(stage: Stage, guard: str) -> None:
     if guard != "none":
         stage.register(recovers=guard == "silent")
     if guard == "silent":
@@ -194,7 +194,7 @@ def test_restarts_are_limited_also_over_a_restart_of_the_launcher() -> None:
     assert stage.happens(EventKind.FAILED) == []
 
 
-def test_who_was_stopped_or_ends_with_us_is_not_restarted(stage: Stage) -> None:
+def test_worker_is_not_restarted_after_a_stop_or_during_shutdown(stage: Stage) -> None:
     stage.register()
     stage.beat(stop(1))
     assert stage.happens(EventKind.FAILED, text="killed") == []
@@ -204,7 +204,7 @@ def test_who_was_stopped_or_ends_with_us_is_not_restarted(stage: Stage) -> None:
     assert other.happens(EventKind.FAILED, text="killed") == []
 
 
-def test_a_clean_end_is_an_end_until_somebody_starts_the_launcher_anew(stage: Stage) -> None:
+def test_finished_worker_runs_again_after_a_graceful_agent_restart(stage: Stage) -> None:
     clean = ExitReport(kind=ExitKind.CLEAN, code=0)
     assert stage.happens(EventKind.ENDED, exit=clean) == []
     assert stage.saved.finished
@@ -261,7 +261,7 @@ def test_a_signal_is_never_sent_twice(stage: Stage) -> None:
     assert stage.saved.results == (CommandResult(number=1, ok=False, error=INTERRUPTED),)
 
 
-def test_another_guard_counts_anew(stage: Stage) -> None:
+def test_new_guard_restarts_the_command_numbering(stage: Stage) -> None:
     stage.register()
     stage.beat(start(1), start(2))
     stage.step(CommandDone(1, 1, True))
@@ -279,13 +279,13 @@ def test_another_guard_counts_anew(stage: Stage) -> None:
 # --- events ---
 
 
-def test_events_are_repeated_until_they_are_confirmed_and_numbered_for_ever(stage: Stage) -> None:
+def test_events_are_resent_until_acknowledged_and_numbered_across_restarts(stage: Stage) -> None:
     stage.register()
     for pid in (1, 2, 3):
         stage.happens(EventKind.STARTED, pid=pid)
     stage.beat(event_seq=2)
     assert [event.seq for event in stage.core.events] == [3]
-    stage.beat(event_seq=1)  # an answer that was overtaken
+    stage.beat(event_seq=1)  # An answer that arrives out of order.
     assert [event.seq for event in stage.core.events] == [3]
     assert stage.core.next_event == 3
     stage.begin(stage.saved)

@@ -1,4 +1,4 @@
-"""What a launcher makes of answers that are none."""
+"""How a remote agent handles invalid HTTP responses."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from procguard.process.remote_messages import LogEnd
 
 @contextmanager
 def server_that_says(answer: bytes) -> Iterator[ManagerUrl]:
-    """And closes the connection after it."""
+    """Serve one request with ``answer``, then close the connection."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def serve() -> None:
@@ -44,7 +44,9 @@ def server_that_says(answer: bytes) -> Iterator[ManagerUrl]:
         (b"SSH-2.0-OpenSSH_9.2\r\n", UsageError, "not HTTP"),
     ],
 )
-def test_no_answer_of_a_manager(answer: bytes, kind: type[ProcGuardError], said: str) -> None:
+def test_invalid_response_raises_the_matching_error(
+    answer: bytes, kind: type[ProcGuardError], said: str
+) -> None:
     with server_that_says(answer) as url:
         link = GuardLink(url, None)
         with pytest.raises(ProcGuardError, match=said) as caught:

@@ -1,4 +1,4 @@
-"""Launchers as users start them, with real workers, and a manager that comes and goes."""
+"""Real remote agents and workers, with a fake guard that stops and restarts."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.launcher.conftest import Launch
 from tests.launcher.fake_manager import FakeManager
 
 COUNTS = f"{sys.executable} -u count.py"
-"""Prints a line after the other, each with a number."""
+"""A command that prints consecutively numbered lines."""
 
 
 @pytest.fixture(autouse=True)
@@ -33,7 +33,7 @@ def program(tmp_path: Path) -> None:
 
 
 def numbers_without_hole(log: bytes) -> bool:
-    """Of each process all that it has printed, in its order."""
+    """Return whether the log has numbered lines and each process's lines count up without a gap."""
     expected: dict[bytes, int] = {}
     for line in log.splitlines()[:-1]:
         pid, _, number = line.partition(b" ")
@@ -52,7 +52,8 @@ def test_commands_and_output(guard: FakeManager, launch: Launch) -> None:
     assert guard.command(CommandVerb.STOP, reason=StopReason.RECOVERY).ok
     assert guard.event(EventKind.ENDED).exit.kind is ExitKind.OPERATOR  # type: ignore[union-attr]
     tasks = ({"task_id": "shard-1", "payload": None},)
-    sent = {"REPLICA_ID": "r7", "COLOUR": "red"}  # which stands for PATH and LD_PRELOAD
+    # COLOUR stands in for variables such as PATH and LD_PRELOAD, which a guard must not set.
+    sent = {"REPLICA_ID": "r7", "COLOUR": "red"}
     assert guard.command(CommandVerb.START, tasks=tasks, environment=sent).ok
     second = guard.event(EventKind.STARTED, after=first.seq)
     until(lambda: b'tasks ["shard-1"] blue r7' in guard.logs["stdout"], "its task")
@@ -71,7 +72,9 @@ def test_commands_and_output(guard: FakeManager, launch: Launch) -> None:
     until(lambda: numbers_without_hole(bytes(guard.logs["stdout"])), "its output")
 
 
-def test_the_worker_runs_on_while_the_manager_is_away(guard: FakeManager, launch: Launch) -> None:
+def test_agent_keeps_the_worker_running_while_the_guard_is_unreachable(
+    guard: FakeManager, launch: Launch
+) -> None:
     launch(guard, COUNTS)
     started = guard.event(EventKind.STARTED)
     guard.close()
@@ -129,7 +132,7 @@ def test_a_launcher_that_was_replaced_ends_with_its_worker(launch: Launch) -> No
     assert pid is not None and not lives(pid)
 
 
-def test_who_finds_the_worker_id_taken_or_the_token_wrong_starts_nothing(
+def test_duplicate_worker_id_or_wrong_token_starts_no_worker(
     guard: FakeManager, launch: Launch, tmp_path: Path
 ) -> None:
     guard.refusal = 409, "worker_id = 'w0' is in use: its launcher runs on far (pid 7)"
@@ -143,7 +146,7 @@ def test_who_finds_the_worker_id_taken_or_the_token_wrong_starts_nothing(
     assert not list(tmp_path.glob("logs/w0.log"))
 
 
-def test_a_finished_worker_is_finished(guard: FakeManager, launch: Launch) -> None:
+def test_finished_worker_is_not_rerun_after_an_agent_crash(guard: FakeManager, launch: Launch) -> None:
     launcher = launch(guard, "true")
     ended = guard.event(EventKind.ENDED)
     assert ended.exit is not None and ended.exit.kind is ExitKind.CLEAN
@@ -167,7 +170,9 @@ def test_a_finished_worker_is_finished(guard: FakeManager, launch: Launch) -> No
         ({"COMMAND": "true", "WORKER_ID": "a/b"}, "1 to 128"),
     ],
 )
-def test_what_the_user_must_change(tmp_path: Path, options: dict[str, str], said: str) -> None:
+def test_invalid_options_exit_with_2_and_a_message(
+    tmp_path: Path, options: dict[str, str], said: str
+) -> None:
     (tmp_path / "bin").mkdir()
     (tmp_path / "bin" / "python3").symlink_to("/bin/true")
     launcher = subprocess.run(

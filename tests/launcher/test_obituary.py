@@ -1,4 +1,4 @@
-"""A lighthouse hears of a worker's end also from its launcher."""
+"""Exit reports from a remote agent to the lighthouse."""
 
 from __future__ import annotations
 
@@ -32,11 +32,11 @@ KILLED = Exit(ExitKind.SIGNAL, signal="SIGKILL")
         (Exit(ExitKind.UNKNOWN), Cause(CauseKind.PROCESS_EXIT)),
     ],
 )
-def test_who_was_asked_to_end_has_left(exit_: Exit, cause: Cause) -> None:
+def test_clean_or_requested_exit_is_reported_as_left(exit_: Exit, cause: Cause) -> None:
     assert cause_of(exit_) == cause
 
 
-def test_the_lighthouse_is_told_which_process_has_ended() -> None:
+def test_exit_report_identifies_the_process() -> None:
     with closing(ZmqLighthouseTransport("127.0.0.1", 0)) as lighthouse:
         obituaries = Obituaries({"PROCGUARD_LIGHTHOUSE": f"127.0.0.1:{lighthouse.port}"})
         obituaries.started(os.getpid())
@@ -56,7 +56,7 @@ def test_the_lighthouse_is_told_which_process_has_ended() -> None:
         obituaries.close(10.0)
 
 
-def test_without_a_lighthouse_nothing_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_exit_report_is_sent_without_a_lighthouse(monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[object] = []
     monkeypatch.setattr(obituary, "_report", lambda *what: said.append(what))
     obituaries = Obituaries({})

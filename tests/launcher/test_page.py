@@ -32,7 +32,7 @@ pytestmark = pytest.mark.skipif(shutil.which("curl") is None, reason="the page u
 
 
 class Clone:
-    """A folder with the scripts, where the manager's port is a free one."""
+    """A copy of the scripts and configuration files, changed to use a free port."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -56,7 +56,7 @@ class Clone:
         return re.sub(r"\b5000\b", str(self.port), text)
 
     def shell(self, line: str, **variables: str) -> str:
-        """What a line prints; it must succeed."""
+        """Run a shell command that must succeed, and return its stdout."""
         done = subprocess.run(
             ["sh", "-c", self.here(line)], cwd=self.folder, env={**self.environ, **variables},
             capture_output=True, text=True, timeout=DEADLINE_S, check=False,
@@ -65,7 +65,7 @@ class Clone:
         return done.stdout
 
     def begin(self, line: str, **variables: str) -> subprocess.Popen[bytes]:
-        """A line that goes on until Ctrl-C."""
+        """Start a long-running shell command in the background."""
         with (self.folder / "said").open("ab") as said:
             begun = subprocess.Popen(
                 ["sh", "-c", f"exec {self.here(line)}"], cwd=self.folder, env={**self.environ, **variables},
@@ -75,7 +75,7 @@ class Clone:
         return begun
 
     def close(self) -> None:
-        """End all in good order: launchers, then managers."""
+        """Stop the remote agents and then the guards gracefully."""
         for begun in self.begun:
             begun.send_signal(signal.SIGTERM)
             assert begun.wait(DEADLINE_S) in (0, 2), (self.folder / "said").read_text()
@@ -84,11 +84,11 @@ class Clone:
         until(lambda: not carriers_of(str(self.folder)), "all have ended")
 
     def start_manager(self, line: str, **variables: str) -> None:
-        """In the background, as its script does it."""
+        """Run a command that starts the guard as a daemon."""
         assert re.search(r"\(pid \d+\)", self.shell(line, **variables))
 
     def pid_of(self, worker_id: str) -> int | None:
-        """As the manager says it."""
+        """Return the PID that the guard reports, or None if the worker is not running."""
         found = json.loads(self.shell("curl -s localhost:5000/api/remote-workers"))["workers"]
         states = {each["worker_id"]: each["worker"] for each in found}
         worker = states.get(worker_id)
@@ -107,7 +107,7 @@ def clone(tmp_path: Path) -> Iterator[Clone]:
 
 
 def lines_of(page: str) -> dict[str, list[str]]:
-    """The command lines of each section, in their order."""
+    """Return the shell commands of each section, in order."""
     sections = dict(re.findall(r"^## (.*?)\n(.*?)(?=^## |\Z)", page, re.DOTALL | re.MULTILINE))
     return {
         title: [
@@ -117,8 +117,8 @@ def lines_of(page: str) -> dict[str, list[str]]:
     }
 
 
-def test_the_scripts_look_for_all_that_a_manager_needs() -> None:
-    """Else they would start with half of it, and never install the rest."""
+def test_scripts_check_for_every_guard_dependency() -> None:
+    """Otherwise they would accept a partial installation and never install the rest."""
     project = (REPOSITORY / "pyproject.toml").read_text()
     found = re.findall(r"^(?:dependencies|web) = \[\n(.*?)^\]", project, re.DOTALL | re.MULTILINE)
     packages = {name.lower() for name in re.findall(r'^ *"([\w-]+)', "".join(found), re.MULTILINE)}
@@ -141,7 +141,7 @@ def test_on_one_machine(clone: Clone) -> None:
     assert second not in (None, first)
     until(lambda: clone.shell(logs).count("epochs --epochs 100") == 2, "its output")
 
-    # The same without the header, as people type it.
+    # Send commands without a Content-Type header, as users often do.
     command = 'curl -s -X POST http://localhost:5000/api/workers/worker1/command -d \'{"command": "%s"}\''
     assert json.loads(clone.shell(command % "stop")) == {
         "worker_id": "worker1", "command": "stop", "ok": True, "changed": True,
@@ -185,7 +185,7 @@ def test_on_two_machines(clone: Clone) -> None:
     until(lambda: '"state":"running"' in clone.shell(ask).replace(" ", ""), "the worker runs")
 
 
-def test_by_variables_and_with_options(clone: Clone) -> None:
+def test_agent_is_configured_by_environment_variables_or_options(clone: Clone) -> None:
     clone.start_manager("./start_manager.sh --config configs/manager.yaml --daemon")
     elsewhere = clone.folder / "elsewhere"
     elsewhere.mkdir()

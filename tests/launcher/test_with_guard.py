@@ -1,4 +1,4 @@
-"""A worker of this machine and one of a launcher's, under one guard: real processes all of them."""
+"""Local and remote workers under one guard, all as real processes."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from tests.launcher.conftest import Launch
 from tests.lighthouse.running import free_ports
 
 FAR = "w0"
-"""The launcher's."""
+"""The ID of the remote worker."""
 WORKS = "import os, time; print('has', os.environ['PROCGUARD_TASKS'], flush=True); time.sleep(1000)"
 
 
 class Manager(NamedTuple):
-    """Where a launcher finds it."""
+    """The guard's address, in the form that the ``launch`` fixture expects."""
 
     url: str
 
 
-def test_a_remote_worker_is_a_worker(tmp_path: Path, launch: Launch) -> None:
+def test_remote_worker_is_supervised_like_a_local_worker(tmp_path: Path, launch: Launch) -> None:
     port = free_ports()
     near = [
         worker("near", python(WORKS), tasks=["shard-0"]),

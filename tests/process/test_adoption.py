@@ -1,5 +1,4 @@
-"""A guard that is killed with -9, and the one after it: nothing runs twice, nothing is lost, nothing
-stays."""
+"""Adoption after a guard is killed with SIGKILL: no worker is duplicated, lost or leaked."""
 
 from __future__ import annotations
 
@@ -36,7 +35,7 @@ time.sleep(1000)
 
 @contextmanager
 def guard(state: Path, **workers: dict[str, Any]) -> Iterator[tuple[subprocess.Popen[str], list[int]]]:
-    """A guard in a process of its own, with the pids of its workers; killed in the end, if it is not yet."""
+    """Run a guard in a subprocess, yield it with its workers' PIDs, and kill it on exit."""
     process = subprocess.Popen(
         [sys.executable, "-c", GUARD, str(state), json.dumps(workers)],
         cwd=REPOSITORY,
@@ -52,14 +51,14 @@ def guard(state: Path, **workers: dict[str, Any]) -> Iterator[tuple[subprocess.P
 
 
 def killed_guard(state: Path, **workers: dict[str, Any]) -> list[int]:
-    """The pids of what a guard has left that was killed with -9."""
+    """Start a guard, kill it with SIGKILL, and return the PIDs of its workers."""
     with guard(state, **workers) as (process, pids):
         assert pids
         process.kill()
     return pids
 
 
-def test_the_living_are_adopted_and_not_started_twice(
+def test_running_workers_are_adopted_and_not_started_twice(
     manager: ProcessManager, heard: Heard, tmp_path: Path
 ) -> None:
     config = {"command": FOR_EVER, "pid_file": str(tmp_path / "pid")}
@@ -75,14 +74,14 @@ def test_the_living_are_adopted_and_not_started_twice(
     assert manager.get_worker_status("w0").pid == pid
     os.kill(pid, signal.SIGKILL)
     exit_ = heard.end_of("w0")
-    assert exit_.kind in (ExitKind.SIGNAL, ExitKind.UNKNOWN)  # an older kernel does not tell
+    assert exit_.kind in (ExitKind.SIGNAL, ExitKind.UNKNOWN)  # Older kernels do not report the exit status.
     assert manager.stop_worker("w0")
     assert not (tmp_path / "pid").exists()
     assert manager.start_worker("w0")
     assert manager.get_worker_status("w0").adopted is False
 
 
-def test_an_adopted_one_is_stopped_with_what_it_started(manager: ProcessManager, tmp_path: Path) -> None:
+def test_adopted_worker_is_stopped_with_its_children(manager: ProcessManager, tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     script = f"setsid sleep 1000 & echo $! >> {pids}; sleep 1000 & echo $! >> {pids}; wait"
     (pid,) = killed_guard(manager.state_dir, w0={"command": ["sh", "-c", script]})
@@ -108,7 +107,7 @@ def test_a_guard_killed_between_intent_and_record_finds_its_child(manager: Proce
     assert record["pid"] == pid
 
 
-def test_an_intent_whose_process_never_came_is_not_waited_for_long(
+def test_start_intent_without_a_process_counts_as_an_unknown_exit(
     manager: ProcessManager, heard: Heard
 ) -> None:
     (pid,) = killed_guard(manager.state_dir, w0={"command": FOR_EVER})
@@ -136,7 +135,7 @@ def test_a_lost_record_loses_no_process(manager: ProcessManager, harm: str) -> N
     assert manager.get_worker_status("w0").pid == pid
 
 
-def test_a_pid_that_is_anothers_by_now_is_left_alone(manager: ProcessManager, heard: Heard) -> None:
+def test_process_that_reuses_a_recorded_pid_is_not_adopted(manager: ProcessManager, heard: Heard) -> None:
     (pid,) = killed_guard(manager.state_dir, w0={"command": FOR_EVER})
     kill(pid)
     until(lambda: not lives(pid), "its death")
@@ -147,7 +146,7 @@ def test_a_pid_that_is_anothers_by_now_is_left_alone(manager: ProcessManager, he
     until(lambda: manager.get_worker_status("w0").state is WorkerState.FAILED, "its state")
 
 
-def test_a_record_of_an_earlier_boot_is_about_nobody(manager: ProcessManager) -> None:
+def test_record_from_an_earlier_boot_is_discarded(manager: ProcessManager) -> None:
     (pid,) = killed_guard(manager.state_dir, w0={"command": FOR_EVER})
     kill(pid)
     stat = proc.find_stat(os.getpid())
@@ -160,7 +159,7 @@ def test_a_record_of_an_earlier_boot_is_about_nobody(manager: ProcessManager) ->
     assert not list((manager.state_dir / "processes").iterdir())
 
 
-def test_orphans_of_one_that_died_unseen_are_ended(
+def test_orphans_of_a_worker_that_died_without_a_guard_are_killed(
     manager: ProcessManager, heard: Heard, tmp_path: Path
 ) -> None:
     pids = tmp_path / "pids"
@@ -188,10 +187,12 @@ def test_close_can_leave_workers_to_the_next_guard(tmp_path: Path) -> None:
         second.register_worker_config("w0", {"command": FOR_EVER})
         assert second.adopt() == ["w0"]
     assert not lives(pid)
-    os.waitpid(pid, 0)  # ours from the first manager's time
+    os.waitpid(pid, 0)  # The first manager started it as a child of this process.
 
 
-def test_what_is_told_to_end_with_the_guard_does(manager: ProcessManager, tmp_path: Path) -> None:
+def test_on_supervisor_death_kill_kills_the_worker_and_its_children(
+    manager: ProcessManager, tmp_path: Path
+) -> None:
     pids = tmp_path / "pids"
     script = f"trap '' TERM; setsid sleep 1000 & echo $! >> {pids}; sleep 1000"
     killed, kept = killed_guard(
@@ -207,7 +208,7 @@ def test_what_is_told_to_end_with_the_guard_does(manager: ProcessManager, tmp_pa
 
 
 def reapers() -> list[int]:
-    """Of this process."""
+    """Return the PIDs of the reapers that are children of this process."""
     children = proc.children_of(os.getpid()) or []
     return [pid for pid in children if b"reaper_program.py" in Path(f"/proc/{pid}/cmdline").read_bytes()]
 
@@ -275,5 +276,5 @@ def test_a_guard_killed_at_any_moment_leaves_no_second_copy(manager: ProcessMana
     for worker_id, status in manager.statuses().items():
         only = [
             status.pid
-        ]  # a second one would not go away by itself; this one cannot be seen while it execs
+        ]  # Polling is safe: a duplicate would never exit, and this process is invisible during exec.
         until(lambda one=worker_id, pids=only: living_of(manager, one) == pids, f"{worker_id} alone")

@@ -1,4 +1,4 @@
-"""What an exit is called, and who is blamed for it."""
+"""Classification of exits, and the worker state that follows each kind."""
 
 from __future__ import annotations
 
@@ -32,7 +32,9 @@ CORE_DUMPED = 0x80
         (None, False, ExitKind.UNKNOWN, "exited with unknown status"),
     ],
 )
-def test_what_the_kernel_says(status: int | None, oom: bool, kind: ExitKind, text: str) -> None:
+def test_wait_status_determines_the_exit_kind_and_text(
+    status: int | None, oom: bool, kind: ExitKind, text: str
+) -> None:
     exit_ = classify(status, oom=oom)
     assert (exit_.kind, exit_.text) == (kind, text)
     assert state_after(exit_) is (WorkerState.FINISHED if kind is ExitKind.CLEAN else WorkerState.FAILED)
@@ -47,20 +49,22 @@ def test_code_and_signal_are_kept_apart() -> None:
 @pytest.mark.parametrize("status", [0, 1 << 8, 9, 15, None])
 @pytest.mark.parametrize("oom", [False, True])
 @pytest.mark.parametrize("reason", StopReason)
-def test_what_we_stopped_is_never_blamed(status: int | None, oom: bool, reason: StopReason) -> None:
+def test_requested_stop_is_classified_by_its_reason(
+    status: int | None, oom: bool, reason: StopReason
+) -> None:
     exit_ = classify(status, stop=Stop(reason), oom=oom)
     hung = reason is StopReason.WATCHDOG
     assert exit_.kind is (ExitKind.WATCHDOG if hung else ExitKind.OPERATOR)
     assert state_after(exit_) is (WorkerState.FAILED if hung else WorkerState.STOPPED)
 
 
-def test_a_stop_says_why() -> None:
+def test_exit_text_includes_the_stop_reason() -> None:
     hung = classify(9, stop=Stop(StopReason.WATCHDOG, "no heartbeat for 10.0 s"))
     assert (hung.text, hung.signal) == ("hung: no heartbeat for 10.0 s", "SIGKILL")
     assert classify(15, stop=Stop(StopReason.OPERATOR)).text == "stopped by operator"
 
 
-def test_its_own_words_stand_behind_the_kernels_but_not_behind_a_stop() -> None:
+def test_termination_message_is_appended_except_after_a_stop() -> None:
     assert classify(1 << 8, message="ValueError: x") == Exit(
         ExitKind.ERROR, 1, text="exit code 1: ValueError: x"
     )
@@ -70,7 +74,7 @@ def test_its_own_words_stand_behind_the_kernels_but_not_behind_a_stop() -> None:
 @pytest.mark.parametrize(
     ("status", "likely"), [(0, False), (1 << 8, True), (6 | CORE_DUMPED, True), (9, False), (None, False)]
 )
-def test_who_may_have_written_why(status: int | None, likely: bool) -> None:
+def test_may_have_message_depends_on_the_wait_status(status: int | None, likely: bool) -> None:
     assert may_have_message(status) is likely
 
 

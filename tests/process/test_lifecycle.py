@@ -1,4 +1,4 @@
-"""The lifecycle of one worker, in virtual time: every order in which things can be asked and can happen."""
+"""The lifecycle of one worker in virtual time, with requests and events in any order."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ SIGKILLED, SIGTERMED = 9, 15
 
 
 class Play:
-    """A lifecycle with a clock; each call gives back the effects."""
+    """A Lifecycle with a virtual clock. ``step`` and ``advance`` return the effects."""
 
     def __init__(self) -> None:
         self.lifecycle = Lifecycle(STOP_TIMEOUT_S)
@@ -77,14 +77,14 @@ def test_a_start_and_a_clean_end() -> None:
     assert stage.lifecycle.next_deadline() == inf
 
 
-def test_a_start_that_fails_tells_its_caller() -> None:
+def test_spawn_failure_is_returned_to_the_caller() -> None:
     stage = Play()
     stage.step(StartRequested(1))
     assert stage.step(SpawnFailed("no such file")) == [CommandDone(1, False, "no such file")]
     assert stage.state is WorkerState.FAILED
 
 
-def test_a_start_that_was_due_and_fails_is_told_as_an_end() -> None:
+def test_failed_delayed_start_is_published_as_an_exit() -> None:
     stage = Play()
     assert stage.step(StartRequested(1, delay_s=2.0)) == [CommandDone(1, True)]
     assert stage.state is WorkerState.WAITING
@@ -95,11 +95,11 @@ def test_a_start_that_was_due_and_fails_is_told_as_an_end() -> None:
     assert told.exit.kind is ExitKind.ERROR
 
 
-def test_a_start_of_what_runs_is_done() -> None:
+def test_starting_a_running_worker_succeeds_immediately() -> None:
     assert Play().running().step(StartRequested(2)) == [CommandDone(2, True)]
 
 
-def test_a_stop_of_what_does_not_run_is_done() -> None:
+def test_stopping_a_stopped_worker_succeeds_immediately() -> None:
     assert Play().step(StopRequested(1, OPERATOR)) == [CommandDone(1, True)]
 
 
@@ -116,7 +116,7 @@ def test_a_stop_signals_the_main_process_and_waits() -> None:
     assert stage.state is WorkerState.STOPPED
 
 
-def test_who_ignores_the_signal_is_killed() -> None:
+def test_worker_that_ignores_the_stop_signal_is_killed() -> None:
     stage = Play().running()
     stage.step(StopRequested(2, OPERATOR))
     assert stage.advance(STOP_TIMEOUT_S - 0.1) == []
@@ -128,7 +128,7 @@ def test_who_ignores_the_signal_is_killed() -> None:
     assert (exited.exit.kind, exited.exit.text) == (ExitKind.OPERATOR, killed)
 
 
-def test_a_hung_worker_that_had_to_be_killed_is_still_told_to_have_hung() -> None:
+def test_hung_worker_is_reported_as_hung_after_sigkill() -> None:
     stage = Play().running()
     stage.step(StopRequested(2, Stop(StopReason.WATCHDOG, "no heartbeat for 10 s")))
     stage.advance(STOP_TIMEOUT_S)
@@ -138,7 +138,7 @@ def test_a_hung_worker_that_had_to_be_killed_is_still_told_to_have_hung() -> Non
     assert last.text.startswith("hung: no heartbeat for 10 s; killed because it did not exit within 10 s")
 
 
-def test_orphans_have_the_same_deadline() -> None:
+def test_orphans_share_the_stop_timeout_of_the_worker() -> None:
     stage = Play().running()
     stage.step(StopRequested(2, OPERATOR))
     stage.advance(4.0)
@@ -154,7 +154,7 @@ def test_a_forced_stop_kills_at_once() -> None:
     assert stage.step(StopRequested(2, OPERATOR, force=True)) == [KillProcessGroup()]
 
 
-def test_force_hurries_a_stop_that_goes_on() -> None:
+def test_forced_stop_escalates_a_stop_in_progress() -> None:
     stage = Play().running()
     stage.step(StopRequested(2, OPERATOR))
     assert stage.step(StopRequested(3, OPERATOR, force=True)) == [KillProcessGroup()]
@@ -162,7 +162,7 @@ def test_force_hurries_a_stop_that_goes_on() -> None:
     assert stage.step(OrphansFound(0)) == [CleanUp(), CommandDone(2, True), CommandDone(3, True)]
 
 
-def test_force_hurries_even_from_behind_a_start() -> None:
+def test_forced_stop_escalates_even_when_queued_behind_a_start() -> None:
     stage = Play().running()
     stage.step(StopRequested(2, OPERATOR))
     stage.step(StartRequested(3))
@@ -172,7 +172,7 @@ def test_force_hurries_even_from_behind_a_start() -> None:
     assert stage.step(Spawned()) == [PublishStarted(), CommandDone(3, True), KillProcessGroup()]
 
 
-def test_force_hurries_the_end_of_orphans() -> None:
+def test_forced_stop_kills_orphans_immediately() -> None:
     stage = Play().running()
     stage.step(StopRequested(2, OPERATOR))
     stage.step(MainProcessExited(0))
@@ -180,7 +180,7 @@ def test_force_hurries_the_end_of_orphans() -> None:
     assert stage.step(StopRequested(3, OPERATOR, force=True)) == [EndOrphans(kill=True)]
 
 
-def test_what_a_crash_leaves_is_killed_and_the_start_waits_for_it() -> None:
+def test_start_after_a_crash_waits_until_orphans_are_killed() -> None:
     stage = Play().running()
     assert stage.step(MainProcessExited(SIGKILLED))[1] == EndOrphans(kill=True)
     assert stage.state is WorkerState.FAILED
@@ -189,7 +189,7 @@ def test_what_a_crash_leaves_is_killed_and_the_start_waits_for_it() -> None:
     assert stage.step(OrphansFound(0)) == [CleanUp(), Spawn()]
 
 
-def test_a_stop_after_a_crash_waits_for_orphans_and_blames_nobody_else() -> None:
+def test_stop_after_a_crash_waits_for_orphans_and_keeps_the_exit_reason() -> None:
     stage = Play().running()
     stage.step(MainProcessExited(SIGKILLED))
     assert stage.step(StopRequested(2, OPERATOR)) == []
@@ -198,7 +198,7 @@ def test_a_stop_after_a_crash_waits_for_orphans_and_blames_nobody_else() -> None
     assert stage.state is WorkerState.FAILED
 
 
-def test_a_stop_cancels_a_start_that_is_due() -> None:
+def test_stop_cancels_a_delayed_start() -> None:
     stage = Play()
     stage.step(StartRequested(1, delay_s=5.0))
     assert stage.step(StopRequested(2, OPERATOR)) == [CommandDone(2, True)]
@@ -206,7 +206,7 @@ def test_a_stop_cancels_a_start_that_is_due() -> None:
     assert stage.state is WorkerState.STOPPED
 
 
-def test_a_start_at_once_overtakes_one_that_is_due() -> None:
+def test_immediate_start_replaces_a_delayed_start() -> None:
     stage = Play()
     stage.step(StartRequested(1, delay_s=5.0))
     assert stage.step(StartRequested(2)) == [Spawn()]
@@ -214,14 +214,14 @@ def test_a_start_at_once_overtakes_one_that_is_due() -> None:
     assert stage.advance(10.0) == []
 
 
-def test_a_stop_during_a_start_follows_it() -> None:
+def test_stop_during_a_start_runs_after_the_spawn() -> None:
     stage = Play()
     stage.step(StartRequested(1))
     assert stage.step(StopRequested(2, OPERATOR)) == []
     assert stage.step(Spawned()) == [PublishStarted(), CommandDone(1, True), SendStopSignal()]
 
 
-def test_an_unkillable_one_is_reported_and_not_waited_for() -> None:
+def test_unkillable_worker_is_reported_and_not_waited_for() -> None:
     stage = Play().running()
     stage.step(StopRequested(2, OPERATOR, force=True))
     assert stage.advance(KILL_WAIT_S) == [PublishUnkillable(), CommandDone(2, False)]
@@ -235,7 +235,7 @@ def test_an_unkillable_one_is_reported_and_not_waited_for() -> None:
     assert stage.state is WorkerState.STOPPED
 
 
-def test_something_unkillable_that_was_left_behind() -> None:
+def test_unkillable_orphan_fails_starts_and_stops() -> None:
     stage = Play().running()
     stage.step(MainProcessExited(0))
     stage.step(OrphansFound(1))
@@ -246,13 +246,13 @@ def test_something_unkillable_that_was_left_behind() -> None:
     assert stage.state is WorkerState.FINISHED
 
 
-def test_what_an_earlier_guard_started_is_taken_over() -> None:
+def test_adopted_process_becomes_running() -> None:
     stage = Play()
     assert stage.step(Spawned()) == [PublishStarted()]
     assert stage.state is WorkerState.RUNNING
 
 
-def test_a_late_deadline_after_a_long_sleep_of_ours_does_one_thing_at_a_time() -> None:
+def test_late_tick_escalates_by_only_one_stage() -> None:
     stage = Play().running()
     stage.step(StopRequested(2, OPERATOR))
     assert stage.advance(3600.0) == [KillProcessGroup()]
@@ -260,7 +260,7 @@ def test_a_late_deadline_after_a_long_sleep_of_ours_does_one_thing_at_a_time() -
 
 
 class World:
-    """A worker's process and its orphans, played by chance; it answers what the lifecycle wants done."""
+    """Simulates a worker process and its orphans, which respond randomly to the lifecycle's effects."""
 
     def __init__(self, seed: int) -> None:
         self.chance, self.play = random.Random(seed), Play()
@@ -312,7 +312,7 @@ class World:
             self.take(self.play.advance(self.chance.random() * 8))
 
     def come_to_rest(self) -> None:
-        """Now whatever is asked to end does."""
+        """Let all pending starts and stops complete."""
         for _ in range(10 * self.asked + 10):
             if self.spawning:
                 self.spawn()

@@ -1,4 +1,4 @@
-"""A byte of a log keeps its offset: over rotations, and over a SIGKILL between any two system calls."""
+"""Log offsets stay stable across rotations, even with a SIGKILL between any two system calls."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from procguard.process.manager import ProcessManager
 
 ALL = 1 << 30
 CALLS_A_ROTATION = 60
-"""No rotation makes more."""
+"""Upper bound on the number of system calls in one rotation."""
 
 
 class Killed(BaseException):
-    """In place of SIGKILL."""
+    """Simulates SIGKILL."""
 
 
 class KilledOs:
-    """``os``, until a number of calls have been made."""
+    """A proxy for ``os`` that raises Killed after a given number of calls."""
 
     def __init__(self, calls_left: int) -> None:
         self.calls_left = calls_left
@@ -51,7 +51,7 @@ class KilledOs:
 
 @contextmanager
 def killed_after(calls: int, *, collapse: bool = True) -> Iterator[None]:
-    """What happens here is cut short there; all that is on the disk stays."""
+    """Abort the block after ``calls`` system calls, leaving the files as they are."""
     system = KilledOs(calls)
     cut = log_file.collapse_front if collapse else lambda descriptor, size: False
     with (
@@ -96,7 +96,7 @@ def test_a_byte_is_found_by_its_offset_over_rotations(path: Path) -> None:
     assert part.offset > 0
 
 
-def test_what_is_given_up_leaves_the_offsets_right(path: Path) -> None:
+def test_discarding_content_preserves_offsets(path: Path) -> None:
     log = LogFile(path)
     log.backups = 2
     for first, keep in ((0, True), (1000, False), (2000, True)):
@@ -108,7 +108,7 @@ def test_what_is_given_up_leaves_the_offsets_right(path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["truncated", "removed"])
-def test_a_file_that_somebody_else_has_cut_goes_on_counting(path: Path, name: str) -> None:
+def test_offsets_continue_after_external_truncation_or_removal(path: Path, name: str) -> None:
     log = LogFile(path)
     append(path, lines(0, 100))
     assert log.read(0, ALL).end == 1000
@@ -118,7 +118,7 @@ def test_a_file_that_somebody_else_has_cut_goes_on_counting(path: Path, name: st
     assert LogFile(path).read(0, ALL) == LogPart(1000, b"new", 1003)
 
 
-def test_a_log_that_was_begun_anew_goes_on_where_others_know_it(path: Path) -> None:
+def test_advance_moves_a_new_log_to_a_known_offset(path: Path) -> None:
     append(path, b"new")
     log = LogFile(path)
     log.advance(3)
@@ -130,7 +130,7 @@ def test_a_log_that_was_begun_anew_goes_on_where_others_know_it(path: Path) -> N
 @pytest.mark.parametrize(
     "content", [b"", b"{", b"[1]", b'["a", 0, "idle", "", 0]', b'[-1, 0, "idle", "", 0]']
 )
-def test_a_record_that_cannot_be_understood_is_none(path: Path, content: bytes) -> None:
+def test_invalid_position_file_is_ignored(path: Path, content: bytes) -> None:
     append(path, b"text")
     log_position.position_file(path).write_bytes(content)
     assert LogFile(path).read(0, ALL) == LogPart(0, b"text", 4)
@@ -213,7 +213,7 @@ def test_a_copy_without_backups_keeps_the_newest_only(path: Path) -> None:
     assert copy.read(0, ALL) == LogPart(10_000, lines(1000, 1), 10_010)
 
 
-def test_a_copy_on_a_disk_that_takes_nothing(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_unwritable_log_copy_is_reported_once(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     path.parent.joinpath("file").touch()
     copy = LogCopy(path.parent / "file" / "x.log", 4096, 1)
     assert copy.append(0, b"text") == copy.append(0, b"text") == 0
@@ -230,5 +230,6 @@ def test_a_workers_whole_output_is_read_by_offset(manager: ProcessManager) -> No
     manager.advance_log("w0", "stderr", 100)
     assert manager.read_log("w0", "stderr").end == 100
     part = manager.read_log("w0", "stdout", 0)
-    assert part.content in (b"hello\n" * 2, b"hello\n", b"")  # stopped before it spoke, perhaps
+    # The worker may have been stopped before it printed.
+    assert part.content in (b"hello\n" * 2, b"hello\n", b"")
     assert manager.read_log("w0", "stdout", 3).offset == min(3, part.end)

@@ -1,4 +1,4 @@
-"""Output files: kept short without losing what is written meanwhile, and never a worker's undoing."""
+"""Log rotation limits file sizes without losing concurrent output or failing the worker."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def can_collapse(folder: Path) -> bool:
 
 
 @pytest.mark.parametrize("collapse", [True, False])
-def test_a_file_that_grows_too_large_begins_anew(
+def test_oversized_file_is_rotated(
     log_files: LogFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, collapse: bool
 ) -> None:
     if not collapse:
@@ -66,7 +66,7 @@ def test_a_file_that_grows_too_large_begins_anew(
     assert sorted(file.name for file in tmp_path.glob("[!.]*")) == ["x.log", "x.log.1", "x.log.2"]
 
 
-def test_without_backups_the_oldest_part_goes(log_files: LogFiles, tmp_path: Path) -> None:
+def test_without_backups_the_oldest_content_is_discarded(log_files: LogFiles, tmp_path: Path) -> None:
     path = tmp_path / "x.log"
     os.close(log_files.open(path, bytes_max=SIZE_MAX, backups=0))
     write(path, bytes(SIZE_MAX) + b"the end")
@@ -109,7 +109,7 @@ def test_a_flood_is_rotated_and_not_a_line_is_lost(
         assert content.endswith(b"%d\n" % lines)
 
 
-def test_two_writers_at_full_speed_lose_nothing(log_files: LogFiles, tmp_path: Path) -> None:
+def test_rotation_during_fast_writes_loses_nothing(log_files: LogFiles, tmp_path: Path) -> None:
     if not can_collapse(tmp_path):
         pytest.skip("this file system cannot take a range out of a file")
     path = tmp_path / "x.log"
@@ -159,7 +159,9 @@ def test_no_space_for_a_new_file_throws_the_output_away(
     assert "no space" in caplog.text
 
 
-def test_what_is_no_file_is_written_to_and_left_alone(log_files: LogFiles, tmp_path: Path) -> None:
+def test_dev_null_is_not_rotated_and_a_fifo_without_a_reader_is_rejected(
+    log_files: LogFiles, tmp_path: Path
+) -> None:
     os.close(log_files.open(Path(os.devnull), bytes_max=4096, backups=1))
     assert log_files.rotate(1.0) == CHECK_INTERVAL_S
     os.mkfifo(tmp_path / "fifo")
@@ -167,16 +169,14 @@ def test_what_is_no_file_is_written_to_and_left_alone(log_files: LogFiles, tmp_p
         log_files.open(tmp_path / "fifo", bytes_max=4096, backups=1)
 
 
-def test_a_file_that_was_just_cut_is_looked_at_as_often_as_it_grows(
-    log_files: LogFiles, tmp_path: Path
-) -> None:
+def test_check_interval_after_a_rotation_follows_the_growth_rate(log_files: LogFiles, tmp_path: Path) -> None:
     path = tmp_path / "x.log"
     os.close(log_files.open(path, bytes_max=SIZE_MAX, backups=0))
     write(path, bytes(4 * SIZE_MAX))
     assert log_files.rotate(1.0) == pytest.approx(0.25, rel=0.1)
 
 
-def test_a_file_that_somebody_removed(log_files: LogFiles, tmp_path: Path) -> None:
+def test_removed_log_file_is_tolerated(log_files: LogFiles, tmp_path: Path) -> None:
     path = tmp_path / "x.log"
     os.close(log_files.open(path, bytes_max=4096, backups=1))
     path.unlink()
@@ -184,7 +184,7 @@ def test_a_file_that_somebody_removed(log_files: LogFiles, tmp_path: Path) -> No
     assert log_files.tail(path, 100) == b""
 
 
-def test_it_is_looked_at_again_before_it_is_too_large() -> None:
+def test_next_check_is_due_before_the_size_limit_is_reached() -> None:
     assert next_check_s(0, 0, 1.0, 1000) == CHECK_INTERVAL_S
     assert next_check_s(100, 10, 1.0, 1000) == CHECK_INTERVAL_S
     assert next_check_s(600, 800, 1.0, 1000) == 0.5
@@ -192,7 +192,7 @@ def test_it_is_looked_at_again_before_it_is_too_large() -> None:
     assert next_check_s(100, 10, 0.0, 1000) == CHECK_INTERVAL_S
 
 
-def test_the_thread_ends_with_it(tmp_path: Path) -> None:
+def test_close_stops_the_rotation_thread(tmp_path: Path) -> None:
     before = threading.active_count()
     log_files = LogFiles()
     os.close(log_files.open(tmp_path / "x.log", bytes_max=4096, backups=1))

@@ -1,4 +1,4 @@
-"""Workers as real processes: started, ended by all sorts of hands, stopped with their orphans."""
+"""ProcessManager with real processes: starts, exits, stops and orphan cleanup."""
 
 from __future__ import annotations
 
@@ -42,12 +42,10 @@ def printed(manager: ProcessManager, text: str, worker_id: str = "w0") -> None:
     until(lambda: text.encode() in manager.tail(worker_id, stream="stdout"), f"{text!r} from {worker_id}")
 
 
-# --- starting and ending ---
+# --- starts and exits ---
 
 
-def test_an_exit_is_told_with_the_reason_that_was_written_before_it(
-    manager: ProcessManager, heard: Heard
-) -> None:
+def test_exit_includes_the_termination_message_of_its_own_run(manager: ProcessManager, heard: Heard) -> None:
     program = python("import sys; raise ValueError(sys.argv[1]) if sys.argv[1:] else sys.exit(1)")
     manager.register_worker_config("w0", {"command": [*program, "x"]})
     manager.start_worker("w0")
@@ -81,7 +79,7 @@ def test_a_kill_is_noticed_and_the_next_start_is_another_process(
     ("command", "kind", "state"),
     [("true", ExitKind.CLEAN, WorkerState.FINISHED), ("sh -c 'exit 3'", ExitKind.ERROR, WorkerState.FAILED)],
 )
-def test_it_ends_by_itself(
+def test_exit_code_determines_the_worker_state(
     manager: ProcessManager, heard: Heard, command: str, kind: ExitKind, state: WorkerState
 ) -> None:
     manager.register_worker_config("w0", {"command": command})
@@ -91,7 +89,7 @@ def test_it_ends_by_itself(
     assert manager.get_worker_status("w0").pid is None
 
 
-def test_a_stop_is_the_operators_and_says_why(manager: ProcessManager, heard: Heard) -> None:
+def test_stop_reason_is_recorded_in_the_exit(manager: ProcessManager, heard: Heard) -> None:
     manager.register_worker_config("w0", {"command": FOR_EVER})
     manager.start_worker("w0")
     pid = pid_of(manager)
@@ -102,7 +100,7 @@ def test_a_stop_is_the_operators_and_says_why(manager: ProcessManager, heard: He
     assert manager.stop_worker("w0")
 
 
-def test_who_ignores_sigterm_is_killed(manager: ProcessManager, heard: Heard) -> None:
+def test_worker_that_ignores_sigterm_is_killed(manager: ProcessManager, heard: Heard) -> None:
     manager.register_worker_config("w0", {"command": IGNORES_TERM, "stop_timeout": 0.2})
     manager.start_worker("w0")
     printed(manager, "deaf")
@@ -124,14 +122,14 @@ def test_force_does_not_wait(manager: ProcessManager) -> None:
     waiting.join()
 
 
-def test_a_stopped_process_hears_the_stop(manager: ProcessManager) -> None:
+def test_suspended_process_handles_the_stop_signal(manager: ProcessManager) -> None:
     manager.register_worker_config("w0", {"command": FOR_EVER, "stop_timeout": 1000})
     manager.start_worker("w0")
     assert manager.kill_worker("w0", "STOP")
     assert manager.stop_worker("w0")
 
 
-def test_a_signal_from_an_operator_counts_as_its_own_end(manager: ProcessManager, heard: Heard) -> None:
+def test_kill_worker_is_reported_as_a_signal_exit(manager: ProcessManager, heard: Heard) -> None:
     manager.register_worker_config("w0", {"command": FOR_EVER})
     assert not manager.kill_worker("w0", 9)
     manager.start_worker("w0")
@@ -151,7 +149,7 @@ def test_many_start_and_stop_together(manager: ProcessManager) -> None:
     assert not any(map(lives, pids))
 
 
-def test_the_healthy_are_those_that_run_or_were_stopped_with_all(
+def test_restart_healthy_workers_skips_crashed_and_manually_stopped_workers(
     manager: ProcessManager, heard: Heard
 ) -> None:
     for worker_id in ("runs", "crashed", "by_hand", "never", "failed"):
@@ -184,7 +182,7 @@ def test_a_delayed_start_can_be_cancelled(manager: ProcessManager, heard: Heard)
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_several_threads_ask_at_once(manager: ProcessManager, seed: int) -> None:
+def test_concurrent_starts_and_stops_never_duplicate_a_worker(manager: ProcessManager, seed: int) -> None:
     print(f"seed {seed}")
     manager.register_worker_config("w0", {"command": FOR_EVER})
     seen: list[tuple[int, list[int]]] = []
@@ -213,12 +211,12 @@ def test_several_threads_ask_at_once(manager: ProcessManager, seed: int) -> None
     assert manager.stop_worker("w0")
 
 
-def test_one_that_outlives_sigkill_is_reported_and_not_waited_for(
+def test_worker_that_survives_sigkill_is_reported_and_not_waited_for(
     manager: ProcessManager, heard: Heard, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manager.register_worker_config("w0", {"command": FOR_EVER})
     manager.start_worker("w0")
-    with monkeypatch.context() as hard:  # as in a system call that does not return
+    with monkeypatch.context() as hard:  # Simulates an uninterruptible system call.
         hard.setattr(lifecycle, "KILL_WAIT_S", 0.05)
         hard.setattr(MainProcess, "kill_group", lambda child: None)
         assert not manager.stop_worker("w0", force=True)
@@ -247,18 +245,18 @@ with ProcessManager() as manager:
 """
 
 
-def test_a_program_that_ignores_its_children_still_hears_of_ours() -> None:
+def test_exits_are_detected_when_sigchld_is_ignored() -> None:
     ran = subprocess.run(
         [sys.executable, "-c", IGNORES_SIGCHLD], stdout=subprocess.PIPE, text=True, timeout=60, check=True
     )
-    assert ran.stdout.strip() in ("error", "unknown")  # an older kernel does not keep the status
+    assert ran.stdout.strip() in ("error", "unknown")  # Older kernels do not keep the status.
 
 
-def test_a_fork_has_no_share_in_it(manager: ProcessManager) -> None:
+def test_forked_child_cannot_use_the_manager(manager: ProcessManager) -> None:
     manager.register_worker_config("w0", {"command": FOR_EVER})
     manager.start_worker("w0")
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # of forking beside threads: it is what we try
+        warnings.simplefilter("ignore", DeprecationWarning)  # Forking with threads is intended.
         child = os.fork()
     if child == 0:
         try:
@@ -270,7 +268,7 @@ def test_a_fork_has_no_share_in_it(manager: ProcessManager) -> None:
     assert lives(pid_of(manager))
 
 
-def test_another_configuration_counts_from_the_next_start_on(manager: ProcessManager) -> None:
+def test_new_configuration_applies_at_the_next_start(manager: ProcessManager) -> None:
     manager.register_worker_config("w0", {"command": FOR_EVER})
     manager.start_worker("w0")
     before = manager.get_worker_status("w0")
@@ -284,7 +282,7 @@ def test_another_configuration_counts_from_the_next_start_on(manager: ProcessMan
     until(lambda: b"999" in command.read_bytes(), "the other command")
 
 
-# --- what it leaves behind ---
+# --- orphans ---
 
 
 def test_a_childs_child_that_holds_stdout_delays_nothing(
@@ -310,7 +308,9 @@ ESCAPES = {
 
 
 @pytest.mark.parametrize("escape", ESCAPES)
-def test_what_escapes_is_ended(manager: ProcessManager, heard: Heard, tmp_path: Path, escape: str) -> None:
+def test_escaped_descendants_are_killed(
+    manager: ProcessManager, heard: Heard, tmp_path: Path, escape: str
+) -> None:
     pids = tmp_path / "pids"
     script = ESCAPES[escape].format(pids=pids) + "; echo ready; sleep 1000"
     manager.register_worker_config("w0", {"command": ["sh", "-c", script]})
@@ -324,7 +324,7 @@ def test_what_escapes_is_ended(manager: ProcessManager, heard: Heard, tmp_path: 
 
 
 @pytest.mark.parametrize("crash", [False, True])
-def test_a_trainers_listener_has_the_last_word(
+def test_listener_outlives_its_trainer_and_close_waits_for_it(
     manager: ProcessManager, heard: Heard, tmp_path: Path, caplog: pytest.LogCaptureFixture, crash: bool
 ) -> None:
     caplog.set_level("INFO")
@@ -346,7 +346,7 @@ def test_a_trainers_listener_has_the_last_word(
     assert "behind" not in caplog.text
 
 
-def test_one_that_goes_into_the_background_is_told_that_it_must_not(
+def test_worker_that_daemonizes_causes_a_warning(
     manager: ProcessManager, heard: Heard, caplog: pytest.LogCaptureFixture
 ) -> None:
     manager.register_worker_config("w0", {"command": ["sh", "-c", "setsid sleep 1000 & exit 0"]})
@@ -368,7 +368,7 @@ def test_the_program_behind_a_shell_gets_the_stop_signal_and_its_time(
     assert b"saved" in manager.tail("w0", stream="stdout")
 
 
-def test_a_child_that_ignores_the_stop_goes_with_the_deadline(
+def test_child_that_ignores_the_stop_signal_is_killed_after_stop_timeout(
     manager: ProcessManager, tmp_path: Path
 ) -> None:
     pids = tmp_path / "pids"
@@ -380,7 +380,9 @@ def test_a_child_that_ignores_the_stop_goes_with_the_deadline(
     assert not lives(child)
 
 
-def test_the_programs_own_children_stay_its_own(manager: ProcessManager, heard: Heard) -> None:
+def test_other_children_of_the_host_program_are_not_reaped_or_killed(
+    manager: ProcessManager, heard: Heard
+) -> None:
     command = ["sh", "-c", "exit 7"]
     mine = [subprocess.Popen(command, start_new_session=own) for own in (False, True)]
     living = subprocess.Popen(["sleep", "1000"], start_new_session=True)
@@ -412,7 +414,7 @@ def test_an_orphan_that_ends_does_not_stay_a_zombie(manager: ProcessManager, tmp
     until(gone, "the zombie reaped")
 
 
-# --- what it is given ---
+# --- worker environment ---
 
 
 def test_environment_and_directory(
@@ -444,7 +446,7 @@ def test_environment_and_directory(
     assert status.error_file == str(tmp_path / "state/logs/w0.err")
 
 
-def test_no_descriptor_of_ours_reaches_it(manager: ProcessManager, heard: Heard) -> None:
+def test_worker_inherits_only_the_standard_streams(manager: ProcessManager, heard: Heard) -> None:
     read, write = os.pipe()
     os.set_inheritable(write, True)
     try:
@@ -480,7 +482,7 @@ def test_the_tail_is_of_the_last_run(manager: ProcessManager, heard: Heard) -> N
     assert manager.tail("w0", 2) == b"o\n"
 
 
-# --- mistakes ---
+# --- errors ---
 
 
 @pytest.mark.parametrize(
@@ -498,7 +500,7 @@ def test_the_tail_is_of_the_last_run(manager: ProcessManager, heard: Heard) -> N
         ({"command": "true", "log_file": "{tmp}"}, "w0: log_file: .* cannot be written"),
     ],
 )
-def test_a_start_that_cannot_be(
+def test_failed_start_reports_its_cause(
     manager: ProcessManager, heard: Heard, tmp_path: Path, config: dict[str, Any], said: str
 ) -> None:
     (tmp_path / "plain").write_text("#!/bin/sh\n")
@@ -521,10 +523,10 @@ def test_a_start_that_cannot_be(
     ("command", "path"),
     [("./script", None), ("bin/../script", None), ("script", "{tmp}"), ("script", "/nowhere:.")],
 )
-def test_a_bad_first_line_is_told_wherever_the_script_was_found(
+def test_missing_interpreter_is_reported_wherever_the_script_is_found(
     manager: ProcessManager, tmp_path: Path, command: str, path: str | None
 ) -> None:
-    """Seen from its own folder, and by its own PATH: the guard's are others."""
+    """The script is resolved with the worker's directory and PATH, which differ from the guard's."""
     (tmp_path / "bin").mkdir()
     (tmp_path / "script").write_text("#!/no/such/thing\n")
     (tmp_path / "script").chmod(0o755)
@@ -545,19 +547,21 @@ def test_a_bad_first_line_is_told_wherever_the_script_was_found(
         ({"command": "true", "worker_id": "w1"}, "w0: .*worker_id = 'w1'"),
     ],
 )
-def test_a_configuration_that_cannot_be(manager: ProcessManager, config: dict[str, Any], said: str) -> None:
+def test_invalid_configuration_is_rejected(
+    manager: ProcessManager, config: dict[str, Any], said: str
+) -> None:
     with pytest.raises(UsageError, match=said):
         manager.register_worker_config("w0", config)
     assert manager.statuses() == {}
 
 
-def test_a_worker_nobody_knows(manager: ProcessManager) -> None:
+def test_unknown_worker_id_is_rejected(manager: ProcessManager) -> None:
     manager.register_worker_config("w0", {"command": "true"})
     with pytest.raises(UsageError, match=r"'w1' is not registered.*w0"):
         manager.start_worker("w1")
 
 
-def test_one_that_runs_is_not_forgotten(manager: ProcessManager) -> None:
+def test_running_worker_cannot_be_unregistered(manager: ProcessManager) -> None:
     manager.register_worker_config("w0", {"command": FOR_EVER})
     manager.start_worker("w0")
     with pytest.raises(UsageError, match="stop it before"):
@@ -567,7 +571,7 @@ def test_one_that_runs_is_not_forgotten(manager: ProcessManager) -> None:
     assert manager.statuses() == {}
 
 
-def test_a_subscriber_must_not_wait_for_what_waits_for_it(manager: ProcessManager, heard: Heard) -> None:
+def test_blocking_call_from_a_subscriber_raises(manager: ProcessManager, heard: Heard) -> None:
     said: list[str] = []
 
     def too_bold(event: WorkerEvent) -> None:
@@ -585,16 +589,16 @@ def test_a_subscriber_must_not_wait_for_what_waits_for_it(manager: ProcessManage
     assert "another thread" in said[0]
 
 
-def test_a_state_dir_that_cannot_be(tmp_path: Path) -> None:
+def test_unusable_state_directory_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StateError, match="process records"):
         ProcessManager(tmp_path / "file" / "state")
 
 
-# --- the end ---
+# --- close ---
 
 
-def test_close_stops_all_and_can_be_said_twice(tmp_path: Path) -> None:
+def test_close_stops_all_workers_and_is_idempotent(tmp_path: Path) -> None:
     manager = ProcessManager()
     folder = manager.state_dir
     manager.register_worker_config("w0", {"command": FOR_EVER})
@@ -608,7 +612,7 @@ def test_close_stops_all_and_can_be_said_twice(tmp_path: Path) -> None:
         manager.start_worker("w0")
 
 
-def test_one_that_was_never_used_has_nothing_to_end() -> None:
+def test_closing_an_unused_manager_leaves_no_thread() -> None:
     before = threading.active_count()
     ProcessManager().close()
     assert threading.active_count() == before

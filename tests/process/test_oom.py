@@ -1,4 +1,4 @@
-"""Kills for memory, as the kernel counts them."""
+"""Detection of OOM kills from the kernel's counters."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 from procguard.process.oom import OomWatch, counter_files
 
 
-def test_a_count_that_rises(tmp_path: Path) -> None:
+def test_each_counter_increase_is_reported_once(tmp_path: Path) -> None:
     events = tmp_path / "memory.events"
     events.write_text("low 0\noom 3\noom_kill 3\n")
     watch = OomWatch([tmp_path / "missing", tmp_path, events])
@@ -21,14 +21,14 @@ def test_a_count_that_rises(tmp_path: Path) -> None:
     watch.close()
 
 
-def test_nobody_counts(tmp_path: Path) -> None:
+def test_unusable_counter_files_report_no_oom_kill(tmp_path: Path) -> None:
     (tmp_path / "other").write_text("oom_kill many\n")
     watch = OomWatch([tmp_path / "other", tmp_path])
     assert not watch.has_risen()
     watch.close()
 
 
-def test_where_it_counts(tmp_path: Path) -> None:
+def test_counter_files_are_derived_from_the_cgroups(tmp_path: Path) -> None:
     cgroups = tmp_path / "cgroup"
     cgroups.write_text("9:name=systemd:/\n4:cpu,memory:/job\n0::/unified\n")
     assert [str(file) for file in counter_files(cgroups)] == [

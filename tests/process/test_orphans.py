@@ -1,4 +1,4 @@
-"""What is a worker's own, and what is the program's."""
+"""Distinguishing a worker's descendants from other processes of the host program."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from procguard.wire.guard_messages import START_VARIABLE
 from tests.guard.processes import FOR_EVER, kill, lives, pids_in, process, until
 from tests.guard.programs import no_descriptor_left
 
-KEY = secrets.token_hex(8)  # tests that run beside this one have another
+KEY = secrets.token_hex(8)  # Unique, so that parallel tests do not find each other's processes.
 TOKEN = KEY + "f" * 16
 
 
@@ -35,14 +35,14 @@ def found_of(pid: int) -> ProcessId:
     return ProcessId(pid, stat.start_ticks)
 
 
-def test_tokens() -> None:
+def test_tokens_are_read_from_the_environment() -> None:
     environment = {"PATH": os.environ["PATH"], "OTHER": f"{START_VARIABLE}=c"}
     with process(FOR_EVER, "a:b", environment=environment) as child:
         assert tokens_of(child.pid) == ("a", "b")
     assert tokens_of(child.pid) == ()
 
 
-def test_out_of_descriptors_no_token_is_not_told() -> None:
+def test_tokens_of_raises_when_out_of_descriptors() -> None:
     with no_descriptor_left(), pytest.raises(OSError, match="Too many open files"):
         tokens_of(os.getpid())
 
@@ -60,7 +60,7 @@ def test_a_token_is_known_among_those_of_other_guards(finder: OrphanFinder, adop
 
 
 @pytest.mark.parametrize("adopted", [False, True])
-def test_what_lost_its_token_is_known_by_its_session_and_its_parent(
+def test_process_without_a_token_is_found_by_session_or_parent(
     finder: OrphanFinder, tmp_path: Path, adopted: bool
 ) -> None:
     pids = tmp_path / "pids"
@@ -68,17 +68,17 @@ def test_what_lost_its_token_is_known_by_its_session_and_its_parent(
     with ExitStack() as kill_later, process(["sh", "-c", script], TOKEN) as main:
         children = pids_in(pids, 2)
         search = OrphanSearch(KEY, main.pid, found_of(main.pid).start_ticks, adopted)
-        for child in children:  # nothing else finds them
+        for child in children:  # Without a token, the fixture's cleanup cannot find them.
             kill_later.callback(kill, child)
-        for child in children:  # setsid has become sleep
+        for child in children:  # Wait until setsid and env have exec'd sleep.
             until(lambda pid=child: tokens_of(pid) is None, "the cleared environment")  # type: ignore[misc]
         assert {found.pid for found in finder.find([search], [])[KEY]} == {main.pid, *children}
 
 
-def test_one_whose_parent_ends_during_the_search_is_found(
+def test_child_whose_parent_exits_during_the_search_is_found(
     finder: OrphanFinder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It becomes our child when our children have been listed, and is not its parent's any more."""
+    """The child is reparented to this process after this process's children were listed."""
     pids = tmp_path / "pids"
     script = f"sleep 1000 & echo $! > {pids}; wait"
     with ExitStack() as kill_later, process(["sh", "-c", script], TOKEN) as parent:
@@ -95,13 +95,13 @@ def test_one_whose_parent_ends_during_the_search_is_found(
         assert child in {found.pid for found in finder.find([OrphanSearch(KEY, -1, 0)], [])[KEY]}
 
 
-def test_a_session_whose_number_is_anothers_by_now_proves_nothing(finder: OrphanFinder) -> None:
+def test_reused_session_id_does_not_match(finder: OrphanFinder) -> None:
     with process(FOR_EVER) as other:
         search = OrphanSearch(KEY, pid=other.pid, start_ticks=1, adopted=True)
         assert finder.find([search], []) == {KEY: []}
 
 
-def test_the_oldest_comes_first(tmp_path: Path) -> None:
+def test_find_by_token_returns_the_oldest_process_first(tmp_path: Path) -> None:
     pids = tmp_path / "pids"
     with process(["sh", "-c", f"sleep 0.05; sleep 1000 & echo $! > {pids}; wait"], TOKEN) as main:
         (child,) = pids_in(pids)
@@ -112,7 +112,7 @@ def test_the_oldest_comes_first(tmp_path: Path) -> None:
             kill(child)
 
 
-def test_zombies_of_the_program_are_its_own(finder: OrphanFinder) -> None:
+def test_zombies_of_the_host_program_are_not_reaped(finder: OrphanFinder) -> None:
     for own_session in (False, True):
         child = subprocess.Popen(["sh", "-c", "exit 7"], start_new_session=own_session)
         until(lambda pid=child.pid: not lives(pid), "its end")  # type: ignore[misc]
@@ -141,7 +141,7 @@ def test_an_orphan_seen_alive_is_reaped_even_if_it_leads_a_session(
     until(gone, "the zombie reaped")
 
 
-def test_it_leaves_things_as_they_were() -> None:
+def test_closing_one_finder_keeps_the_process_a_subreaper() -> None:
     first = OrphanFinder()
     second = OrphanFinder()
     second.close()

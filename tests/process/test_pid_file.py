@@ -1,4 +1,4 @@
-"""Pid files: whole or not at all, and never another's."""
+"""PID files are written atomically, and the file of another process is never removed."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from procguard.errors import UsageError
 from procguard.process.pid_file import PidFile
 
 
-def test_it_is_there_from_start_to_end(tmp_path: Path) -> None:
+def test_pid_file_exists_between_write_and_remove(tmp_path: Path) -> None:
     file = PidFile("w0", tmp_path / "pid")
     file.prepare()
     assert not (tmp_path / "pid").exists()
@@ -21,7 +21,7 @@ def test_it_is_there_from_start_to_end(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_one_that_is_about_another_process_stays(tmp_path: Path) -> None:
+def test_pid_file_of_another_process_is_kept(tmp_path: Path) -> None:
     file = PidFile("w0", tmp_path / "pid")
     file.write(7)
     file.remove(8)
@@ -36,6 +36,6 @@ def test_a_start_that_fails_leaves_nothing_new(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.iterdir()] == ["pid"]
 
 
-def test_one_that_cannot_be_written(tmp_path: Path) -> None:
+def test_unwritable_pid_file_is_rejected(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match=r"w0: pid_file: .* writable directory"):
         PidFile("w0", tmp_path / "missing" / "pid").prepare()

@@ -1,4 +1,4 @@
-"""The reaper: what it is told, and what it does when its guard is gone. The whole is in test_adoption."""
+"""The reaper's input and its behavior when the guard dies. See test_adoption for end-to-end tests."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from procguard.system import proc
 from procguard.wire.guard_messages import LISTENER, START_VARIABLE
 from tests.guard.processes import FOR_EVER, lives, process, until
 
-KEY = secrets.token_hex(8)  # tests that run beside this one have another
+KEY = secrets.token_hex(8)  # Unique, so that parallel tests do not find each other's processes.
 TOKEN, NEWER = KEY + "a" * 16, KEY + "b" * 16
 TIMEOUT_S = 20.0
 
@@ -37,7 +37,7 @@ def ticks_of(pid: int) -> int:
     return stat.start_ticks
 
 
-def test_it_speaks_as_the_guard_does() -> None:
+def test_reaper_and_guard_agree_on_constants_and_start_ticks() -> None:
     assert START_VARIABLE.encode() + b"=" == reaper.VARIABLE
     assert reaper.LISTENER == LISTENER
     assert reaper.KEY_LENGTH == records.KEY_LENGTH
@@ -45,7 +45,7 @@ def test_it_speaks_as_the_guard_does() -> None:
     assert reaper.start_ticks_of(2**22 + 1) == -1
 
 
-def test_a_guard_that_died_before_the_reaper_was_there() -> None:
+def test_reaper_kills_workers_if_the_guard_is_already_dead() -> None:
     with process(FOR_EVER, TOKEN) as worker, keep(os.getpid(), 1) as late:
         assert late.stdin is not None
         late.stdin.write(f"{TOKEN}\n".encode())
@@ -54,7 +54,7 @@ def test_a_guard_that_died_before_the_reaper_was_there() -> None:
         assert worker.wait(TIMEOUT_S) < 0
 
 
-def test_a_python_that_was_built_for_an_old_system_can_do_it_too() -> None:
+def test_reaper_works_without_pythons_pidfd_functions() -> None:
     program = (
         "import os, runpy, signal, sys; del os.pidfd_open, signal.pidfd_send_signal, sys.argv[0];"
         "runpy.run_path(sys.argv[0], run_name='__main__')"
@@ -75,7 +75,7 @@ def test_the_newest_start_of_a_worker_counts_and_quit_spares_all() -> None:
         with keep(guard.pid, ticks_of(guard.pid)) as first:
             assert first.stdin is not None
             first.stdin.write(f"{TOKEN}\n{NEWER}\n".encode())
-            first.stdin.close()  # which says nothing by itself
+            first.stdin.close()  # EOF alone does not trigger the reaper.
             guard.kill()
             assert first.wait(TIMEOUT_S) == 0
         with keep(os.getpid(), ticks_of(os.getpid())) as second:
@@ -86,7 +86,7 @@ def test_the_newest_start_of_a_worker_counts_and_quit_spares_all() -> None:
         assert lives(old.pid)
 
 
-def test_a_signal_does_not_send_it_home() -> None:
+def test_reaper_ignores_sigterm() -> None:
     with process(FOR_EVER, TOKEN) as worker, process(FOR_EVER) as guard:
         with keep(guard.pid, ticks_of(guard.pid)) as running:
             assert running.stdin is not None

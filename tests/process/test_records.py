@@ -1,4 +1,4 @@
-"""Records of starts: read back as they were written, and no worse off for what a disk does to them."""
+"""Process records: round trips, corrupt files and write errors."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_what_is_written_is_read(tmp_path: Path) -> None:
     assert book.read_all() == {"w.0:a": RECORD}
 
 
-def test_a_token_tells_the_worker_and_the_directory(tmp_path: Path) -> None:
+def test_token_prefix_identifies_the_worker_and_the_directory(tmp_path: Path) -> None:
     book = RecordBook(tmp_path)
     first, second = book.new_token("w"), book.new_token("w")
     assert first != second
@@ -43,7 +43,7 @@ def test_a_token_tells_the_worker_and_the_directory(tmp_path: Path) -> None:
         '{"version": 1, "worker_id": "w0"}',
     ],
 )
-def test_what_is_no_record_counts_as_lost(
+def test_invalid_record_is_logged_and_skipped(
     tmp_path: Path, content: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     book = RecordBook(tmp_path)
@@ -63,13 +63,13 @@ GOOD: dict[str, Any] = {
     [{"version": 2}, {"pid": -1}, {"pid": True}, {"pid": "5"}, {"token": "f"}, {"boot_id": None},
      {"started_at": "now"}, {"started_at": None}, {"start_ticks": 1.5}],
 )  # fmt: skip
-def test_each_field_is_looked_at(change: dict[str, Any]) -> None:
+def test_each_field_is_validated(change: dict[str, Any]) -> None:
     assert parse(GOOD).pid == 5
     with pytest.raises(ValueError):
         parse({**GOOD, **change})
 
 
-def test_a_disk_that_takes_nothing_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_write_error_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     book = RecordBook(tmp_path)
     (tmp_path / "processes").rmdir()
     with caplog.at_level(logging.ERROR):

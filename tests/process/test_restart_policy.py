@@ -1,4 +1,4 @@
-"""When a worker that failed starts again: a table of moments, and what holds whatever the moments are."""
+"""Restart delays and limits, tested with examples and with random failure times."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from procguard.process.restart_policy import (
 
 
 def delays(policy: RestartPolicy, *failures_after_s: float, chance: float = 0.0) -> list[float | None]:
-    """The delays before each restart, of a worker that fails that long after each start; None: exhausted."""
+    """Return the restart delay after each of the given uptimes, or None where the limit is reached."""
     restarts, now, found = RestartHistory(), 0.0, []
     for uptime_s in failures_after_s:
         now += uptime_s
@@ -49,17 +49,19 @@ AT_ONCE = (1.0,) * 8
         ),
     ],
 )
-def test_table(policy: RestartPolicy, uptimes: tuple[float, ...], expected: list[float | None]) -> None:
+def test_restart_delays_follow_the_policy(
+    policy: RestartPolicy, uptimes: tuple[float, ...], expected: list[float | None]
+) -> None:
     assert delays(policy, *uptimes) == expected
 
 
-def test_chance_takes_a_part_off() -> None:
+def test_jitter_shortens_the_delay() -> None:
     assert backoff_delay(3, 1.0, 60.0, 0.5) == 4.0 * (1 - JITTER / 2)
     assert backoff_delay(0, 1.0, 60.0, 0.5) == 0.0
     assert backoff_delay(10_000, 1.0, 60.0, 0.0) == 60.0
 
 
-def test_exhaustion_in_words() -> None:
+def test_limit_text_describes_the_restart_limit() -> None:
     text = "failed again after 3 restarts within 60 s (max_restarts)"
     assert RestartPolicy(3, 60.0).limit_text == text
     assert "max_restarts 0" in RestartPolicy(0, 60.0).limit_text
@@ -88,7 +90,7 @@ def test_never_more_than_allowed_within_any_window(
         assert sum(last - window_s < at <= last for at in started) <= max_restarts
 
 
-def test_what_is_remembered_is_bounded() -> None:
+def test_restart_history_is_bounded() -> None:
     restarts, policy = RestartHistory(), RestartPolicy(10**9, 1e9, 0.0)
     for now in range(TIMES_COUNT_MAX + 50):
         restarts = decide_restart(restarts, policy, now, 0.0).restarts

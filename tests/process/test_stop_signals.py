@@ -1,4 +1,4 @@
-"""Whether a SIGHUP is the end of the terminal; the signals themselves are tested with real guards."""
+"""Detecting whether a SIGHUP is a terminal hangup. Signal handling is tested with real guards."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Why a process has ended: by what real torchruns (2.13) and Pythons wrote, and by hostile bytes."""
+"""Extracting the cause of an exit from real stderr of torchrun 2.13 and Python, and from random bytes."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ def test_torchrun_names_the_rank_that_failed_first(sample: str, why: str) -> Non
     assert termination_message((SAMPLES / f"torchrun-{sample}.txt").read_bytes()) == why
 
 
-def test_the_host_is_told_where_it_says_something() -> None:
+def test_host_is_included_unless_it_is_localhost() -> None:
     sample = (
         (SAMPLES / "torchrun-kill.txt").read_bytes().replace(b"host      : localhost", b"host      : node7")
     )
     assert termination_message(sample) == "rank 1 on node7 killed by SIGKILL"
 
 
-def test_an_exception_that_may_be_another_ranks_is_not_told() -> None:
+def test_exception_that_may_be_from_another_rank_is_omitted() -> None:
     sample = (SAMPLES / "torchrun-raise.txt").read_bytes()
     traceback = sample[sample.index(b"Traceback") : sample.index(b"W1217 17:25:15.463")]
     assert termination_message(sample.replace(traceback, 2 * traceback)) == "rank 1 exited with code 1"
@@ -56,7 +56,7 @@ PROGRAMS = {
     "import argparse; argparse.ArgumentParser(prog='a').parse_args('b')": "a: error: "
     "unrecognized arguments: b",
     "class A:\n def __del__(self): raise OSError('late')\na = A(); raise ValueError('x')": "ValueError: x",
-    # What does not say why:
+    # Programs whose stderr does not explain the exit:
     "import sys; sys.exit(3)": "",
     "import sys; print('all is well', file=sys.stderr); sys.exit(1)": "",
     "import sys, threading\nt = threading.Thread(target=lambda: 1 / 0); t.start(); t.join(); sys.exit(1)": "",
@@ -72,7 +72,7 @@ def test_python_names_its_exception(program: str) -> None:
     assert termination_message(ended.stderr) == PROGRAMS[program]
 
 
-def test_nccl_and_cuda() -> None:
+def test_nccl_errors_are_extracted() -> None:
     error = (
         "torch.distributed.DistBackendError: NCCL error in: ../NCCL.cpp:9, unhandled system error, NCCL 2.27"
     )
@@ -90,7 +90,7 @@ def test_nccl_and_cuda() -> None:
     assert termination_message(aborted.encode()) == "[Rank 3] Watchdog caught collective operation timeout"
 
 
-def test_it_is_cut_to_a_line_that_can_be_read() -> None:
+def test_long_message_is_truncated() -> None:
     traceback = b'Traceback (most recent call last):\n  File "train.py"\nValueError: ' + b"long " * 1000
     words = termination_message(traceback)
     assert len(words) <= LENGTH_MAX
@@ -114,7 +114,7 @@ LINES = st.sampled_from(
 
 
 @given(st.lists(LINES | st.binary(max_size=20), max_size=12))
-def test_whatever_stands_there_the_answer_is_a_line_of_text(lines: list[bytes]) -> None:
+def test_any_input_yields_one_printable_line(lines: list[bytes]) -> None:
     words = termination_message(b"\n".join(lines))
     assert words.isprintable()
     assert len(words) <= LENGTH_MAX

@@ -1,6 +1,6 @@
-"""A Slurm of its own on this machine: munged, slurmctld and three slurmds, in a folder, in about two seconds.
+"""A private Slurm cluster (munged, slurmctld and three slurmds) that starts in about two seconds.
 
-The nodes are called 127.0.0.2 and so on, names that need no name server and no line in /etc/hosts.
+The nodes are named 127.0.0.2 and so on, so they need neither DNS nor entries in /etc/hosts.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ PartitionName=main Nodes=ALL Default=YES MaxTime=INFINITE State=UP OverSubscribe
 
 
 def missing() -> str:
-    """Why there can be no cluster here; empty if there can."""
+    """Return why this machine cannot run the cluster, or an empty string if it can."""
     if os.geteuid() != 0:
         return "slurmd needs root"
     absent = [name for name in PROGRAMS if shutil.which(name, path=_path()) is None]
@@ -75,7 +75,7 @@ def _path() -> str:
 
 
 class Cluster:
-    """One that runs. ``environment`` has Slurm's commands ask it."""
+    """A local Slurm cluster. ``environment`` points Slurm commands at it."""
 
     def __init__(self, folder: Path, slurmd_timeout_s: int) -> None:
         self.folder, self._slurmd_timeout_s = folder, slurmd_timeout_s
@@ -86,7 +86,7 @@ class Cluster:
         self._daemons: list[subprocess.Popen[bytes]] = []
 
     def run(self, *command: str, cwd: Path | None = None, **variables: str) -> str:
-        """What a command of Slurm's prints."""
+        """Run a Slurm command that must succeed, and return its stdout."""
         done = subprocess.run(
             command,
             cwd=cwd,
@@ -155,7 +155,7 @@ class Cluster:
             time.sleep(TICK_S)
 
     def lose(self, node: str) -> None:
-        """As if its power failed: slurmd dies, and all that it has started."""
+        """Simulate a power failure of the node by killing its slurmd and everything that it started."""
         for process in self._processes():
             with suppress(psutil.Error):
                 if process.environ().get("SLURMD_NODENAME") == node or node in process.cmdline():
@@ -165,7 +165,10 @@ class Cluster:
                         parent.kill()
 
     def _processes(self) -> Iterator[psutil.Process]:
-        """All that belong to this Slurm. A slurmstepd has its title written over its environment."""
+        """Yield this cluster's processes.
+
+        slurmstepd overwrites its environment with its process title, so it is identified by its open files.
+        """
         for process in psutil.process_iter():
             with suppress(psutil.Error):
                 is_ours = process.environ().get("SLURM_CONF") == self.environment["SLURM_CONF"]
@@ -180,8 +183,9 @@ class Cluster:
         return 0
 
     def stop(self) -> None:
-        """With all that its jobs have left."""
-        for daemon in reversed(self._daemons):  # at once: in good order each waits for the others
+        """Kill the daemons and all remaining job processes."""
+        # Use SIGKILL: in a graceful shutdown, the daemons wait for each other.
+        for daemon in reversed(self._daemons):
             daemon.kill()
             daemon.wait()
         for process in self._processes():
@@ -198,8 +202,8 @@ def _free_ports(count: int) -> list[int]:
 
 @contextmanager
 def running(slurmd_timeout_s: int = 300) -> Iterator[Cluster]:
-    """``slurmd_timeout_s``: so long a node may be silent until it counts as lost."""
-    with TemporaryDirectory(prefix="slurm-") as folder:  # a short path: sockets will lie there
+    """Run a cluster that considers a node lost after ``slurmd_timeout_s`` without a response."""
+    with TemporaryDirectory(prefix="slurm-") as folder:  # Socket paths must be short.
         cluster = Cluster(Path(folder), slurmd_timeout_s)
         try:
             cluster.start()

@@ -1,4 +1,4 @@
-"""A Slurm for the tests of one process, and jobs on it."""
+"""Fixtures for one Slurm cluster per pytest process, and for submitting jobs to it."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 class Job:
-    """One that was submitted, with all that it says."""
+    """A submitted Slurm job and its output."""
 
     def __init__(self, cluster: Cluster, folder: Path, *words: str, **variables: str) -> None:
         self._cluster, self.folder = cluster, folder
@@ -41,7 +41,7 @@ class Job:
         return "".join(path.read_text(errors="replace") for path in self.folder.glob("*.log"))
 
     def said(self, pattern: str) -> list[str]:
-        """In its log, from line start on."""
+        """Return the matches of ``pattern`` at the start of the job's log lines."""
         return re.findall(f"^{pattern}", self.log, re.MULTILINE)
 
     def until(self, condition: Callable[[], object], what: str, within_s: float = DEADLINE_S) -> None:
@@ -51,7 +51,7 @@ class Job:
             time.sleep(TICK_S)
 
     def shown(self, field: str) -> str:
-        """Of Slurm's own view, such as ``JobState``."""
+        """Return a field of ``scontrol show job``, such as ``JobState``, or the whole text for "all"."""
         text = self._cluster.run("scontrol", "show", "job", "-o", self.id)
         return (
             text
@@ -60,13 +60,13 @@ class Job:
         )
 
     def signal(self, name: str) -> None:
-        """To all processes of its steps, as Slurm does it before the end."""
+        """Signal all processes of the job's steps, as Slurm does before the time limit."""
         self._cluster.run("scancel", f"--signal={name}", self.id)
 
     def start_again(self) -> None:
-        """Once it is queued again, when Slurm would let it wait for two minutes.
+        """Wait until the job is requeued, then shorten Slurm's two-minute restart delay.
 
-        Some seconds are needed: a node refuses a job that was revoked there in the same second.
+        A few seconds must remain: a node rejects a job that was revoked there in the same second.
         """
         self.until(lambda: self.shown("Reason") == "BeginTime", "it is queued again")
         self._cluster.run("scontrol", "update", f"JobId={self.id}", "StartTime=now+3")
@@ -75,7 +75,7 @@ class Job:
         self._cluster.run("scancel", self.id)
 
     def process(self, task: int, word: str) -> psutil.Process:
-        """The one of this task with this word in its command line."""
+        """Return the process of this task whose command line contains ``word``."""
         for process in psutil.process_iter():
             try:
                 environ = process.environ()
@@ -93,13 +93,13 @@ Submit = Callable[..., Job]
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """With the example, as a user has copied it."""
+    """Return a directory with a copy of the Slurm example."""
     return Path(shutil.copytree(EXAMPLE, tmp_path / "job"))
 
 
 @pytest.fixture
 def submit(cluster: Cluster, folder: Path) -> Iterator[Submit]:
-    """``submit(*options of sbatch and its script, **variables)``."""
+    """Yield ``submit(*sbatch_arguments, **environment)``. Teardown cancels the jobs."""
     jobs = []
 
     def start(*words: str, **variables: str) -> Job:

@@ -24,7 +24,7 @@ POLICY = RestartPolicy(max_restarts=3, window_s=3600, delay_s=10, delay_max_s=60
 
 
 class Stage:
-    """A core, and a Slurm that starts whatever is submitted on ``node-<replica>``."""
+    """A RunnerCore and a fake Slurm that runs each submitted job on ``node-<replica>``."""
 
     def __init__(self, replicas: int = 2, quarantine_after: int = 2) -> None:
         self.core = RunnerCore(Options(replicas, POLICY, quarantine_after))
@@ -35,7 +35,7 @@ class Stage:
         self.status: int | None = None
 
     def look(self, after_s: float = 1.0) -> list[int]:
-        """Returns which replicas get a job."""
+        """Advance the clock, poll the jobs, and return the replicas that were submitted."""
         self.now += after_s
         effects = self.core.step(Seen(tuple(self.jobs.values())), self.now)
         self._hear(effects)
@@ -58,7 +58,7 @@ class Stage:
                 self.status = effect.status
 
 
-def test_one_that_fails_starts_again_later_each_time_and_not_for_ever() -> None:
+def test_failed_replica_restarts_with_backoff_up_to_the_limit() -> None:
     stage = Stage()
     assert stage.look() == [0, 1]
     assert stage.look() == []
@@ -75,7 +75,7 @@ def test_one_that_fails_starts_again_later_each_time_and_not_for_ever() -> None:
 
 
 @pytest.mark.parametrize("state", ["TIMEOUT", "PREEMPTED", "NODE_FAIL"])
-def test_what_is_nobodys_failure_is_not_counted(state: str) -> None:
+def test_timeouts_preemptions_and_node_failures_do_not_count_as_restarts(state: str) -> None:
     stage = Stage()
     stage.look()
     for _ in range(10):
@@ -83,7 +83,7 @@ def test_what_is_nobodys_failure_is_not_counted(state: str) -> None:
         assert stage.look() == [0]
 
 
-def test_who_has_stopped_before_its_time_is_over_has_not_failed() -> None:
+def test_exit_code_143_is_not_a_failure() -> None:
     stage = Stage(replicas=4)
     stage.look()
     for replica in range(3):
@@ -97,7 +97,7 @@ def test_who_has_stopped_before_its_time_is_over_has_not_failed() -> None:
     assert stage.excluded == ()
 
 
-def test_who_stops_as_soon_as_it_has_started_does_not_fill_the_queue() -> None:
+def test_repeated_immediate_stops_are_rate_limited() -> None:
     stage = Stage()
     stage.look()
     started = 0
@@ -108,7 +108,7 @@ def test_who_stops_as_soon_as_it_has_started_does_not_fill_the_queue() -> None:
 
 
 @pytest.mark.parametrize(("state", "code"), [("FAILED", 93), ("CANCELLED", 0)])
-def test_what_would_fail_again_or_is_not_wanted_stays_down(state: str, code: int) -> None:
+def test_permanent_failure_or_cancellation_is_not_resubmitted(state: str, code: int) -> None:
     stage = Stage(replicas=1)
     stage.look()
     stage.end(0, state, code)
@@ -116,7 +116,7 @@ def test_what_would_fail_again_or_is_not_wanted_stays_down(state: str, code: int
     assert stage.status == (code or 1)
 
 
-def test_when_one_has_finished_nobody_starts_again() -> None:
+def test_no_replica_restarts_after_one_has_completed() -> None:
     stage = Stage()
     stage.look()
     stage.end(0, "COMPLETED")
@@ -125,7 +125,7 @@ def test_when_one_has_finished_nobody_starts_again() -> None:
     assert stage.status == 0
 
 
-def test_a_node_on_which_replicas_die_gets_no_more_of_them() -> None:
+def test_node_with_repeated_failures_is_excluded() -> None:
     stage = Stage()
     stage.look()
     for excluded in ((), ("node-1",)):
@@ -135,7 +135,7 @@ def test_a_node_on_which_replicas_die_gets_no_more_of_them() -> None:
         assert stage.excluded == excluded
 
 
-def test_one_word_of_an_unfit_node_is_enough() -> None:
+def test_exit_code_94_excludes_the_node_immediately() -> None:
     stage = Stage(quarantine_after=5)
     stage.look()
     stage.end(1, "FAILED", 94)
@@ -143,7 +143,7 @@ def test_one_word_of_an_unfit_node_is_enough() -> None:
     assert stage.excluded == ("node-1",)
 
 
-def test_what_fails_everywhere_is_no_nodes_fault() -> None:
+def test_failure_on_all_nodes_excludes_no_node() -> None:
     stage = Stage(quarantine_after=1)
     stage.look()
     stage.end(0, "FAILED", 1)
@@ -165,13 +165,13 @@ def test_a_runner_with_jobs_does_not_end_when_slurm_refuses_one_more() -> None:
     assert End(2) not in stage.core.step(Refused(1, "unable to contact slurm controller"), 0)
 
 
-def test_ended_jobs_of_an_earlier_run_mean_nothing() -> None:
+def test_completed_jobs_of_an_earlier_run_are_ignored() -> None:
     stage = Stage(replicas=1)
     stage.jobs = {5: Job(5, 0, "COMPLETED")}
     assert stage.look() == [0]
 
 
-def test_a_script_that_is_refused_ends_the_runner_and_a_controller_that_is_away_does_not() -> None:
+def test_rejected_submission_is_fatal_at_first_and_retried_later() -> None:
     stage = Stage()
     stage.core.step(Seen(()), 0)
     assert End(2) in stage.core.step(Refused(0, "invalid partition"), 0)
@@ -188,7 +188,7 @@ def test_a_script_that_is_refused_ends_the_runner_and_a_controller_that_is_away_
 
 
 @pytest.mark.parametrize("cancels", [True, False])
-def test_told_to_end(cancels: bool) -> None:
+def test_signal_exits_the_runner_and_optionally_cancels_its_jobs(cancels: bool) -> None:
     stage = Stage()
     stage.look()
     first, last = stage.core.step(Signalled(15, cancels), 0)

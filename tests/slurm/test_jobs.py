@@ -1,4 +1,4 @@
-"""The sbatch file that we ship, on a Slurm of three nodes: what becomes of a job, and who is told."""
+"""The example sbatch file on a real three-node Slurm cluster."""
 
 from __future__ import annotations
 
@@ -26,20 +26,20 @@ WITHOUT_END = ("train.sbatch", "--steps=1000000")
 
 
 def trains(job: Job, replicas: int) -> None:
-    """From now on this many are together."""
+    """Wait for new log output that shows this many replicas training together."""
     before = len(job.log)
     job.until(lambda: f", {replicas} replicas" in job.log[before:], f"{replicas} replicas train")
 
 
 def stopped(job: Job, replicas: int) -> tuple[str, list[int]]:
-    """After which step all of them have, and how many steps each has lost."""
+    """Wait until the replicas stop, and return their common last step and each one's lost steps."""
     job.until(lambda: len(job.said(ENDS)) == replicas, f"{replicas} replicas end")
     _, steps, lost, weights = zip(*job.said(ENDS), strict=True)
     assert len({*steps}) == len({*weights}) == 1, "all have stopped after the same step"
     return steps[0], [int(count) for count in lost]
 
 
-def test_a_notice_stops_all_after_the_same_step_and_the_job_goes_on_from_there(submit: Submit) -> None:
+def test_preemption_signal_stops_all_replicas_at_one_step_and_the_job_resumes(submit: Submit) -> None:
     job = submit(*WITHOUT_END)
     trains(job, 3)
     job.signal("USR1")
@@ -51,7 +51,7 @@ def test_a_notice_stops_all_after_the_same_step_and_the_job_goes_on_from_there(s
     assert job.shown("Restarts") == "1"
 
 
-def test_the_others_go_on_when_a_worker_dies_and_when_its_agent_does(submit: Submit) -> None:
+def test_other_replicas_continue_when_a_worker_or_its_agent_dies(submit: Submit) -> None:
     job = submit(*WITHOUT_END)
     trains(job, 3)
     job.process(1, "-u train.py").kill()
@@ -65,7 +65,7 @@ def test_the_others_go_on_when_a_worker_dies_and_when_its_agent_does(submit: Sub
     job.until(lambda: job.shown("Restarts") == "1", "it is queued again, with three nodes")
 
 
-def test_the_end_of_the_time_needs_no_signal(submit: Submit) -> None:
+def test_job_stops_before_its_time_limit_without_a_signal(submit: Submit) -> None:
     job = submit("--nodes=1", "--time=1", "--signal=CONT@1", *WITHOUT_END, PET_STOP_BEFORE_END="55")
     stopped(job, 1)
     job.until(lambda: job.shown("Restarts") == "1", "it is queued again")
@@ -84,14 +84,14 @@ def test_a_job_that_has_finished_has_succeeded(submit: Submit) -> None:
     assert {step for _, step, _, _ in job.said(ENDS)} == {"200"}
 
 
-def test_what_would_fail_again_is_not_started_again(submit: Submit, folder: Path) -> None:
+def test_permanent_failure_is_not_requeued(submit: Submit, folder: Path) -> None:
     (folder / "train.py").write_text("raise SystemExit(93)", encoding="utf-8")
     job = submit("train.sbatch")
     job.until(lambda: job.shown("JobState") == "FAILED", "it fails")
     assert (job.shown("ExitCode"), job.shown("Restarts")) == ("93:0", "0")
 
 
-def test_all_nodes_as_one_group_go_on_without_one_that_is_lost(submit: Submit, folder: Path) -> None:
+def test_elastic_group_continues_without_a_lost_node(submit: Submit, folder: Path) -> None:
     (folder / "train.py").write_text(GROUP, encoding="utf-8")
     step = "srun --kill-on-bad-exit=0 --wait=0 procguard-run --from-slurm --nnodes 2:3 train.py"
     job = submit("--nodes=3", "--ntasks-per-node=1", "--output=group.log", f"--wrap={step}")
@@ -103,7 +103,7 @@ def test_all_nodes_as_one_group_go_on_without_one_that_is_lost(submit: Submit, f
     assert job.shown("ExitCode") == "137:0", "the highest of all tasks"
 
 
-def test_a_longer_training_is_not_taken_for_finished_because_a_shorter_one_has(folder: Path) -> None:
+def test_stale_finished_marker_is_removed_when_training_starts(folder: Path) -> None:
     finished = folder / "finished"
     finished.touch()
     with Lighthouse("--port=0") as lighthouse:
@@ -118,7 +118,7 @@ def test_a_longer_training_is_not_taken_for_finished_because_a_shorter_one_has(f
 
 
 @pytest.mark.chaos
-def test_slurm_says_when_the_time_is_nearly_over(submit: Submit) -> None:
+def test_slurm_signal_before_the_time_limit_stops_and_requeues_the_job(submit: Submit) -> None:
     job = submit("--time=2", "--signal=USR1@30", *WITHOUT_END, PET_STOP_BEFORE_END="0")
     trains(job, 3)
     job.until(lambda: job.said(ENDS), "Slurm sends the signal", within_s=150)
@@ -144,7 +144,7 @@ def test_a_killed_slurmstepd_costs_its_node_alone(submit: Submit) -> None:
 
 @pytest.mark.chaos
 @pytest.mark.skipif(bool(missing()), reason=missing())
-def test_a_lost_node_is_left_out_and_a_lost_first_one_starts_the_job_again(folder: Path) -> None:
+def test_job_survives_a_lost_node_and_is_requeued_if_the_first_node_is_lost(folder: Path) -> None:
     with running(slurmd_timeout_s=10) as own:
         job = Job(own, folder, *WITHOUT_END)
         trains(job, 3)

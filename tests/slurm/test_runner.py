@@ -32,7 +32,7 @@ Start = Callable[..., "subprocess.Popen[bytes]"]
 
 @pytest.fixture
 def start(cluster: Cluster, tmp_path: Path) -> Iterator[Start]:
-    """``start(*options)``: the runner, with three replicas."""
+    """Yield ``start(*options)``, which starts the runner with three replicas."""
     (tmp_path / "replica.sbatch").write_text(SCRIPT, encoding="utf-8")
     started = []
 
@@ -76,7 +76,7 @@ def until(there: Callable[[], bool]) -> None:
         time.sleep(0.05)
 
 
-def test_it_keeps_replicas_alive_until_the_training_is_over(start: Start, tmp_path: Path) -> None:
+def test_runner_keeps_replicas_running_until_training_completes(start: Start, tmp_path: Path) -> None:
     said = tmp_path / "said"
     first = start()
     until((tmp_path / "runs-0").exists)
@@ -93,7 +93,7 @@ def test_it_keeps_replicas_alive_until_the_training_is_over(start: Start, tmp_pa
     assert "succeeded: training is complete" in said.read_text()
 
 
-def test_its_jobs_end_with_it_if_that_is_wanted(start: Start, cluster: Cluster, tmp_path: Path) -> None:
+def test_cancel_on_exit_cancels_the_jobs(start: Start, cluster: Cluster, tmp_path: Path) -> None:
     runner = start("--cancel-on-exit")
     until((tmp_path / "runs-0").exists)
     runner.send_signal(signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""What a verb may be told, which method it becomes, and what is said of names that are not there."""
+"""Control commands: argument validation, dispatch to the guard, and errors for unknown names."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def told(verb: str, **args: Any) -> tuple[Any, list[tuple[Any, ...]]]:
     return perform(commands, Request(verb, args)), commands.told
 
 
-def test_each_verb_reaches_the_guard() -> None:
+def test_each_command_reaches_the_guard() -> None:
     assert told("start", ids=["w1"]) == ({"w1": True}, [("start", ["w1"])])
     assert told("stop", ids=["w1", "w0"], force=True)[1] == [("stop", ["w1", "w0"], True)]
     assert told("stop", ids=["w1"])[1] == [("stop", ["w1"], False)]
@@ -40,19 +40,19 @@ def test_null_means_all_and_a_name_twice_means_once() -> None:
 
 
 @pytest.mark.parametrize("verb", ["log_paths", *CHANGING])
-def test_to_name_workers_nothing_is_measured(verb: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resolving_worker_ids_takes_no_snapshot(verb: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A snapshot walks the process tree of every worker."""
     monkeypatch.delattr(FakeCommands, "status")
     told(verb, **({"id": "w0"} if verb == "log_paths" else {"ids": ["w0"]}))
 
 
-def test_a_reload_is_of_all_of_the_file() -> None:
+def test_reload_is_dispatched_without_worker_ids() -> None:
     commands = FakeCommands()
     assert perform(commands, Request("reload", {})) == commands.reloaded
     assert commands.told == [("reload", [])]
 
 
-def test_events_are_counted() -> None:
+def test_events_honor_count_and_after_seq() -> None:
     commands = FakeCommands()
     commands.happened = [{"seq": seq} for seq in range(1, 8)]
     assert perform(commands, Request("events", {"count": 2})) == [{"seq": 6}, {"seq": 7}]
@@ -80,7 +80,7 @@ def test_events_are_counted() -> None:
         ("events", {"after_seq": 1.5}, "events: after_seq must be a non-negative integer"),
     ],
 )
-def test_what_cannot_be_told(verb: str, args: dict[str, Any], said: str) -> None:
+def test_invalid_requests_are_rejected(verb: str, args: dict[str, Any], said: str) -> None:
     commands = FakeCommands()
     with pytest.raises(UsageError) as error:
         perform(commands, Request(verb, args))
@@ -89,14 +89,14 @@ def test_what_cannot_be_told(verb: str, args: dict[str, Any], said: str) -> None
 
 
 @pytest.mark.parametrize("verb", CHANGING)
-def test_an_unknown_worker_stops_all_of_it_and_the_nearest_are_named(verb: str) -> None:
+def test_unknown_worker_rejects_the_whole_command_with_suggestions(verb: str) -> None:
     commands = FakeCommands(worker("trainer-0"), worker("trainer-1"), worker("loader"))
     with pytest.raises(UsageError, match="no worker 'trainer_1'; did you mean trainer-1 or trainer-0"):
         perform(commands, Request(verb, {"ids": ["loader", "trainer_1"]}))
     assert commands.told == []
 
 
-def test_where_nothing_is_near_all_are_named() -> None:
+def test_unknown_worker_without_a_close_match_lists_the_known_workers() -> None:
     with pytest.raises(UsageError, match="no worker 'zzz'; known workers: w0, w1"):
         told("stop", ids=["zzz"])
     commands = FakeCommands(*(worker(f"w{i}") for i in range(50)))
@@ -108,7 +108,7 @@ def test_where_nothing_is_near_all_are_named() -> None:
     assert perform(commands, Request("stop", {"ids": None})) == {}
 
 
-def test_every_verb_is_known() -> None:
+def test_every_command_validates_its_arguments() -> None:
     for verb in VERBS:
         with pytest.raises(UsageError, match=r"unknown argument 'what'|must be"):
             told(verb, what=1)
@@ -135,7 +135,7 @@ REQUESTS = st.fixed_dictionaries(
 
 
 @given(st.binary(max_size=60) | (REQUESTS | ANYTHING).map(lambda request: json.dumps(request).encode()))
-def test_whatever_is_said_is_done_or_refused(line: bytes) -> None:
+def test_any_request_succeeds_or_raises_a_usage_error(line: bytes) -> None:
     try:
         result = perform(FakeCommands(), read_request(line))
     except UsageError as error:

@@ -1,4 +1,4 @@
-"""The client: what it says where there is no guard, a strange one, a silent one, or somebody else's."""
+"""ControlClient errors when the guard is missing, invalid, unresponsive or owned by another user."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def folder() -> Iterator[Path]:
 
 @contextlib.contextmanager
 def somebody(path: Path, says: bytes | None) -> Iterator[None]:
-    """Who answers each line with the same bytes, or (None) hangs up."""
+    """Run a server that answers each connection with ``says``, or disconnects if that is None."""
     listener = claim(path)
     listener.settimeout(DEADLINE_S)
     over = threading.Event()
@@ -47,12 +47,12 @@ def somebody(path: Path, says: bytes | None) -> Iterator[None]:
         yield
     finally:
         over.set()
-        listener_pid(path)  # one more connection, which ends it
+        listener_pid(path)  # One more connection wakes the thread so that it exits.
         thread.join(DEADLINE_S)
         listener.close()
 
 
-def test_it_asks_and_is_answered(folder: Path) -> None:
+def test_client_returns_results_and_raises_guard_errors(folder: Path) -> None:
     with fake_guard(folder) as (server, commands), ControlClient(server.path) as client:
         assert client.ask("stop", ids=["w0"], force=True) == {"w0": True}
         assert client.ask("status")["recovery"] is None
@@ -63,7 +63,7 @@ def test_it_asks_and_is_answered(folder: Path) -> None:
             client.ask("start", ids=["w0"])
 
 
-def test_nobody_there(folder: Path) -> None:
+def test_missing_guard_raises_guard_unreachable(folder: Path) -> None:
     with pytest.raises(GuardUnreachable, match=r"socket does not exist"):
         ControlClient(folder / "none.sock").ask("status")
     claim(folder / "s.sock").close()
@@ -76,7 +76,7 @@ def test_nobody_there(folder: Path) -> None:
         ControlClient(folder / ("x" * 200)).ask("status")
 
 
-def test_somebody_elses_guard(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permission_error_names_the_guards_owner(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     class Socket(socket.socket):
         def connect(self, address: object) -> None:
             raise PermissionError(13, "Permission denied")
@@ -86,7 +86,7 @@ def test_somebody_elses_guard(folder: Path, monkeypatch: pytest.MonkeyPatch) -> 
         ControlClient(folder / "s.sock").ask("status")
 
 
-def test_a_stranger_where_our_guard_would_be_is_not_asked(
+def test_no_request_is_sent_to_a_socket_of_another_user(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("procguard.guard.control.client.os.geteuid", lambda: 1234)
@@ -97,7 +97,7 @@ def test_a_stranger_where_our_guard_would_be_is_not_asked(
         assert commands.told == []
 
 
-def test_a_silent_guard_is_not_waited_for_without_end(folder: Path) -> None:
+def test_unresponsive_guard_times_out(folder: Path) -> None:
     commands = FakeCommands()
     commands.slow = {"stop"}
     with fake_guard(folder, commands) as (server, _), ControlClient(server.path, timeout_s=0.05) as client:
@@ -106,11 +106,11 @@ def test_a_silent_guard_is_not_waited_for_without_end(folder: Path) -> None:
         client.timeout_s = DEADLINE_S
         assert (
             client.ask("status")["recovery"] is None
-        )  # over a new connection: the old answer is not mistaken
+        )  # A new connection is used, so the late response cannot be mistaken for this one.
 
 
 @pytest.mark.parametrize("says", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"{}\n", b"\xff\n", b"[[\n"])
-def test_a_stranger_at_the_socket(folder: Path, says: bytes) -> None:
+def test_invalid_response_raises_guard_error(folder: Path, says: bytes) -> None:
     with (
         somebody(folder / "s.sock", says),
         ControlClient(folder / "s.sock") as client,
@@ -119,7 +119,7 @@ def test_a_stranger_at_the_socket(folder: Path, says: bytes) -> None:
         client.ask("status")
 
 
-def test_one_who_hangs_up(folder: Path) -> None:
+def test_closed_connection_raises_guard_unreachable(folder: Path) -> None:
     with (
         somebody(folder / "s.sock", None),
         ControlClient(folder / "s.sock") as client,
@@ -137,7 +137,7 @@ def test_a_kept_connection_survives_a_restart_of_the_guard(folder: Path) -> None
             client.ask("tasks")
 
 
-def test_what_changes_something_is_not_said_twice_by_itself(folder: Path) -> None:
+def test_mutating_command_is_not_retried_automatically(folder: Path) -> None:
     with ControlClient(folder / "s.json.sock") as client:
         with fake_guard(folder):
             client.ask("tasks")

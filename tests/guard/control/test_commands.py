@@ -1,4 +1,4 @@
-"""What ``procguard status --json`` prints: scripts read it, so it stays as it is."""
+"""The output of ``procguard status --json``, which must stay stable because scripts parse it."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def commands(
     return GuardCommands(about=about, ended_at={"a": 4.0}, reload=dict, **parts)
 
 
-def test_a_failure_that_is_not_there() -> None:
+def test_unknown_failure_id_is_rejected() -> None:
     guard = commands(None)
     assert guard.failures(9) == []
     with pytest.raises(UsageError, match="no failure 'x'"):
@@ -111,7 +111,7 @@ def test_a_failed_worker_is_recovered_until_it_is_left_out(
         ({"exit": {"kind": "of a later version", "text": "?"}}, "unknown", "?"),
     ],
 )
-def test_who_was_given_up_by_an_earlier_guard_keeps_its_cause(
+def test_worker_marked_as_failed_by_an_earlier_guard_keeps_its_cause(
     report: dict[str, Any], kind: str, text: str
 ) -> None:
     reports = FailureReports(None)
@@ -127,7 +127,7 @@ def test_who_was_given_up_by_an_earlier_guard_keeps_its_cause(
     assert last_exit(WorkerRecord(left_out=LEFT_OUT_FINISHED)) is None, "that failure was an earlier one"
 
 
-def test_the_guards_own_part(tmp_path: Path) -> None:
+def test_status_describes_the_guard_process(tmp_path: Path) -> None:
     guard = guard_with(tmp_path)
     try:
         guard.start_workers()

@@ -1,4 +1,4 @@
-"""Lines between guard and client: what is a request, what is an answer, and what is neither."""
+"""Encoding and validating the request and response lines of the control protocol."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from procguard.guard.control.protocol import (
 )
 
 
-def test_a_request_there_and_back() -> None:
+def test_request_round_trips() -> None:
     line = request_line("stop", {"ids": ["w\udc80", "ü"], "force": True})
     assert line.endswith(b"\n")
     assert line.isascii()
@@ -44,19 +44,19 @@ def test_a_request_there_and_back() -> None:
         (b'{"verb": "stop", "arg": {}}', "stop: unknown key 'arg'"),
     ],
 )
-def test_no_request(line: bytes, said: str) -> None:
+def test_invalid_request_is_rejected(line: bytes, said: str) -> None:
     with pytest.raises(UsageError) as error:
         read_request(line)
     assert said in str(error.value)
     assert len(str(error.value)) < 250
 
 
-def test_a_request_that_no_guard_takes_is_not_sent() -> None:
+def test_oversized_request_is_not_sent() -> None:
     with pytest.raises(UsageError, match="--all"):
         request_line("stop", {"ids": ["w" * REQUEST_BYTES_MAX]})
 
 
-def test_answers_there_and_back() -> None:
+def test_responses_round_trip() -> None:
     assert read_answer(result_line({"w0": True})) == {"w0": True}
     assert read_answer(result_line(None)) is None
     with pytest.raises(UsageError, match="no worker"):
@@ -65,7 +65,7 @@ def test_answers_there_and_back() -> None:
         read_answer(refusal_line("the disk is full", False))
 
 
-def test_an_answer_that_is_too_long_is_a_refusal() -> None:
+def test_oversized_response_becomes_an_error() -> None:
     line = result_line("x" * ANSWER_BYTES_MAX)
     with pytest.raises(UsageError, match="too large"):
         read_answer(line)
@@ -74,19 +74,19 @@ def test_an_answer_that_is_too_long_is_a_refusal() -> None:
 @pytest.mark.parametrize(
     "answer", [{}, {"ok": True}, {"ok": False}, {"ok": 1, "result": 1}, {"ok": False, "error": 3}]
 )
-def test_no_answer(answer: dict[str, object]) -> None:
+def test_invalid_response_is_rejected(answer: dict[str, object]) -> None:
     with pytest.raises(ProtocolError, match="not a guard response"):
         read_answer(json.dumps(answer).encode())
 
 
 @pytest.mark.parametrize("size", [1, 2, 5, 100])
-def test_lines_come_in_any_pieces(size: int) -> None:
+def test_lines_are_reassembled_from_any_chunk_size(size: int) -> None:
     stream = io.BytesIO(b"one\n\ntwo\nhalf")
     assert list(lines(lambda _: stream.read(size), 100)) == [b"one", b"", b"two"]
 
 
 @pytest.mark.parametrize("content", [b"x" * 10, b"x" * 10 + b"\n", b"x" * 11])
-def test_a_line_without_end_is_refused(content: bytes) -> None:
+def test_oversized_line_is_rejected(content: bytes) -> None:
     found = lines(io.BytesIO(b"short\n" + content).read, 10)
     assert next(found) == b"short"
     with pytest.raises(ProtocolError, match="a line of more than 10 bytes"):

@@ -1,4 +1,4 @@
-"""The register: it holds who listens, and nobody who does not."""
+"""The guard registry lists only guards that are listening."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def entry(folder: Path, name: str, started_at: float = 1.0) -> Entry:
     return Entry(os.getpid(), str(folder / f"{name}.sock"), str(folder / name), None, started_at)
 
 
-def test_who_listens_is_there_the_oldest_first(folder: Path) -> None:
+def test_listening_guards_are_listed_oldest_first(folder: Path) -> None:
     young, old = entry(folder, "young", 2.0), entry(folder, "old", 1.0)
     with closing(claim(folder / "young.sock")), closing(claim(folder / "old.sock")):
         assert register(young, [folder])
@@ -42,7 +42,7 @@ def test_a_restarted_guard_is_there_once(folder: Path) -> None:
         assert sorted(path.suffix for path in folder.iterdir()) == [".json", ".sock"]
 
 
-def test_the_dead_are_forgotten(folder: Path) -> None:
+def test_entries_of_dead_guards_are_removed(folder: Path) -> None:
     with closing(claim(folder / "alive.sock")):
         dead, alive = register(entry(folder, "dead"), [folder]), register(entry(folder, "alive"), [folder])
         assert dead and alive
@@ -51,7 +51,7 @@ def test_the_dead_are_forgotten(folder: Path) -> None:
         assert alive.exists()
 
 
-def test_the_first_folder_that_is_ours_alone_takes_it(folder: Path) -> None:
+def test_entry_is_written_to_the_first_private_directory(folder: Path) -> None:
     (folder / "open").mkdir()
     (folder / "open").chmod(0o755)
     path = register(entry(folder, "a"), [folder / "open", folder / "mine"])
@@ -60,7 +60,7 @@ def test_the_first_folder_that_is_ours_alone_takes_it(folder: Path) -> None:
     assert list((folder / "open").iterdir()) == []
 
 
-def test_what_others_wrote_is_not_believed(folder: Path) -> None:
+def test_entries_in_a_group_writable_directory_are_ignored(folder: Path) -> None:
     with closing(claim(folder / "a.sock")):
         path = register(entry(folder, "a"), [folder])
         assert path
@@ -73,7 +73,7 @@ def test_what_others_wrote_is_not_believed(folder: Path) -> None:
 @pytest.mark.parametrize(
     "content", [b"", b"{", b"[]", b'{"pid": 1}', b"\xff", b"[" * 50_000, b'{"pid": null}']
 )
-def test_what_is_no_entry_is_passed_over(folder: Path, content: bytes) -> None:
+def test_invalid_entry_is_skipped(folder: Path, content: bytes) -> None:
     (folder / "guard-0.json").write_bytes(content)
     (folder / "guard-1.json").mkdir()
     assert running([folder]) == []

@@ -1,4 +1,4 @@
-"""A guard's socket: made, registered, kept up, removed; and what a client cannot do to the others."""
+"""The control server's socket lifecycle, and the isolation of its clients from each other."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def folder() -> Iterator[Path]:
         yield Path(os.path.realpath(name))
 
 
-def test_from_start_to_end(folder: Path) -> None:
+def test_socket_and_registry_entry_exist_only_while_the_server_runs(folder: Path) -> None:
     run = folder / "run"
     with fake_guard(folder, config=folder / "g.yaml", folders=[run]) as (server, _):
         assert server.path == folder / "s.json.sock"
@@ -53,7 +53,7 @@ def test_from_start_to_end(folder: Path) -> None:
     assert not server.path.exists()
 
 
-def test_two_guards_on_one_state_file(folder: Path) -> None:
+def test_second_guard_on_one_state_file_is_rejected(folder: Path) -> None:
     with (
         fake_guard(folder) as (server, _),
         pytest.raises(StateError, match="already listening"),
@@ -63,11 +63,11 @@ def test_two_guards_on_one_state_file(folder: Path) -> None:
     assert not server.path.exists()
 
 
-def test_what_was_killed_is_replaced(folder: Path) -> None:
+def test_socket_and_entry_of_a_killed_guard_are_replaced(folder: Path) -> None:
     killed = ControlServer(FakeCommands(), folder / "s.json", folders=[folder / "run"])
     killed.start()
     assert killed._listener
-    killed._closing.set()  # and nothing is tidied up
+    killed._closing.set()  # Stop without cleanup, as after a SIGKILL.
     killed._listener.shutdown(socket.SHUT_RDWR)
     killed._thread.join(DEADLINE_S)
     killed._listener.close()
@@ -80,7 +80,7 @@ def test_what_was_killed_is_replaced(folder: Path) -> None:
         assert len(list((folder / "run").iterdir())) == 1
 
 
-def test_what_a_cleaner_took_away_is_made_again(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_deleted_socket_and_entry_are_recreated(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     run = folder / "run"
     monkeypatch.setattr(control_server, "UPKEEP_S", 0.02)
     with fake_guard(folder, folders=[run]) as (server, _):
@@ -94,14 +94,16 @@ def test_what_a_cleaner_took_away_is_made_again(folder: Path, monkeypatch: pytes
     assert not server.path.exists()
 
 
-def test_a_socket_that_is_another_guards_by_now_is_left_to_it(folder: Path) -> None:
+def test_close_keeps_a_file_that_replaced_the_socket(folder: Path) -> None:
     with fake_guard(folder) as (server, _):
         server.path.unlink()
         server.path.write_text("another's")
     assert server.path.read_text() == "another's"
 
 
-def test_without_a_register_it_runs_and_says_so(folder: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_server_runs_and_warns_without_a_usable_registry(
+    folder: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     (folder / "run").mkdir(mode=0o755)
     (folder / "run").chmod(0o755)
     with fake_guard(folder, folders=[folder / "run"]) as (server, _), ControlClient(server.path) as client:
@@ -117,11 +119,11 @@ def test_closing_twice_and_unstarted(folder: Path) -> None:
     server.close()
 
 
-# --- what is answered
+# --- responses
 
 
 class Client:
-    """Somebody at the socket."""
+    """A raw client of the control socket."""
 
     def __init__(self, path: Path) -> None:
         self.socket = socket.socket(socket.AF_UNIX)
@@ -159,7 +161,7 @@ class Client:
 
 
 class Stage:
-    """A guard that listens, and clients that are closed at the end."""
+    """A fake guard, and clients that are closed at the end of the test."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self.server, self.commands = stack.enter_context(fake_guard(folder))
@@ -171,7 +173,7 @@ class Stage:
         return client
 
     def clients(self, count: int) -> list[Client]:
-        """They have been accepted, in this order."""
+        """Return clients that the server has accepted, in connection order."""
         clients = [self.client() for _ in range(count)]
         assert clients[-1].asked(TASKS)["ok"] is True
         return clients
@@ -183,7 +185,7 @@ def stage(folder: Path) -> Iterator[Stage]:
         yield Stage(folder, stack)
 
 
-def test_one_connection_may_ask_again_and_again(stage: Stage) -> None:
+def test_one_connection_serves_many_requests(stage: Stage) -> None:
     client = stage.client()
     assert client.asked()["result"]["guard"]["pid"] == 4242
     assert client.asked(STOP) == {"ok": True, "result": {"w0": True}}
@@ -193,7 +195,7 @@ def test_one_connection_may_ask_again_and_again(stage: Stage) -> None:
     assert client.answer() == {"ok": True, "result": {"w0": True}}
 
 
-def test_a_refusal_says_whose_fault_it_is(stage: Stage) -> None:
+def test_error_response_distinguishes_usage_errors(stage: Stage) -> None:
     client = stage.client()
     stage.commands.refusal = GuardError("the disk is full")
     assert client.asked(STOP) == {"ok": False, "error": "the disk is full", "usage": False}
@@ -201,7 +203,7 @@ def test_a_refusal_says_whose_fault_it_is(stage: Stage) -> None:
     assert client.asked(STOP) == {"ok": False, "error": "no such thing", "usage": True}
 
 
-def test_a_bug_of_ours_is_one_sentence_and_a_log_entry(
+def test_internal_error_returns_a_summary_and_logs_the_traceback(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = stage.client()
@@ -213,10 +215,10 @@ def test_a_bug_of_ours_is_one_sentence_and_a_log_entry(
     assert client.asked()["ok"] is True
 
 
-# --- what a client cannot do
+# --- misbehaving clients
 
 
-def test_a_stop_that_takes_long_holds_up_nobody(stage: Stage) -> None:
+def test_slow_stop_does_not_block_other_clients(stage: Stage) -> None:
     stage.commands.slow = {"stop"}
     slow, quick = stage.client(), stage.client()
     slow.say(STOP)
@@ -226,7 +228,7 @@ def test_a_stop_that_takes_long_holds_up_nobody(stage: Stage) -> None:
     assert slow.answer()["ok"] is True
 
 
-def test_who_leaves_while_it_is_done_is_no_matter(stage: Stage) -> None:
+def test_client_may_disconnect_during_its_command(stage: Stage) -> None:
     stage.commands.slow = {"stop"}
     client, other = stage.client(), stage.client()
     client.say(STOP)
@@ -238,7 +240,9 @@ def test_who_leaves_while_it_is_done_is_no_matter(stage: Stage) -> None:
     until(lambda: len(stage.server._connections) == 1, "the end of its thread")
 
 
-def test_half_a_line_holds_up_nobody_and_ends(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_partial_request_times_out_without_blocking_other_clients(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(control_server, "PATIENCE_S", 0.5)
     with ExitStack() as stack:
         stage = Stage(folder, stack)
@@ -248,14 +252,16 @@ def test_half_a_line_holds_up_nobody_and_ends(folder: Path, monkeypatch: pytest.
         assert half.is_cut_off()
 
 
-def test_a_line_without_end_is_refused(stage: Stage) -> None:
+def test_oversized_request_is_rejected(stage: Stage) -> None:
     client = stage.client()
     client.say(b"x" * REQUEST_BYTES_MAX)
     assert "more than" in client.answer()["error"]
     assert client.is_cut_off()
 
 
-def test_who_never_reads_holds_up_nobody_and_is_let_go(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_that_never_reads_is_dropped_without_blocking_others(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(control_server, "PATIENCE_S", 0.5)
     with ExitStack() as stack:
         stage = Stage(folder, stack)
@@ -268,16 +274,16 @@ def test_who_never_reads_holds_up_nobody_and_is_let_go(folder: Path, monkeypatch
             silent.say(STATUS)
 
 
-def test_the_longest_idle_makes_room(stage: Stage) -> None:
+def test_longest_idle_connection_is_evicted_at_the_limit(stage: Stage) -> None:
     first, second, *others = stage.clients(CONNECTIONS_MAX)
-    first.asked()  # idle no longer
+    first.asked()  # The first client is no longer the longest idle.
     newcomer = stage.client()
     assert newcomer.asked()["ok"] is True
     assert second.is_cut_off()
     assert not any(client.is_cut_off(0.0005) for client in (first, *others))
 
 
-def test_who_never_reads_makes_room_too(stage: Stage) -> None:
+def test_client_that_never_reads_is_evicted_at_the_limit(stage: Stage) -> None:
     stage.commands.workers = [worker("w" * 10_000) for _ in range(50)]
     for silent in stage.clients(CONNECTIONS_MAX):
         silent.say(STATUS)
@@ -285,7 +291,7 @@ def test_who_never_reads_makes_room_too(stage: Stage) -> None:
     assert stage.client().asked(TASKS)["ok"] is True
 
 
-def test_who_has_asked_is_never_sent_away_for_others(stage: Stage) -> None:
+def test_client_with_a_running_request_is_never_evicted(stage: Stage) -> None:
     clients = stage.clients(CONNECTIONS_MAX)
     stage.commands.slow = {"stop"}
     for client in clients:
@@ -298,7 +304,7 @@ def test_who_has_asked_is_never_sent_away_for_others(stage: Stage) -> None:
 
 
 def test_a_flood_of_requests_is_slowed_down(stage: Stage) -> None:
-    """By all of its connections together, so that the guard has time for its workers."""
+    """The rate limit spans all connections, so that the guard has time for its workers."""
     began_at = time.monotonic()
     clients = stage.clients(10)
     for client in clients:
@@ -308,7 +314,7 @@ def test_a_flood_of_requests_is_slowed_down(stage: Stage) -> None:
     assert time.monotonic() - began_at >= 100 * PACE_S
 
 
-def test_no_descriptors_left_is_a_pause_not_an_end(
+def test_accept_resumes_after_running_out_of_descriptors(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     here = stage.client()
@@ -330,7 +336,7 @@ def test_no_descriptors_left_is_a_pause_not_an_end(
     assert stage.client().asked()["ok"] is True
 
 
-def test_thousands_of_connections_and_a_person(stage: Stage) -> None:
+def test_server_responds_after_thousands_of_connections(stage: Stage) -> None:
     began_at, held = time.monotonic(), []
     for number in range(2_000):
         client = stage.client() if number % 20 == 0 else Client(stage.server.path)

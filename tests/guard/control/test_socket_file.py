@@ -1,4 +1,4 @@
-"""Where the socket lies, and whose it is: a dead guard's is replaced, a living one's never."""
+"""The control socket's location and ownership. Only the socket of a dead guard is replaced."""
 
 from __future__ import annotations
 
@@ -27,14 +27,14 @@ from procguard.guard.control.socket_file import (
 
 @pytest.fixture
 def short(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
-    """A folder whose path leaves room in a socket's address."""
+    """Yield a directory whose path is short enough for a Unix socket address."""
     import tempfile
 
     with tempfile.TemporaryDirectory(prefix="pg-") as name:
         yield Path(name)
 
 
-def test_only_we_may_connect(short: Path) -> None:
+def test_only_the_owner_may_connect(short: Path) -> None:
     with closing(claim(short / "s.sock")):
         assert stat.S_IMODE(os.stat(short / "s.sock").st_mode) == 0o600
         assert listener_pid(short / "s.sock") == os.getpid()
@@ -52,7 +52,7 @@ def test_a_dead_guards_socket_is_replaced(short: Path) -> None:
             assert peer_of(accepted) == (os.getpid(), os.geteuid())
 
 
-def test_a_living_guards_socket_is_not(short: Path) -> None:
+def test_running_guards_socket_is_not_replaced(short: Path) -> None:
     path = short / "s.sock"
     with closing(claim(path)):
         inode = path.stat().st_ino
@@ -82,7 +82,7 @@ def test_a_guard_with_a_full_backlog_is_alive(short: Path) -> None:
                 client.close()
 
 
-def test_what_is_no_socket_is_left_alone(short: Path) -> None:
+def test_file_that_is_not_a_socket_is_kept(short: Path) -> None:
     path = short / "s.sock"
     path.write_text("precious")
     with pytest.raises(StateError, match="not a socket"):
@@ -90,7 +90,7 @@ def test_what_is_no_socket_is_left_alone(short: Path) -> None:
     assert path.read_text() == "precious"
 
 
-def test_of_many_that_start_at_once_one_wins(short: Path) -> None:
+def test_exactly_one_concurrent_claim_succeeds(short: Path) -> None:
     path = short / "s.sock"
     claim(path).close()
     listeners, refusals = [], []
@@ -113,7 +113,7 @@ def test_of_many_that_start_at_once_one_wins(short: Path) -> None:
     assert (len(listeners), len(refusals)) == (1, 7)
 
 
-def test_it_lies_beside_the_state_file(short: Path) -> None:
+def test_socket_is_created_next_to_the_state_file(short: Path) -> None:
     (short / "link").symlink_to(short)
     assert (
         socket_places(short / "link" / "state.json", [])[0]
@@ -136,7 +136,9 @@ def test_a_path_that_is_too_long_gets_a_short_one(short: Path) -> None:
         open_listener(deep / "s.json", [])
 
 
-def test_a_folder_without_sockets_gets_another_one(short: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_directory_without_socket_support_falls_back_to_the_runtime_directory(
+    short: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (short / "state").mkdir()
     real = socket.socket.bind
 
@@ -152,7 +154,7 @@ def test_a_folder_without_sockets_gets_another_one(short: Path, monkeypatch: pyt
         assert path.parent == short / "run"
 
 
-def test_folders_of_others_are_not_used(short: Path) -> None:
+def test_non_private_directories_are_not_used(short: Path) -> None:
     deep = short / ("d" * PATH_BYTES_MAX)
     (short / "open").mkdir(mode=0o777)
     (short / "open").chmod(0o777)

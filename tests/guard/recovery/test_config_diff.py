@@ -1,4 +1,4 @@
-"""What another configuration changes."""
+"""Comparing two configurations for a reload."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def test_each_kind_of_change() -> None:
 
 
 @given(before=WORKERS, after=WORKERS, running=SOME, outdated=SOME)
-def test_everybody_is_in_one_place_and_nobody_else_is_touched(
+def test_each_worker_is_in_exactly_one_category(
     before: dict[str, int], after: dict[str, int], running: set[str], outdated: set[str]
 ) -> None:
     change = change_between(before, after, running=running, outdated=outdated)
@@ -37,11 +37,11 @@ def test_everybody_is_in_one_place_and_nobody_else_is_touched(
 
 
 @given(workers=WORKERS, running=SOME)
-def test_the_same_again_changes_nothing(workers: dict[str, int], running: set[str]) -> None:
+def test_identical_configuration_changes_nothing(workers: dict[str, int], running: set[str]) -> None:
     assert change_between(workers, dict(workers), running=running) == Change(unchanged=tuple(workers))
 
 
-def test_keys_are_told_by_their_paths() -> None:
+def test_differing_keys_are_returned_as_dotted_paths() -> None:
     before = {"a": {"b": 1, "c": {"d": 1}}, "e": 1, "gone": 1}
     after = {"a": {"b": 1, "c": {"d": 2}}, "e": 1, "new": {"x": 1}}
     assert list(keys_that_differ(before, after)) == ["a.c.d", "gone", "new"]

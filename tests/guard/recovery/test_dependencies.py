@@ -44,7 +44,7 @@ def test_dependents_exit_first_and_unrelated_workers_do_not_wait(trigger):
     def on_stop(name):
         living_at_signal[name] = set(guard.world.living)
         signaled[name].set()
-        # "other" is signaled while the first of the chain exits, and outlasts the last one.
+        # "other" is signaled while "client" is exiting, and keeps running until "database" is signaled.
         if name in ("client", "other"):
             overlapped.append(signaled["other" if name == "client" else "database"].wait(TIMEOUT_S))
 

@@ -1,4 +1,4 @@
-"""Workers that make way for other settings, in virtual time, and what the next guard makes of it."""
+"""Stopping and starting workers for a reload, including a guard crash midway. Runs in virtual time."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_dependents_stop_first_and_start_last(world: World, guard: Guard) -> Non
     assert world.living["other"] == other
 
 
-def test_nothing_is_held_against_who_begins_anew(world: World, guard: Guard) -> None:
+def test_reload_resets_the_failure_state_of_a_changed_worker(world: World, guard: Guard) -> None:
     guard.state.update_worker("a", wanted=False, left_out="gave up", exhausted=True)
     guard.state.update_worker_state("a", note=5)
     with guard.failures.between_recoveries() as desired:
@@ -50,14 +50,14 @@ def test_nothing_is_held_against_who_begins_anew(world: World, guard: Guard) -> 
     assert "a" in world.living
 
 
-def test_who_cannot_be_stopped_is_told(guard: Guard) -> None:
+def test_stop_for_reload_returns_the_unkillable_workers(guard: Guard) -> None:
     guard.manager.unkillable = {"b"}
     with guard.failures.between_recoveries() as desired:
         assert desired.stop_for_reload(["b"], ["a"]) == {"b"}
 
 
 @pytest.mark.parametrize("cut", range(20))
-def test_wherever_the_guard_dies_the_next_one_starts_who_is_to_run(
+def test_next_guard_starts_the_right_workers_after_an_interrupted_reload(
     world: World, tmp_path: Path, cut: int
 ) -> None:
     path = tmp_path / "state.json"

@@ -1,4 +1,4 @@
-"""What becomes of failures and of operators' commands, in virtual time."""
+"""How FailureHandler responds to worker failures and operator commands, in virtual time."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ ABC = named("abc")
 
 
 class Town:
-    """A world, and one guard after the other in it."""
+    """A World and the successive guards that supervise it."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -36,14 +36,14 @@ class Town:
         self.guards: list[Guard] = []
 
     def guard(self, configs: dict[str, WorkerConfig] = ABC, **settings: Any) -> Guard:
-        """The next guard; the one before it is dead."""
+        """Create the next guard, treating the previous one as dead."""
         self.end()
         hooks = {name: settings.pop(name) for name in ("adapter", "checkpoint") if name in settings}
         self.guards.append(Guard(self.world, self.path, configs, lambda place: None, settings, **hooks))
         return self.guards[-1]
 
     def running(self, configs: dict[str, WorkerConfig] = ABC, **settings: Any) -> Guard:
-        """A guard with all its workers running; what has happened so far is forgotten."""
+        """Create a guard, start all its workers, and clear the recorded starts and calls."""
         guard = self.guard(configs, **settings)
         guard.failures.resume(configs)
         self.world.starts.clear()
@@ -67,10 +67,10 @@ def town(tmp_path: Path) -> Iterator[Town]:
     town.end()
 
 
-# --- the chain
+# --- recovery sequence
 
 
-def test_the_snippet_that_users_know(tmp_path: Path) -> None:
+def test_basic_failure_handler_usage(tmp_path: Path) -> None:
     manager = FakeManager(World(), ABC, lambda place: None)
     state = StateManager(tmp_path / "state.json")
     for worker_id in ABC:
@@ -96,21 +96,21 @@ def test_all_stop_before_any_starts(town: Town) -> None:
     assert [outcome.failed for outcome in guard.failures.history] == [("b",)]
 
 
-def test_only_the_failed_is_restarted_if_so_asked(town: Town) -> None:
+def test_without_stop_all_only_the_failed_worker_restarts(town: Town) -> None:
     guard = town.running(**ALONE)
     assert town.fail(guard, "b").restarted == ("b",)
     assert guard.manager.asked == ["stop b", "start b"]
     assert town.world.stops == {}
 
 
-def test_workers_that_fail_together_are_one_chain(town: Town) -> None:
+def test_simultaneous_failures_cause_one_recovery(town: Town) -> None:
     guard = town.running()
     outcome = town.fail(guard, "a", "c")
     assert (outcome.failed, outcome.restarted) == (("a", "c"), ("a", "b", "c"))
     assert town.world.starts == {"a": 1, "b": 1, "c": 1}
 
 
-def test_who_fails_while_others_stop_joins_the_chain(town: Town) -> None:
+def test_failure_during_the_stop_phase_joins_the_recovery(town: Town) -> None:
     guard = town.running(**ALONE)
 
     def die_too(worker_id: str) -> None:
@@ -129,7 +129,7 @@ def test_who_fails_while_others_stop_joins_the_chain(town: Town) -> None:
     [({}, [("b", "a")], {"a": 2, "b": 2, "c": 2}), (ALONE, [("b",), ("a",)], {"a": 1, "b": 1})],
     ids=["all stop once more", "the next chain"],
 )
-def test_who_fails_while_others_start(
+def test_failure_during_the_start_phase_is_recovered(
     town: Town, settings: dict[str, Any], chains: list[Any], starts: dict[str, int]
 ) -> None:
     guard = town.running(**settings)
@@ -154,7 +154,7 @@ def test_a_worker_that_hangs_is_stopped_and_started(town: Town) -> None:
     assert town.world.living["b"].pid != before
 
 
-def test_the_stop_of_a_worker_that_hangs_says_why_and_only_that(town: Town) -> None:
+def test_only_the_hung_worker_is_stopped_with_the_watchdog_reason(town: Town) -> None:
     guard = town.running()
     why = "no heartbeat for 10.0 s"
     assert guard.failures.handle_failure(["b", "c"], hung={"b": why})
@@ -164,7 +164,7 @@ def test_the_stop_of_a_worker_that_hangs_says_why_and_only_that(town: Town) -> N
     assert guard.manager.reasons == {"a": stopped, "b": stopped, "c": stopped}
 
 
-def test_who_hangs_while_others_stop_is_stopped_for_that(town: Town) -> None:
+def test_hang_during_the_stop_phase_keeps_the_watchdog_reason(town: Town) -> None:
     guard = town.running(**ALONE)
 
     def hang(worker_id: str) -> None:
@@ -176,7 +176,7 @@ def test_who_hangs_while_others_stop_is_stopped_for_that(town: Town) -> None:
     assert guard.manager.reasons["b"] == Stop(StopReason.WATCHDOG, "no heartbeat")
 
 
-def test_who_hangs_while_others_are_saved_is_stopped_for_that(town: Town) -> None:
+def test_hang_during_the_checkpoint_hook_keeps_the_watchdog_reason(town: Town) -> None:
     class Checkpoints:
         def before_stop(self, worker_ids: Sequence[str]) -> None:
             guard.failures.handle_failure(["b"], hung={"b": "no heartbeat"})
@@ -215,7 +215,7 @@ def test_without_auto_recovery_nothing_is_done(town: Town) -> None:
     assert guard.manager.asked == []
 
 
-def test_without_auto_recovery_a_good_end_is_called_that(
+def test_without_auto_recovery_a_clean_exit_is_not_logged_as_a_failure(
     town: Town, caplog: pytest.LogCaptureFixture
 ) -> None:
     guard = town.running(enable_auto_recovery=False)
@@ -231,7 +231,8 @@ def test_unknown_workers_are_named(town: Town, caplog: pytest.LogCaptureFixture)
         guard.failures.handle_failure(["x", "y"])
     with pytest.raises(UsageError, match="no worker 'x'; known workers: a, b, c"):
         guard.failures.start(["x"])
-    assert town.fail(guard, "a", "x").restarted == ("a",)  # the known one is not left alone for it
+    # The unknown ID does not prevent the recovery of the known worker.
+    assert town.fail(guard, "a", "x").restarted == ("a",)
     assert "'x'" in caplog.text
     assert guard.failures.handle_failure([]).kind is OutcomeKind.NOTHING_TO_DO
 
@@ -257,7 +258,7 @@ def test_a_dependent_waits_for_the_delayed_start_of_what_it_needs(town: Town) ->
     assert seen == {"c": 0.0, "b": pytest.approx(8.0, abs=0.1), "a": pytest.approx(8.0, abs=0.1)}
 
 
-def test_a_dependent_that_starts_without_one_of_two_is_told_once(
+def test_dependent_that_starts_with_unready_dependencies_is_logged_once(
     town: Town, caplog: pytest.LogCaptureFixture
 ) -> None:
     slow = worker("c", restart_delay=8.0, start_period=9.0)
@@ -291,7 +292,7 @@ def test_a_failed_worker_restarts_with_its_own_tasks(town: Town) -> None:
     assert '"shard": 7' in path.read_text(encoding="utf-8")
 
 
-def test_state_files_of_one_folder_have_each_their_own_task_files() -> None:
+def test_state_files_in_one_directory_have_separate_task_files() -> None:
     assert tasks_path(Path("run/job.1"), "a") == Path("run/job.1.d/tasks/a.json")
     assert tasks_path(Path("run/job.2"), "a") == Path("run/job.2.d/tasks/a.json")
     assert tasks_path(Path("run/job"), "a") == Path("run/job.d/tasks/a.json")
@@ -310,7 +311,7 @@ def test_tasks_move_to_the_least_loaded_and_the_failed_stays_out(town: Town) -> 
     assert guard.state.get_worker_state("a")["left_out"] == ""
 
 
-def test_who_gets_a_task_is_restarted_even_if_the_others_are_not(town: Town) -> None:
+def test_worker_that_receives_a_task_is_restarted_without_stop_all(town: Town) -> None:
     guard = town.running(**MOVES, **ALONE)
     town.fail(guard, "c")
     assert guard.manager.asked == ["stop a", "stop c", "start a"]
@@ -322,14 +323,14 @@ def test_a_worker_without_tasks_restarts_even_if_tasks_may_move(town: Town) -> N
     assert town.fail(guard, "a").restarted == ("a", "b")
 
 
-def test_with_nobody_healthy_the_failed_keep_their_tasks(town: Town) -> None:
+def test_failed_workers_keep_their_tasks_if_no_worker_is_healthy(town: Town) -> None:
     guard = town.running(**MOVES)
     outcome = town.fail(guard, "a", "b", "c")
     assert (outcome.moves, outcome.restarted) == ((), ("a", "b", "c"))
     assert town.world.holders() == {"ta": ["a"], "tb": ["b"], "tc": ["c"]}
 
 
-def test_with_nobody_left_tasks_wait_in_the_queue_for_the_next_start(town: Town) -> None:
+def test_tasks_are_queued_for_the_next_start_if_no_worker_remains(town: Town) -> None:
     guard = town.running(named("ab", restart="never"), **MOVES, **ALONE)
     town.fail(guard, "a", "b")
     assert guard.state.task_queue() == ["ta", "tb"]
@@ -338,7 +339,7 @@ def test_with_nobody_left_tasks_wait_in_the_queue_for_the_next_start(town: Town)
     assert guard.state.task_queue() == []
 
 
-def test_tasks_of_one_who_is_gone_go_to_whoever_a_recovery_starts_next(town: Town) -> None:
+def test_tasks_of_a_removed_worker_go_to_the_next_recovered_worker(town: Town) -> None:
     guard = town.running(named("ab"), **ALONE)
     guard.state.add_task("left", worker_id="gone")
     guard.state.forget_worker("gone")
@@ -351,7 +352,7 @@ def test_tasks_of_one_who_is_gone_go_to_whoever_a_recovery_starts_next(town: Tow
     assert guard.state.task_queue() == []
 
 
-def test_what_a_user_has_queued_is_not_handed_out(town: Town) -> None:
+def test_user_queued_tasks_are_not_assigned_by_a_recovery(town: Town) -> None:
     guard = town.running()
     guard.state.enqueue_task("later")
     town.fail(guard, "a")
@@ -370,7 +371,7 @@ def test_tasks_do_not_move_while_the_disk_is_full(town: Town, caplog: pytest.Log
 
 def test_too_many_tasks_for_a_variable_come_by_file(town: Town) -> None:
     guard = town.running()
-    guard.state._auto_save = False  # spares 6000 writes
+    guard.state._auto_save = False  # Avoids 6000 writes.
     for number in range(6000):
         guard.state.add_task(f"a task with quite a long name {number}", worker_id="b")
     guard.state._auto_save = True
@@ -383,7 +384,7 @@ def test_too_many_tasks_for_a_variable_come_by_file(town: Town) -> None:
 # --- restarts
 
 
-def test_the_first_restart_is_at_once_then_later_and_later_then_it_gives_up(town: Town) -> None:
+def test_restarts_back_off_until_the_restart_limit(town: Town) -> None:
     guard = town.running(named("ab", max_restarts=3, restart_delay=2.0))
     delays = []
     for _ in range(3):
@@ -402,7 +403,7 @@ def test_the_first_restart_is_at_once_then_later_and_later_then_it_gives_up(town
     assert guard.failures.gave_up.reason == outcome.reason
 
 
-def test_the_healthy_do_not_pay_for_it(town: Town) -> None:
+def test_restarts_of_healthy_workers_do_not_count_toward_their_limit(town: Town) -> None:
     guard = town.running(named("ab", max_restarts=2))
     for victim in ("a", "b", "a", "b"):
         assert town.fail(guard, victim).kind is OutcomeKind.RECOVERED
@@ -410,7 +411,7 @@ def test_the_healthy_do_not_pay_for_it(town: Town) -> None:
     assert guard.state.get_worker_state("b")["restarts"] == 2
 
 
-def test_a_stable_time_makes_all_good_again(town: Town) -> None:
+def test_stable_uptime_resets_the_restart_limit(town: Town) -> None:
     guard = town.running(named("a", max_restarts=1, restart_window=100.0))
     for _ in range(4):
         assert town.fail(guard, "a").kind is OutcomeKind.RECOVERED
@@ -418,7 +419,7 @@ def test_a_stable_time_makes_all_good_again(town: Town) -> None:
         guard.advance(100.0)
 
 
-def test_one_that_is_exhausted_stays_out_where_the_others_do_not_stop_for_it(town: Town) -> None:
+def test_without_stop_all_only_the_worker_at_its_restart_limit_stays_down(town: Town) -> None:
     guard = town.running(named("ab", max_restarts=0), **ALONE)
     outcome = town.fail(guard, "a")
     assert outcome.kind is OutcomeKind.DEGRADED
@@ -437,7 +438,7 @@ def test_restart_never(town: Town) -> None:
     assert set(town.world.living) == {"b"}
 
 
-def test_restart_always_restarts_what_ended_well_and_nobody_else(town: Town) -> None:
+def test_restart_always_reruns_only_that_worker_after_a_clean_exit(town: Town) -> None:
     guard = town.running()
     town.world.end("a", WorkerState.FINISHED)
     assert guard.failures.handle_end(["a"]).restarted == ("a",)
@@ -447,7 +448,7 @@ def test_restart_always_restarts_what_ended_well_and_nobody_else(town: Town) -> 
     assert guard.manager.get_worker_status("a").state is WorkerState.WAITING
 
 
-def test_a_good_end_during_a_recovery_stops_nobody_again(town: Town) -> None:
+def test_clean_exit_during_a_recovery_does_not_stop_other_workers(town: Town) -> None:
     slow = worker("b", restart_delay=8.0)
     configs = by_id(worker("a", depends_on=["b"]), slow, worker("h", restart="always"))
     guard = town.running(configs)
@@ -460,12 +461,12 @@ def test_a_good_end_during_a_recovery_stops_nobody_again(town: Town) -> None:
         call_with_timeout(lambda: guard.failures.handle_end(["h"]), 10.0)
 
     guard.manager.on_start = finish
-    town.fail(guard, "b")  # a waits for it, for 8 s
+    town.fail(guard, "b")  # Worker "a" waits 8 s for "b".
     assert [outcome.failed for outcome in guard.failures.history] == [("b",), ("b",), ("h",)]
     assert town.world.starts == {"a": 1, "b": 1, "h": 2}
 
 
-def test_who_always_runs_starts_with_the_others_and_not_once_more(town: Town) -> None:
+def test_restart_always_worker_is_started_only_once_by_a_recovery(town: Town) -> None:
     guard = town.running(named("a", restart="always") | named("b"))
     town.world.end("a", WorkerState.FINISHED)
     assert town.fail(guard, "b").restarted == ("a", "b")
@@ -473,7 +474,7 @@ def test_who_always_runs_starts_with_the_others_and_not_once_more(town: Town) ->
     assert town.world.starts == {"a": 1, "b": 1}
 
 
-def test_a_failure_does_not_join_a_good_end_for_which_nobody_stops(town: Town) -> None:
+def test_failure_during_a_rerun_after_a_clean_exit_gets_its_own_recovery(town: Town) -> None:
     guard = town.running(named("a", restart="always") | named("bc"))
 
     def crash(worker_id: str) -> None:
@@ -488,16 +489,16 @@ def test_a_failure_does_not_join_a_good_end_for_which_nobody_stops(town: Town) -
     assert town.world.starts == {"a": 2, "b": 1, "c": 1}
 
 
-def test_what_has_finished_is_left_in_peace(town: Town) -> None:
+def test_recovery_does_not_restart_finished_workers(town: Town) -> None:
     guard = town.running()
     town.world.end("a", WorkerState.FINISHED)
     assert town.fail(guard, "b").restarted == ("b", "c")
 
 
-# --- attempts, time and the end
+# --- attempts, timeouts and failed recoveries
 
 
-def test_what_cannot_start_is_tried_again_and_then_all_is_given_up(town: Town) -> None:
+def test_failed_start_is_retried_up_to_max_recovery_attempts(town: Town) -> None:
     guard = town.running(max_recovery_attempts=3)
     guard.manager.unstartable = {"b"}
     outcome = town.fail(guard, "b")
@@ -516,7 +517,7 @@ def test_what_cannot_start_is_tried_again_and_then_all_is_given_up(town: Town) -
         ({"enable_auto_recovery": False}, OutcomeKind.DISABLED, {"a", "c"}),
     ],
 )
-def test_what_cannot_start_from_the_beginning_is_a_failure(
+def test_failed_initial_start_counts_as_a_failure(
     town: Town, settings: dict[str, Any], kind: OutcomeKind, living: set[str]
 ) -> None:
     guard = town.guard(**settings)
@@ -529,7 +530,7 @@ def test_what_cannot_start_from_the_beginning_is_a_failure(
     assert set(town.world.living) == living
 
 
-def test_what_cannot_start_at_first_is_started_again(town: Town) -> None:
+def test_failed_initial_start_is_retried(town: Town) -> None:
     guard = town.guard(**ALONE)
     guard.manager.unstartable = {"b"}
     guard.manager.on_start = lambda worker_id: guard.manager.unstartable.clear() if worker_id == "c" else None
@@ -538,7 +539,7 @@ def test_what_cannot_start_at_first_is_started_again(town: Town) -> None:
     assert set(town.world.living) == {"a", "b", "c"}
 
 
-def test_where_the_others_do_not_stop_they_go_on_without_it(town: Town) -> None:
+def test_without_stop_all_others_continue_if_a_worker_cannot_start(town: Town) -> None:
     guard = town.running(**ALONE)
     guard.manager.unstartable = {"b"}
     outcome = town.fail(guard, "b")
@@ -546,7 +547,7 @@ def test_where_the_others_do_not_stop_they_go_on_without_it(town: Town) -> None:
     assert set(town.world.living) == {"a", "c"}
 
 
-def test_a_start_that_fails_once_is_made_up_for(town: Town) -> None:
+def test_start_that_fails_once_succeeds_on_the_second_attempt(town: Town) -> None:
     guard = town.running()
     guard.manager.unstartable = {"b"}
     guard.failures._clock.sleep = lambda s: guard.manager.unstartable.clear()
@@ -564,7 +565,7 @@ def test_nothing_starts_and_no_task_moves_before_the_failed_is_dead(town: Town) 
     assert town.world.starts == {"b": 1}  # it had been chosen for the task, and came back with its own
 
 
-def test_all_is_given_up_if_one_of_all_cannot_be_killed(town: Town) -> None:
+def test_stop_all_recovery_fails_if_a_worker_cannot_be_killed(town: Town) -> None:
     guard = town.running()
     guard.manager.unkillable = {"c"}
     outcome = town.fail(guard, "a")
@@ -572,7 +573,7 @@ def test_all_is_given_up_if_one_of_all_cannot_be_killed(town: Town) -> None:
     assert set(town.world.living) == {"c"}
 
 
-def test_a_stop_that_takes_too_long_is_an_attempt_and_the_chain_goes_on(town: Town) -> None:
+def test_slow_stop_costs_one_attempt_and_the_recovery_continues(town: Town) -> None:
     guard = town.running(recovery_timeout=20.0)
     guard.manager.on_stop = lambda worker_id: guard.advance(10.0)
     outcome = town.fail(guard, "b")
@@ -580,7 +581,7 @@ def test_a_stop_that_takes_too_long_is_an_attempt_and_the_chain_goes_on(town: To
     assert town.world.starts == {"a": 1, "b": 1, "c": 1}
 
 
-def test_a_chain_that_takes_too_long_for_good_is_given_up(town: Town) -> None:
+def test_recovery_fails_if_its_last_attempt_times_out(town: Town) -> None:
     guard = town.running(recovery_timeout=20.0, max_recovery_attempts=1)
     guard.manager.on_stop = lambda worker_id: guard.advance(10.0)
     outcome = town.fail(guard, "b")
@@ -589,7 +590,7 @@ def test_a_chain_that_takes_too_long_for_good_is_given_up(town: Town) -> None:
 
 
 @pytest.mark.parametrize("settings", [{}, ALONE])
-def test_a_process_manager_that_raises_is_a_worker_that_could_not_be_stopped(
+def test_process_manager_exception_counts_as_a_failed_stop(
     town: Town, settings: dict[str, Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     guard = town.running(**settings)
@@ -605,7 +606,7 @@ def test_a_process_manager_that_raises_is_a_worker_that_could_not_be_stopped(
 
 
 class Quorum:
-    """An adapter whose workers find together, or not."""
+    """A communication adapter whose workers become ready after ``ready_after_s`` of waiting."""
 
     def __init__(self, town: Town, ready_after_s: float) -> None:
         self.town = town
@@ -624,7 +625,7 @@ class Quorum:
         return self.ready_after_s <= 0
 
 
-def test_the_chain_waits_for_the_quorum(town: Town) -> None:
+def test_recovery_waits_for_the_quorum(town: Town) -> None:
     quorum = Quorum(town, ready_after_s=0.0)
     guard = town.running(adapter=quorum)
     quorum.ready_after_s = 12.0
@@ -635,17 +636,18 @@ def test_the_chain_waits_for_the_quorum(town: Town) -> None:
     assert town.world.living["c"].environment["WAY_BACK"] == "c"
 
 
-def test_without_a_quorum_all_are_stopped_and_started_again_and_then_given_up(town: Town) -> None:
+def test_missing_quorum_restarts_all_workers_up_to_the_attempt_limit(town: Town) -> None:
     guard = town.running(adapter=Quorum(town, 10_000.0), recovery_timeout=20.0, max_recovery_attempts=2)
     outcome = town.fail(guard, "b")
     why = "the workers were not ready within recovery_timeout (20 s); reached max_recovery_attempts (2)"
     assert (outcome.kind, outcome.reason) == (OutcomeKind.GAVE_UP, why)
     assert town.world.starts == {"a": 2, "b": 2, "c": 2}
-    assert guard.state.get_worker_state("b")["restarts"] == 1  # a second attempt is not a second failure
+    # A second attempt does not count as a second failure.
+    assert guard.state.get_worker_state("b")["restarts"] == 1
     assert 40.0 <= outcome.duration_s <= 42.0
 
 
-def test_who_fails_while_it_is_waited_for_the_quorum_begins_the_chain_anew(town: Town) -> None:
+def test_failure_during_the_quorum_wait_restarts_the_recovery(town: Town) -> None:
     quorum = Quorum(town, 3.0)
     guard = town.running(adapter=quorum)
 
@@ -662,7 +664,7 @@ def test_who_fails_while_it_is_waited_for_the_quorum_begins_the_chain_anew(town:
 
 
 @pytest.mark.parametrize("may_restart", [True, False])
-def test_who_ends_well_while_it_is_waited_for_the_quorum_starts_again_at_once(
+def test_clean_exit_during_the_quorum_wait_is_handled_in_the_same_recovery(
     town: Town, may_restart: bool
 ) -> None:
     quorum = Quorum(town, 0.0)
@@ -699,13 +701,13 @@ class RaisingHooks:
         raise OSError("no lighthouse")
 
 
-def test_adapters_that_raise_hold_up_nothing(town: Town, caplog: pytest.LogCaptureFixture) -> None:
+def test_adapter_exceptions_do_not_block_the_recovery(town: Town, caplog: pytest.LogCaptureFixture) -> None:
     guard = town.running(adapter=RaisingHooks(), checkpoint=RaisingHooks())
     assert town.fail(guard, "b").kind is OutcomeKind.RECOVERED
     assert all(text in caplog.text for text in ("no space for a checkpoint", "model", "no lighthouse"))
 
 
-def test_a_hook_that_hangs_is_left_behind(town: Town, caplog: pytest.LogCaptureFixture) -> None:
+def test_hanging_hook_times_out(town: Town, caplog: pytest.LogCaptureFixture) -> None:
     over = threading.Event()
 
     class Hanging(RaisingHooks):
@@ -737,10 +739,10 @@ def test_a_hook_may_report_a_failure_but_not_wait_for_its_end(town: Town) -> Non
     assert [answer.kind for answer in said] == [OutcomeKind.JOINED]
 
 
-# --- operators
+# --- operator commands
 
 
-def test_a_stopped_worker_stays_stopped_through_chains_and_guards(town: Town) -> None:
+def test_stopped_worker_stays_stopped_across_recoveries_and_guard_restarts(town: Town) -> None:
     guard = town.running()
     assert guard.failures.stop(["c"]) == {"c": True}
     assert guard.failures.stop("c") == {"c": True}
@@ -755,7 +757,7 @@ def test_a_stopped_worker_stays_stopped_through_chains_and_guards(town: Town) ->
 
 
 @pytest.mark.parametrize("when", ["on_stop", "on_start"])
-def test_a_stop_that_comes_while_a_chain_is_under_way(town: Town, when: str) -> None:
+def test_operator_stop_during_a_recovery_is_honored(town: Town, when: str) -> None:
     guard = town.running()
 
     def operator(worker_id: str) -> None:
@@ -767,14 +769,14 @@ def test_a_stop_that_comes_while_a_chain_is_under_way(town: Town, when: str) -> 
     assert set(town.world.living) == {"a", "b"}
 
 
-def test_a_stop_that_a_killed_guard_had_only_begun_is_finished(town: Town) -> None:
+def test_next_guard_completes_an_interrupted_stop(town: Town) -> None:
     guard = town.running()
     guard.state.update_worker("c", wanted=False)
     town.guard().failures.resume(ABC)
     assert set(town.world.living) == {"a", "b"}
 
 
-def test_a_start_that_a_full_disk_forgot_counts_all_the_same(town: Town) -> None:
+def test_next_guard_honors_a_start_that_a_full_disk_did_not_record(town: Town) -> None:
     never = named("a", restart="never") | named("b")
     guard = town.running(never, **ALONE)
     town.fail(guard, "a")
@@ -787,7 +789,7 @@ def test_a_start_that_a_full_disk_forgot_counts_all_the_same(town: Town) -> None
     assert set(town.world.living) == {"a", "b"}
 
 
-def test_restart_is_not_counted(town: Town) -> None:
+def test_operator_restart_does_not_count_toward_the_limit(town: Town) -> None:
     guard = town.running(named("ab", max_restarts=1))
     for _ in range(5):
         assert guard.failures.restart(["a"]) == {"a": True}
@@ -795,7 +797,7 @@ def test_restart_is_not_counted(town: Town) -> None:
     assert guard.state.get_worker_state("a")["restarts"] == 0
 
 
-def test_commands_say_what_did_not_come_true(town: Town) -> None:
+def test_commands_return_false_for_each_worker_that_failed(town: Town) -> None:
     guard = town.running()
     guard.manager.unkillable = {"a"}
     assert guard.failures.stop(["a", "b"]) == {"a": False, "b": True}
@@ -804,7 +806,7 @@ def test_commands_say_what_did_not_come_true(town: Town) -> None:
     assert guard.failures.start(["b", "c"]) == {"b": False, "c": True}
 
 
-def test_a_guard_that_is_about_to_end_starts_nobody_any_more(town: Town) -> None:
+def test_guard_that_is_shutting_down_rejects_starts(town: Town) -> None:
     guard = town.running()
     guard.failures.stop(["a"])
     guard.failures.close()
@@ -826,10 +828,10 @@ def test_an_operators_start_ends_a_recovery_that_gave_up(town: Town) -> None:
     assert set(town.world.living) == {"a", "b"}
 
 
-# --- the next guard
+# --- guard restarts
 
 
-def test_a_start_that_was_due_comes_with_the_next_guard(town: Town) -> None:
+def test_next_guard_performs_a_pending_delayed_start(town: Town) -> None:
     guard = town.running(**ALONE)
     town.fail(guard, "b")
     town.fail(guard, "b")
@@ -843,7 +845,7 @@ def test_a_start_that_was_due_comes_with_the_next_guard(town: Town) -> None:
     assert "b" in town.world.living
 
 
-def test_what_died_unseen_beside_living_ones_is_a_failure(town: Town) -> None:
+def test_exit_without_a_guard_is_a_failure_if_other_workers_still_run(town: Town) -> None:
     town.running()
     town.world.end("b")
     guard = town.guard()
@@ -852,10 +854,12 @@ def test_what_died_unseen_beside_living_ones_is_a_failure(town: Town) -> None:
 
 
 @pytest.mark.parametrize("c_is_away", [False, True])
-def test_who_ended_with_its_guard_is_no_failure_beside_one_that_lives_on(town: Town, c_is_away: bool) -> None:
+def test_worker_stopped_by_a_shutdown_is_not_a_failure_if_another_survives(
+    town: Town, c_is_away: bool
+) -> None:
     configs = named("ab", restart="never") | named("c")
     guard = town.running(configs)
-    if c_is_away:  # else it was slow to end, and the guard was killed before
+    if c_is_away:  # Otherwise, "c" was slow to exit and the guard was killed first.
         town.world.away["c"] = {}
     guard.failures.close()
     for worker_id in "ab":
@@ -866,22 +870,24 @@ def test_who_ended_with_its_guard_is_no_failure_beside_one_that_lives_on(town: T
     assert all(record.start_due is None for record in guard.state.document.workers.values())
 
 
-def test_who_is_adopted_only_to_be_ended_has_not_failed(town: Town) -> None:
-    """Another worker, on another machine, lives on."""
+def test_worker_adopted_only_to_complete_a_shutdown_has_not_failed(town: Town) -> None:
+    """Another worker keeps running on a remote machine."""
     guard = town.running()
     town.world.away["a"] = {}
     guard.failures.close()
-    town.world.end("b", WorkerState.STOPPED)  # and c is slow when the guard is killed
+    town.world.end("b", WorkerState.STOPPED)  # Worker "c" is still running when the guard is killed.
     guard = town.guard()
-    guard.failures.worker_started("c")  # as the process manager says of all whom it adopts
+    guard.failures.worker_started("c")  # The process manager reports every adopted worker as started.
     settle(guard)
     assert guard.failures.resume(ABC).kind is OutcomeKind.NOTHING_TO_DO
     assert town.world.starts == {"b": 1, "c": 1}
 
 
-def test_a_good_end_is_over_for_the_guard_after_next(town: Town) -> None:
-    """Without auto_save the state is written once all runs, and at a good end: else the third guard would
-    take the living for those that the first one had told to end."""
+def test_ending_flag_is_cleared_on_disk_without_auto_save(town: Town) -> None:
+    """Without auto_save, the state is written once all workers run and at a graceful shutdown.
+
+    Otherwise, the third guard would mistake the running workers for those that the first guard was stopping.
+    """
     for _ in range(2):
         guard = town.guard()
         guard.state._auto_save = False
@@ -894,14 +900,15 @@ def test_a_good_end_is_over_for_the_guard_after_next(town: Town) -> None:
     killed = town.guard()
     killed.state._auto_save = False
     killed.failures.resume(ABC)
-    killed.state._saved_count = killed.state._changes_count  # so that its file is closed as it is
+    # Prevents close() from saving, as after a SIGKILL.
+    killed.state._saved_count = killed.state._changes_count
     town.world.end("b")
     town.world.starts.clear()
     assert town.guard().failures.resume(ABC).failed == ("b",)
     assert town.world.starts == {"a": 1, "b": 1, "c": 1}
 
 
-def test_a_guard_that_ended_before_it_adopted_anybody_excuses_nobody(town: Town) -> None:
+def test_shutdown_before_adoption_does_not_hide_later_failures(town: Town) -> None:
     town.running()
     town.end()
     blind = Guard(World(), town.path, ABC, lambda place: None, {})
@@ -912,27 +919,27 @@ def test_a_guard_that_ended_before_it_adopted_anybody_excuses_nobody(town: Town)
 
 
 def settle(guard: Guard) -> None:
-    """Wait for what was noted aside."""
+    """Wait for the handler's background threads."""
     for thread in tuple(guard.failures._background):
         thread.join(30.0)
 
 
 @pytest.mark.parametrize("orderly", [True, False])
-def test_what_has_finished_runs_again_only_after_an_orderly_end(town: Town, orderly: bool) -> None:
+def test_finished_worker_runs_again_only_after_a_graceful_shutdown(town: Town, orderly: bool) -> None:
     guard = town.running()
     town.world.end("c", WorkerState.FINISHED)
     guard.failures.worker_finished("c")
     settle(guard)
     if orderly:
         guard.failures.close()
-    town.world.ended.clear()  # the next process manager knows nothing of it
+    town.world.ended.clear()  # The next process manager does not know about the exit.
     town.guard().failures.resume(ABC)
     assert ("c" in town.world.living) == orderly
 
 
-def test_an_operators_start_that_overtakes_the_note_of_an_end_wins(town: Town) -> None:
+def test_operator_start_wins_over_a_late_finished_record(town: Town) -> None:
     guard = town.running(**ALONE)
-    with guard.failures._desired._starting:  # the note comes only when that is free
+    with guard.failures._desired._starting:  # Holding this lock delays recording the worker as finished.
         town.world.end("c", WorkerState.FINISHED)
         guard.failures.worker_finished("c")
         assert guard.failures.start(["c"]) == {"c": True}
@@ -941,13 +948,14 @@ def test_an_operators_start_that_overtakes_the_note_of_an_end_wins(town: Town) -
     assert town.fail(guard, "c").restarted == ("c",)
 
 
-def test_a_start_that_is_under_way_wins_over_the_note_of_an_end(town: Town) -> None:
+def test_start_in_progress_wins_over_a_finished_record(town: Town) -> None:
     guard = town.running()
     town.world.end("c", WorkerState.FINISHED)
 
     def noted(worker_id: str) -> None:
         guard.manager.on_start = lambda worker_id: None
-        guard.failures._desired.record_finished(["c"])  # after it was forgiven, before its turn
+        # After start() has reset the record of "c", but before it spawns "c".
+        guard.failures._desired.record_finished(["c"])
 
     guard.manager.on_start = noted
     town.world.end("b")
@@ -956,7 +964,7 @@ def test_a_start_that_is_under_way_wins_over_the_note_of_an_end(town: Town) -> N
     assert guard.state.get_worker_state("c")["left_out"] == ""
 
 
-def test_an_end_that_is_no_good_one_by_now_is_not_noted_as_that(town: Town) -> None:
+def test_stale_clean_exit_is_not_recorded_after_a_later_failure(town: Town) -> None:
     guard = town.running()
     with guard.failures._desired._starting:
         town.world.end("c", WorkerState.FINISHED)
@@ -967,7 +975,7 @@ def test_an_end_that_is_no_good_one_by_now_is_not_noted_as_that(town: Town) -> N
     assert guard.state.get_worker_state("c")["left_out"] == ""
 
 
-def test_close_waits_for_what_is_being_noted_and_nothing_is_noted_after_it(town: Town) -> None:
+def test_close_waits_for_pending_records_and_ignores_later_ones(town: Town) -> None:
     guard = town.running()
     closing = threading.Thread(target=guard.failures.close, daemon=True)
     with guard.failures._desired._starting:
@@ -984,12 +992,12 @@ def test_close_waits_for_what_is_being_noted_and_nothing_is_noted_after_it(town:
     assert guard.state.get_worker_state("c")["left_out"] == ""
 
 
-def test_workers_that_come_back_together_are_looked_at_together(town: Town) -> None:
+def test_remote_workers_that_return_together_are_handled_in_one_batch(town: Town) -> None:
     guard = town.running(**ALONE)
     for worker_id in ABC:
         town.world.away[worker_id] = {}
         guard.failures.handle_failure([worker_id], hung={worker_id: "no heartbeat from its launcher"})
-    with guard.failures._turn:  # a recovery is under way
+    with guard.failures._turn:  # Simulates a recovery in progress.
         for worker_id in ABC:
             town.world.come_back(worker_id)
             guard.failures.worker_returned(worker_id)
@@ -999,7 +1007,7 @@ def test_workers_that_come_back_together_are_looked_at_together(town: Town) -> N
     assert not guard.failures._returned
 
 
-def test_a_delayed_start_that_has_happened_is_remembered(town: Town) -> None:
+def test_completed_delayed_start_clears_start_due(town: Town) -> None:
     guard = town.running()
     guard.state.update_worker("a", start_due=town.world.now + 5.0)
     guard.failures.worker_started("a")
@@ -1012,7 +1020,7 @@ def test_a_delayed_start_that_has_happened_is_remembered(town: Town) -> None:
     assert guard.state.document.workers["a"].start_due is None
 
 
-def test_a_restart_that_comes_later_is_not_told_as_done(town: Town, caplog: pytest.LogCaptureFixture) -> None:
+def test_delayed_restart_is_not_logged_as_complete(town: Town, caplog: pytest.LogCaptureFixture) -> None:
     guard = town.running(named("ab", restart_delay=8.0))
     with caplog.at_level(logging.INFO):
         assert town.fail(guard, "b").delays_s == ()
@@ -1030,7 +1038,7 @@ def test_an_operator_need_not_wait_for_a_delay(town: Town) -> None:
     assert "b" in town.world.living
 
 
-def test_what_dies_with_its_guard_is_no_failure(town: Town) -> None:
+def test_worker_killed_by_on_supervisor_death_is_not_a_failure(town: Town) -> None:
     configs = named("a", on_supervisor_death="kill") | named("b")
     town.running(configs)
     town.world.end("a")
@@ -1039,19 +1047,19 @@ def test_what_dies_with_its_guard_is_no_failure(town: Town) -> None:
 
 
 @pytest.mark.parametrize("away", [False, True])
-def test_after_a_reboot_all_start_and_nothing_is_held_against_them(town: Town, away: bool) -> None:
+def test_reboot_starts_all_workers_with_a_reset_restart_history(town: Town, away: bool) -> None:
     configs = named("ab", max_restarts=1) | named("c")
     guard = town.running(configs)
     town.fail(guard, "a")
     for worker_id in "ab":
         town.world.end(worker_id)
-    if away:  # on another machine, which was not restarted
+    if away:  # Worker "c" runs on another machine, which did not reboot.
         town.world.away["c"] = {}
     else:
         town.world.end("c")
     town.end()
     state = StateManager(town.path, boot_id="another boot")
-    town.world.now = 5.0  # the monotonic clock begins anew
+    town.world.now = 5.0  # The monotonic clock restarts at boot.
     manager = FakeManager(town.world, configs, lambda place: None)
     outcome = FailureHandler(state, manager, clock=lambda: town.world.now).resume("abc")
     assert outcome.kind is OutcomeKind.NOTHING_TO_DO
@@ -1060,7 +1068,9 @@ def test_after_a_reboot_all_start_and_nothing_is_held_against_them(town: Town, a
     state.close()
 
 
-def test_a_guard_after_one_that_gave_up_begins_anew(town: Town, caplog: pytest.LogCaptureFixture) -> None:
+def test_next_guard_starts_all_workers_after_a_failed_recovery(
+    town: Town, caplog: pytest.LogCaptureFixture
+) -> None:
     guard = town.running(named("ab", max_restarts=0))
     town.fail(guard, "a")
     guard = town.guard(named("ab", max_restarts=0))
@@ -1070,7 +1080,7 @@ def test_a_guard_after_one_that_gave_up_begins_anew(town: Town, caplog: pytest.L
     assert "previous guard: a failed" in caplog.text
 
 
-def test_a_worker_that_is_gone_from_the_configuration_holds_up_no_chain(town: Town) -> None:
+def test_worker_removed_from_the_config_does_not_block_a_resumed_recovery(town: Town) -> None:
     guard = town.running()
     guard.manager.unkillable = {"c"}
     guard.failures._clock.sleep = lambda s: guard.failures._closing.set()
@@ -1081,7 +1091,7 @@ def test_a_worker_that_is_gone_from_the_configuration_holds_up_no_chain(town: To
     assert set(town.world.living) == {"a", "c"}
 
 
-def test_a_closed_guard_leaves_the_chain_to_the_next(town: Town) -> None:
+def test_next_guard_resumes_a_recovery_interrupted_by_close(town: Town) -> None:
     quorum = Quorum(town, 1000.0)
     guard = town.running(adapter=quorum)
     quorum.meanwhile = guard.failures._closing.set
@@ -1095,7 +1105,7 @@ def test_a_closed_guard_leaves_the_chain_to_the_next(town: Town) -> None:
     assert not guard.failures.in_progress
 
 
-def test_who_ended_with_its_guard_before_all_were_ready_is_started_first(town: Town) -> None:
+def test_resumed_quorum_wait_first_restarts_workers_stopped_by_the_shutdown(town: Town) -> None:
     class Together(Quorum):
         def wait_ready(self, worker_ids: Sequence[str], timeout_s: float) -> bool:
             super().wait_ready(worker_ids, timeout_s)
@@ -1125,7 +1135,7 @@ def test_what_finished_before_all_were_ready_is_not_started_by_the_next_guard(to
 
     quorum.meanwhile = finish_and_die
     assert town.fail(guard, "b").kind is OutcomeKind.INTERRUPTED
-    town.world.ended.clear()  # the next process manager knows nothing of it
+    town.world.ended.clear()  # The next process manager does not know about the exit.
     quorum.ready_after_s, quorum.meanwhile = 0.0, lambda: None
     assert town.guard(adapter=quorum).failures.resume(ABC).kind is OutcomeKind.RECOVERED
     assert set(town.world.living) == {"a", "b"}
@@ -1146,7 +1156,7 @@ def test_what_finished_before_all_were_ready_is_not_started_by_the_next_guard(to
         ({"task_reassignment": "yes"}, "recovery.task_reassignment: 'yes': "),
     ],
 )
-def test_settings_that_cannot_be(config: dict[str, Any], said: str) -> None:
+def test_invalid_settings_are_rejected(config: dict[str, Any], said: str) -> None:
     with pytest.raises(UsageError) as caught:
         FailureHandler(StateManager(), FakeManager(World(), ABC, lambda place: None), config)
     assert str(caught.value).startswith(said)

@@ -1,8 +1,7 @@
-"""A guard that is killed at any point of a recovery: the next one finishes it, each step once.
+"""If a guard is killed at any point of a recovery, the next guard completes it, each step once.
 
-The chain is cut at every place where it touches the world: before and after each write of the state file,
-each call of the process manager and each hook. What the killed guard leaves is the file and the living
-workers.
+The guard is killed before and after each side effect: state file writes, process manager calls and hooks.
+Only the state file and the running workers survive.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from tests.guard.recovery.world import Guard, Killed, Scissors, World, by_id, na
 
 @pytest.fixture
 def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """In memory, and without fsync: a killed guard needs no disk, what it has written is with the kernel."""
+    """Yield a directory, in memory if possible, and disable fsync: writes survive a SIGKILL without it."""
     monkeypatch.setattr(os, "fsync", lambda fd: None)
     memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
     with tempfile.TemporaryDirectory(dir=memory) as made:
@@ -31,7 +30,7 @@ def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 class Hooks:
-    """A checkpoint adapter and a communication adapter, of which every guard has one."""
+    """A combined checkpoint and communication adapter that all guards share."""
 
     def __init__(self, cut: Scissors) -> None:
         self.cut = cut
@@ -58,9 +57,9 @@ class Case(NamedTuple):
     failed: tuple[str, ...]
     settings: dict[str, Any]
     stopped: str
-    """Who is stopped and started again for it."""
+    """The healthy workers that the recovery stops and restarts."""
     out: str = ""
-    """Who stays out."""
+    """The workers that are not restarted."""
     hooks: bool = False
     extra_tasks: int = 0
 
@@ -88,7 +87,7 @@ CASES = {
 
 
 class Story:
-    """One guard after the other, on one file and one world."""
+    """Successive guards that share one state file and one World."""
 
     def __init__(self, case: Case, path: Path, *cuts: int) -> None:
         self.case = case
@@ -120,7 +119,7 @@ class Story:
         return guard
 
     def check_the_end(self, *, lives: int) -> None:
-        """What must hold when all is over, ``lives`` guards later."""
+        """Check the invariants after a recovery that took ``lives`` guards."""
         guard = self.guard(cut=Scissors())
         document = guard.state.document
         assert document.recovery is None
@@ -140,7 +139,7 @@ class Story:
 
 
 def places(case: Case, path: Path) -> int:
-    """At how many places the chain of this case can be cut."""
+    """Return the number of kill points in this case's recovery."""
     story = Story(case, path)
     story.fail()
     story.check_the_end(lives=1)
@@ -148,7 +147,7 @@ def places(case: Case, path: Path) -> int:
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_killed_anywhere_it_is_finished(name: str, folder: Path) -> None:
+def test_recovery_killed_at_any_point_is_completed(name: str, folder: Path) -> None:
     case = CASES[name]
     count = places(case, folder / "whole.json")
     assert count >= 8
@@ -163,8 +162,8 @@ def test_killed_anywhere_it_is_finished(name: str, folder: Path) -> None:
 @pytest.mark.parametrize(
     "name", ["all stop", "only the failed", "all stop, tasks move", "tasks move to who runs"]
 )
-def test_killed_anywhere_while_the_disk_is_full(name: str, folder: Path) -> None:
-    """Nothing is on the disk of what this chain has done; tasks are where the disk says, and never twice."""
+def test_recovery_killed_with_a_full_disk_loses_and_duplicates_no_task(name: str, folder: Path) -> None:
+    """The recovery cannot save its progress, so the running tasks must match the saved state."""
     case = CASES[name]
     count = places(case, folder / "whole.json")
     for at in range(count):
@@ -173,14 +172,14 @@ def test_killed_anywhere_while_the_disk_is_full(name: str, folder: Path) -> None
         guard.state.full = True
         for worker_id in case.failed:
             story.world.end(worker_id)
-        with contextlib.suppress(Killed):  # without a disk there are fewer places
+        with contextlib.suppress(Killed):  # A full disk has fewer kill points.
             guard.failures.handle_failure(case.failed)
         story.resume()
         assert story.world.doubles == []
         assert sorted(story.world.holders()) == sorted(story.resume().state.document.tasks)
 
 
-def test_killed_again_and_again_it_is_finished_at_last(folder: Path) -> None:
+def test_recovery_killed_repeatedly_is_eventually_completed(folder: Path) -> None:
     case = CASES["all stop, tasks of two move, with hooks"]
     for first in range(0, 40, 3):
         story = Story(case, folder / f"{first}.json", *range(first, 300, first % 7 + 4))

@@ -1,4 +1,4 @@
-"""The chain with real processes: a guard that kills itself in the middle of it, and the one after it."""
+"""Recovery with real processes: one guard kills itself midway, and the next guard completes it."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ SETTINGS = {"task_reassignment": True}
 
 
 def tasks_of_process(pid: int) -> list[str]:
-    """What a living process was told at its start."""
+    """Return the tasks in a running process's environment."""
     variables = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
     found = [line for line in variables if line.startswith(b"PROCGUARD_TASKS=")]
     told = json.loads(found[0].partition(b"=")[2])
@@ -66,7 +66,7 @@ def tasks_of_process(pid: int) -> list[str]:
 
 
 def sleepers(folder: Path) -> dict[str, list[int]]:
-    """All living workers that a guard of this folder started, by the one task file that each was given."""
+    """Return the PIDs of each running worker, identified by its task file in ``folder``."""
     found: dict[str, list[int]] = {}
     for entry in Path("/proc").iterdir():
         if entry.name.isdecimal():
@@ -82,7 +82,7 @@ def sleepers(folder: Path) -> dict[str, list[int]]:
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Iterator[Path]:
-    """Whatever a test that failed has left running is gone afterwards."""
+    """Yield a directory, and afterward kill the workers that a failed test left running."""
     yield tmp_path
     for pids in sleepers(tmp_path).values():
         for pid in pids:
@@ -91,7 +91,7 @@ def folder(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("place", [1, 3, 4, 5])
-def test_the_next_guard_finishes_the_chain(folder: Path, place: int) -> None:
+def test_next_guard_completes_the_recovery(folder: Path, place: int) -> None:
     code = [sys.executable, "-c", FIRST_GUARD, str(folder), str(place)]
     guard = subprocess.run(
         code, timeout=DEADLINE_S, check=False, env={**os.environ, "PYTHONPATH": ":".join(sys.path)}

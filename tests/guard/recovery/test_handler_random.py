@@ -1,9 +1,9 @@
-"""Anything that workers, operators, disks and the guard's own death can do to a recovery, in any order.
+"""Recovery invariants under random sequences of worker, operator, disk and guard events.
 
-Workers fail alone and together, hang, refuse to die, refuse to start, and fail while a chain is about
-others. Operators stop, start and restart them. The disk is full for a while. Hooks raise. The guard is
-killed at random places, also while it ends in good order, and the next one goes on. Whatever they do, the
-promises below hold whenever the guard is at rest.
+Workers fail alone or together, hang, cannot be killed or started, and fail during other recoveries. Operators
+stop, start and restart them. The disk fills up temporarily, and hooks raise. The guard is killed at random
+points, including during a graceful shutdown, and the next guard resumes. The invariants must hold whenever
+the guard is idle.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ EVENTS = st.one_of(
 
 
 class RudeHooks:
-    """Adapters that raise, and say that nobody is ready, now and then."""
+    """Adapters that periodically raise or report that the workers are not ready."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -78,7 +78,7 @@ class RudeHooks:
 
 
 class Drama:
-    """The events, one after the other, with guards as they are needed."""
+    """Applies events in order and replaces the guard whenever it is killed."""
 
     def __init__(self, path: Path, recovery: dict[str, Any], hooks: bool, cuts: Sequence[int]) -> None:
         self.path = path
@@ -95,7 +95,7 @@ class Drama:
         self.guard = self.new_guard()
 
     def new_guard(self) -> Guard:
-        """A guard, killed as often as the scissors say before one of them is at rest."""
+        """Start guards until one completes ``resume`` without being killed."""
         while True:
             try:
                 self.guard = Guard(
@@ -122,16 +122,16 @@ class Drama:
         self.guard.manager.unstartable = set(self.unstartable)
 
     def strike(self, victim: str | None) -> None:
-        """A worker dies in the middle of a chain, and the monitor tells of it."""
+        """Kill a worker during a recovery, and report the failure as the monitor would."""
         if victim is not None and victim in self.world.living and victim not in self.world.away:
             self.world.end(victim)
             failures = self.guard.failures
             call_with_timeout(
                 lambda: failures.handle_failure([victim]), 10.0
-            )  # as from another thread: does not wait
+            )  # Does not wait, like a call from another thread.
 
     def in_touch(self, worker_ids: Sequence[str]) -> list[str]:
-        """Those that live, and whose end would be told."""
+        """Return the workers that are running and reachable."""
         return [w for w in worker_ids if w in self.world.living and w not in self.world.away]
 
     def play(self, kind: str, what: Any) -> None:
@@ -177,7 +177,7 @@ class Drama:
             self.obey()
 
     def end_guard(self, outlived_by: frozenset[str] | None) -> None:
-        """It is killed; None: at once, else when it has stopped all but these."""
+        """Kill the guard after its shutdown has stopped all but ``outlived_by``, or immediately if None."""
         if outlived_by is not None:
             self.guard.failures.close()
             for worker_id in set(self.in_touch(NAMES)) - outlived_by:
@@ -191,7 +191,7 @@ class Drama:
             self.guard.failures.handle_end([worker_id])
 
     def reach(self, worker_id: str, again: bool) -> None:
-        """The launcher of a worker on another machine is silent from now on, or in touch again."""
+        """Reconnect a worker's remote agent if ``again`` is true, and otherwise disconnect it."""
         if again and worker_id in self.world.away:
             self.world.come_back(worker_id)
             self.guard.failures.bring_back(worker_id)
@@ -202,7 +202,7 @@ class Drama:
             )
 
     def check_at_rest(self) -> None:
-        """Nothing is under way."""
+        """Check the invariants of an idle guard."""
         state = self.guard.state
         assert state.document.recovery is None
         assert self.world.doubles == []
@@ -212,7 +212,7 @@ class Drama:
             assert set(self.world.living) <= self.once_unkillable | set(self.world.away)
 
     def check_at_last(self) -> None:
-        """All obstacles are gone, and some time has passed: who is to run does."""
+        """Clear all faults, let time pass, and check that exactly the intended workers run."""
         self.perform("unkillable", frozenset())
         self.perform("unstartable", frozenset())
         self.perform("full disk", False)
@@ -239,7 +239,7 @@ class Drama:
 
 @contextmanager
 def memory_folder() -> Iterator[Path]:
-    """In memory, and without fsync: a killed guard needs no disk."""
+    """Yield a directory, in memory if possible, and disable fsync: writes survive a SIGKILL without it."""
     memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
     with tempfile.TemporaryDirectory(dir=memory) as made, mock.patch.object(os, "fsync", lambda fd: None):
         yield Path(made)
@@ -260,7 +260,7 @@ def memory_folder() -> Iterator[Path]:
     hooks=False,
     cuts=[],
 )
-def test_whatever_happens(
+def test_invariants_hold_for_any_event_sequence(
     events: list[tuple[str, Any]], recovery: dict[str, Any], hooks: bool, cuts: list[int]
 ) -> None:
     with memory_folder() as folder:

@@ -1,4 +1,4 @@
-"""Monitors and operators on many threads: each thing is done in its turn, and nobody waits for ever."""
+"""Concurrent failure reports and operator commands are serialized without deadlock."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def guard_of(world: World, configs: str = "abcd", **hooks: object) -> Guard:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_many_threads_at_once(seed: int) -> None:
+def test_concurrent_failures_and_commands_keep_the_state_consistent(seed: int) -> None:
     print(f"seed {seed}")
     with memory_folder() as folder:
         world = World()
@@ -44,7 +44,7 @@ def test_many_threads_at_once(seed: int) -> None:
                         guard.failures.handle_failure([worker_id])
                     else:
                         getattr(guard.failures, what)([worker_id])
-            except BaseException as error:  # noqa: BLE001 - shown by the test
+            except BaseException as error:  # noqa: BLE001 - checked by the main thread
                 errors.append(error)
 
         threads = [threading.Thread(target=act, args=(Random(f"{seed} {n}"),), daemon=True) for n in range(6)]
@@ -65,7 +65,7 @@ def test_many_threads_at_once(seed: int) -> None:
         guard.state.close()
 
 
-def test_a_report_returns_at_once_and_the_outcome_comes_later() -> None:
+def test_report_failure_returns_immediately_and_delivers_the_outcome_later() -> None:
     world, entered, go_on = World(), threading.Event(), threading.Event()
 
     class Slow:
@@ -98,12 +98,12 @@ def test_a_report_returns_at_once_and_the_outcome_comes_later() -> None:
     assert world.starts == {"a": 2, "b": 2, "c": 2, "d": 2}
 
 
-def test_a_stop_does_not_wait_for_the_chain_and_the_chain_heeds_it() -> None:
+def test_stop_does_not_wait_for_a_recovery_and_the_recovery_honors_it() -> None:
     world, stopped = World(), threading.Event()
     asked: list[tuple[str, ...]] = []
 
     class Ready:
-        """Ready once c, who never will be, is stopped."""
+        """Reports readiness only once worker "c", which is never ready, has been stopped."""
 
         def wait_ready(self, worker_ids: Sequence[str], timeout_s: float) -> bool:
             asked.append(tuple(worker_ids))
@@ -128,7 +128,7 @@ def test_a_stop_does_not_wait_for_the_chain_and_the_chain_heeds_it() -> None:
     assert set(world.living) == set("abd")
 
 
-def test_close_ends_a_chain_that_waits() -> None:
+def test_close_interrupts_a_waiting_recovery() -> None:
     world, asked = World(), threading.Event()
 
     class NeverReady:

@@ -1,4 +1,4 @@
-"""The chain on paper: who stops, who starts, in which order; a table of cases and what always holds."""
+"""Recovery planning: which workers stop and start, and in what order."""
 
 from __future__ import annotations
 
@@ -41,11 +41,11 @@ def begun(
         (WorkerView(WorkerState.RUNNING, wanted=True, out=True), False),
     ],
 )
-def test_who_is_to_run(view: WorkerView, runs: bool) -> None:
+def test_to_run_follows_the_worker_state_and_record(view: WorkerView, runs: bool) -> None:
     assert view.to_run is runs
 
 
-def test_who_is_stopped() -> None:
+def test_stop_set_depends_on_stop_all_and_reassignment() -> None:
     views = {
         "a": DEAD,
         "b": RUNS,
@@ -58,7 +58,7 @@ def test_who_is_stopped() -> None:
     assert begun(views, "a", tasks=tasks, stop_all=False, reassign=True).stop == ("a", "b")
 
 
-def test_steps_are_only_those_that_somebody_asked_for() -> None:
+def test_optional_steps_are_planned_only_on_request() -> None:
     views = {"a": DEAD}
     assert begun(views, "a").steps == (Step.STOP, Step.RESTART)
     full = plan.new_journal(1, ["a"], views, TaskTable(), Rules(), saves=True, ready=True)
@@ -70,7 +70,7 @@ def test_steps_are_only_those_that_somebody_asked_for() -> None:
     assert done.step is None
 
 
-def test_who_joins_is_stopped_too_and_new_targets_are_found() -> None:
+def test_joining_failure_extends_the_stop_set_with_new_task_targets() -> None:
     views = {"a": DEAD, "b": RUNS, "c": RUNS}
     tasks = table(t1="a", t2="b")
     first = begun(views, "a", tasks=tasks, stop_all=False, reassign=True)
@@ -83,7 +83,7 @@ def decided(journal: Journal, views: dict[str, WorkerView], tasks: TaskTable, **
     return plan.decide_restarts(journal, views, tasks, 100.0, lambda: 0.0, **more)
 
 
-def test_the_decision_of_a_second_attempt_counts_nobody_twice() -> None:
+def test_second_attempt_does_not_count_restarts_twice() -> None:
     views = {"a": DEAD, "b": RUNS}
     first = decided(begun(views, "a"), views, TaskTable())
     assert set(first.restarts) == {"a"}
@@ -93,12 +93,12 @@ def test_the_decision_of_a_second_attempt_counts_nobody_twice() -> None:
     assert set(decided(anew, views, TaskTable()).restarts) == {"b"}
 
 
-def test_a_start_that_is_not_due_yet_stays_so() -> None:
+def test_pending_start_keeps_its_due_time() -> None:
     views = {"a": DEAD, "b": WorkerView(WorkerState.WAITING, wanted=True, start_due=130.0)}
     assert decided(begun(views, "a"), views, TaskTable()).due == {"a": 100.0, "b": 130.0}
 
 
-def test_exhaustion_is_the_end_only_if_all_need_it() -> None:
+def test_restart_limit_fails_the_recovery_only_if_the_worker_is_required() -> None:
     never = WorkerView(WorkerState.FAILED, wanted=True, policy=plan.RestartPolicy(0))
     views = {"a": never, "b": RUNS}
     assert decided(begun(views, "a"), views, TaskTable()).journal.hopeless.startswith("a failed")
@@ -108,7 +108,7 @@ def test_exhaustion_is_the_end_only_if_all_need_it() -> None:
     assert decided(begun(both, "a", "b", reassign=True), both, table(t1="a")).journal.hopeless
 
 
-def test_tasks_go_to_those_who_take_them() -> None:
+def test_tasks_move_only_to_workers_with_takes_tasks() -> None:
     server = RUNS._replace(takes_tasks=False)
     views = {"a": DEAD, "b": RUNS, "server": server}
     tasks = table(t1="a", t2="b")
@@ -122,7 +122,7 @@ def test_tasks_go_to_those_who_take_them() -> None:
     assert "a" in after.due, "nobody takes its task, so it goes on itself"
 
 
-# --- the order of starts
+# --- start order
 
 
 @pytest.mark.parametrize(
@@ -146,7 +146,7 @@ def test_start_order(starting: str, depends_on: dict[str, list[str]], expected: 
     starting=st.frozensets(st.integers(0, 12).map(str)),
     edges=st.sets(st.tuples(st.integers(0, 12), st.integers(0, 12)).filter(lambda e: e[0] > e[1])),
 )
-def test_everybody_starts_once_and_after_what_it_needs(
+def test_each_worker_starts_once_and_after_its_dependencies(
     starting: frozenset[str], edges: set[tuple[int, int]]
 ) -> None:
     depends_on: dict[str, list[str]] = {}

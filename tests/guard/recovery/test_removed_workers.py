@@ -1,4 +1,4 @@
-"""Workers that the configuration no longer names: what becomes of their tasks."""
+"""What happens to the tasks of workers that were removed from the configuration."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def state() -> StateManager:
     return state
 
 
-def test_tasks_of_one_who_is_gone_wait_for_the_next_that_starts(state: StateManager, tmp_path: Path) -> None:
+def test_tasks_of_a_removed_worker_are_queued(state: StateManager, tmp_path: Path) -> None:
     assert forget_removed_workers(state, ["a"], tmp_path, {}) == ["b"]
     assert state.task_queue() == ["task of b"]
     assert not state.get_worker_state("b")
@@ -33,7 +33,9 @@ def test_tasks_of_one_who_is_gone_wait_for_the_next_that_starts(state: StateMana
     assert forget_removed_workers(state, ["a"], tmp_path, {}) == []
 
 
-def test_tasks_that_another_one_names_by_now_are_its_own_at_once(state: StateManager, tmp_path: Path) -> None:
+def test_task_configured_for_another_worker_moves_to_it_immediately(
+    state: StateManager, tmp_path: Path
+) -> None:
     assert forget_removed_workers(state, ["a"], tmp_path, {"task of b": "c", "other": "a"}) == ["b"]
     assert (state.tasks_of("c"), state.task_queue()) == (["task of b"], [])
 
@@ -44,7 +46,9 @@ def test_workers_that_no_guard_ever_ran_are_left_alone(state: StateManager, tmp_
 
 
 @pytest.mark.parametrize("known_by", ["record", "token"])
-def test_one_who_lives_keeps_its_tasks(state: StateManager, tmp_path: Path, known_by: str) -> None:
+def test_removed_worker_keeps_its_tasks_while_it_runs(
+    state: StateManager, tmp_path: Path, known_by: str
+) -> None:
     book = RecordBook(tmp_path)
     token = book.new_token("b")
     environ = {**os.environ, "PROCGUARD_START": token if known_by == "token" else "0" * 32}

@@ -1,4 +1,4 @@
-"""What the guard remembers: workers, tasks, the queue; for many threads, and also while the disk is full."""
+"""StateManager: workers, tasks and the queue, including concurrent use and a full disk."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def path(tmp_path: Path) -> Path:
 
 
 class FullDisk(StateManager):
-    """A state on a disk that is full while ``full``."""
+    """A StateManager whose writes fail while ``full`` is true."""
 
     full = False
     writes = 0
@@ -37,7 +37,7 @@ class FullDisk(StateManager):
         super()._write(content, durable)
 
 
-def test_the_interface_that_users_know(path: Path) -> None:
+def test_public_api_round_trip(path: Path) -> None:
     state = StateManager(path)
     state.update_worker_state("w1", status="running", pid=4711)
     state.update_worker_state("w1", status="failed")
@@ -90,7 +90,7 @@ def test_without_auto_save_a_close_writes_too(path: Path) -> None:
     assert StateManager(path).task_queue() == ["t1"]
 
 
-def test_a_close_that_cannot_write_says_what_is_lost_and_lets_go(
+def test_failed_save_on_close_is_logged_and_releases_the_lock(
     path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     state = FullDisk(path, auto_save=False)
@@ -116,7 +116,7 @@ def test_without_auto_save_only_save_writes(path: Path) -> None:
     assert state.task_queue() == ["t1"]
 
 
-def test_a_worker_that_is_forgotten_leaves_its_tasks_to_the_next(path: Path) -> None:
+def test_forget_worker_queues_its_tasks(path: Path) -> None:
     state = StateManager(path)
     state.add_task("t1", worker_id="w1")
     state.update_worker_state("w1", status="running")
@@ -124,7 +124,7 @@ def test_a_worker_that_is_forgotten_leaves_its_tasks_to_the_next(path: Path) -> 
     assert (state.get_worker_state("w1"), state.task_queue()) == ({}, ["t1"])
 
 
-def test_times_of_another_boot_mean_nothing(path: Path) -> None:
+def test_timestamps_from_another_boot_are_reset(path: Path) -> None:
     state = StateManager(path, boot_id="one")
     state.update_worker("w1", start_due=5.0, restarts=RestartHistory((1.0,), 1), wanted=True)
     same = StateManager(path, boot_id="one").document.workers["w1"]
@@ -133,7 +133,7 @@ def test_times_of_another_boot_mean_nothing(path: Path) -> None:
     assert (other.start_due, other.restarts, other.wanted) == (0.0, RestartHistory(), True)
 
 
-# --- bad luck
+# --- errors
 
 
 def test_a_broken_file_is_one_warning(path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -146,7 +146,9 @@ def test_a_broken_file_is_one_warning(path: Path, caplog: pytest.LogCaptureFixtu
     assert StateManager(path).task_queue() == ["t1"]
 
 
-def test_a_full_disk_is_told_once_and_tried_again(caplog: pytest.LogCaptureFixture, path: Path) -> None:
+def test_full_disk_is_reported_once_and_writes_are_retried(
+    caplog: pytest.LogCaptureFixture, path: Path
+) -> None:
     caplog.set_level(logging.INFO)
     state = FullDisk(path)
     state.full = True
@@ -169,7 +171,7 @@ def test_a_full_disk_is_told_once_and_tried_again(caplog: pytest.LogCaptureFixtu
         state.add_task("t6")
 
 
-def test_what_must_be_kept_does_not_happen_on_a_full_disk(path: Path) -> None:
+def test_update_if_kept_changes_nothing_on_a_full_disk(path: Path) -> None:
     state = FullDisk(path)
     state.add_task("t1", worker_id="a")
     state.full = True
@@ -185,7 +187,7 @@ def test_what_must_be_kept_does_not_happen_on_a_full_disk(path: Path) -> None:
     assert StateManager(path).document.chains_count == 9
 
 
-def test_two_guards_on_one_file(path: Path) -> None:
+def test_second_guard_can_lock_only_after_the_first_closes(path: Path) -> None:
     first, second = StateManager(path), StateManager(path)
     first.lock()
     first.add_task("t1")
@@ -193,7 +195,7 @@ def test_two_guards_on_one_file(path: Path) -> None:
         second.lock()
     first.close()
     second.lock()
-    assert second.task_queue() == ["t1"]  # what came after it was made
+    assert second.task_queue() == ["t1"]  # lock() loads the changes made since construction.
     second.close()
 
 
@@ -240,7 +242,9 @@ def deep(levels: int) -> list[Any]:
         lambda state: state.next_task(None),
     ],
 )
-def test_what_cannot_be_kept_is_refused(path: Path, call: Callable[[StateManager], object]) -> None:
+def test_invalid_arguments_are_rejected_without_changing_the_state(
+    path: Path, call: Callable[[StateManager], object]
+) -> None:
     state = StateManager(path)
     before = state.document
     with pytest.raises(UsageError):
@@ -248,7 +252,7 @@ def test_what_cannot_be_kept_is_refused(path: Path, call: Callable[[StateManager
     assert state.document is before
 
 
-def test_what_is_deep_but_can_be_read_again(path: Path) -> None:
+def test_deeply_nested_payload_round_trips(path: Path) -> None:
     StateManager(path).add_task("t", deep(150))
     assert StateManager(path).tasks()["t"]["payload"] == deep(150)
 
@@ -275,7 +279,7 @@ def run_all(*calls: Callable[[], object]) -> None:
         ready.wait()
         try:
             call()
-        except BaseException as error:  # noqa: BLE001 - raised by whoever waits for the threads
+        except BaseException as error:  # noqa: BLE001 - checked by the main thread
             errors.append(error)
 
     threads = [threading.Thread(target=run, args=(call,), daemon=True) for call in calls]
@@ -309,7 +313,7 @@ def test_many_threads_at_once_lose_nothing(path: Path) -> None:
     assert state.writes <= 4 * (60 + 4 + 4)
 
 
-def test_who_reads_does_not_wait_for_the_disk(path: Path) -> None:
+def test_reads_do_not_wait_for_a_slow_write(path: Path) -> None:
     writing, go_on = threading.Event(), threading.Event()
 
     class SlowDisk(StateManager):
@@ -328,7 +332,7 @@ def test_who_reads_does_not_wait_for_the_disk(path: Path) -> None:
         other.start()
     deadline = time.monotonic() + 30.0
     while len(state.task_queue()) < 6 and time.monotonic() < deadline:
-        time.sleep(0.001)  # they are in memory, and wait for a write
+        time.sleep(0.001)  # The tasks are in memory while their threads wait for the write.
     assert len(state.task_queue()) == 6
     go_on.set()
     for thread in (first, *others):

@@ -1,6 +1,6 @@
-"""The state file: whole at every moment, set aside when broken, one guard's alone.
+"""The state file is written atomically, set aside when corrupt, and locked by one guard.
 
-The tests may run as root, whom no permission stops: what is read-only or full here is so for everybody.
+The tests may run as root, so they provoke errors without relying on file permissions.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ FULL = Document(
 
 
 class Read:
-    """What reading a file yields, and what is said of it."""
+    """The result of reading a state file, with any reported corruption."""
 
     def __init__(self, path: Path) -> None:
         self.asides: list[Path] = []
@@ -68,14 +68,14 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "deep" / "er" / "state.json"
 
 
-def test_all_of_it_comes_back(path: Path) -> None:
+def test_document_round_trips(path: Path) -> None:
     StateFile(path).write(encoded(FULL), durable=True)
     assert Read(path).document == FULL
     assert path.stat().st_mode & 0o777 == 0o600
     assert os.listdir(path.parent) == [path.name]
 
 
-def test_there_may_be_none(path: Path) -> None:
+def test_missing_file_reads_as_none(path: Path) -> None:
     assert Read(path).document is None
 
 
@@ -122,7 +122,7 @@ def test_several_broken_files_are_all_kept(path: Path) -> None:
 def test_a_file_too_long_is_not_read_to_its_end(path: Path) -> None:
     path.parent.mkdir(parents=True)
     with open(path, "wb") as file:
-        file.truncate(FILE_BYTES_MAX + 1)  # a hole: nothing is written
+        file.truncate(FILE_BYTES_MAX + 1)  # A sparse file, which takes no disk space.
     try:
         assert Read(path).wrongs == [f"longer than {FILE_BYTES_MAX} bytes"]
     finally:
@@ -153,7 +153,7 @@ def test_a_write_that_fails_leaves_the_old_one(path: Path, monkeypatch: pytest.M
     assert Read(path).document == FULL
 
 
-def test_a_really_full_disk() -> None:
+def test_device_file_is_rejected_and_kept() -> None:
     if not os.path.exists("/dev/full"):
         pytest.skip("/dev/full is missing")
     with pytest.raises(StateError, match="is not a file"):
@@ -168,13 +168,13 @@ def test_a_directory_or_a_fifo_is_no_file(tmp_path: Path) -> None:
             Read(tmp_path / name)
 
 
-def test_a_directory_that_cannot_be(tmp_path: Path) -> None:
+def test_uncreatable_directory_is_reported(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("", encoding="utf-8")
     with pytest.raises(StateError, match="cannot be created"):
         StateFile(tmp_path / "file" / "state.json")
 
 
-def test_a_link_stays_a_link(tmp_path: Path) -> None:
+def test_write_follows_a_symlink(tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(tmp_path / "target")
     StateFile(tmp_path / "link").write(encoded(FULL), durable=False)
     assert (tmp_path / "link").is_symlink()
@@ -187,7 +187,7 @@ def test_one_guard_at_a_time(path: Path) -> None:
     first.lock()
     with pytest.raises(StateError, match=rf"in use by another guard \(pid {os.getpid()}\)"):
         second.lock()
-    first.write(encoded(FULL), durable=False)  # the lock outlives the file that is replaced
+    first.write(encoded(FULL), durable=False)  # The lock survives replacement of the file.
     with pytest.raises(StateError, match="in use"):
         second.lock()
     first.close()

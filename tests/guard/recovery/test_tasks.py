@@ -1,4 +1,4 @@
-"""Whose the tasks are: one worker's or the queue's, whatever is done with them."""
+"""Task ownership: every open task belongs to exactly one worker or to the queue."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from procguard.guard.recovery.tasks import Move, Task, TaskTable
 
 
 def table(*queue: str, **owners: str) -> TaskTable:
-    """Tasks by name: ``t1="a"`` is a's; the positional ones stand in the queue."""
+    """Return a table in which ``t1="a"`` assigns t1 to worker a, and positional tasks are queued."""
     owned = {name: Task(worker_id=owner) for name, owner in owners.items()}
     return TaskTable({**owned, **{name: Task() for name in queue}}, queue)
 
@@ -29,12 +29,12 @@ def test_a_failed_workers_tasks_go_to_the_least_loaded() -> None:
     assert tasks.tasks_of(after, "a") == []
 
 
-def test_who_fails_is_given_nothing() -> None:
+def test_failed_workers_receive_no_tasks() -> None:
     moves = tasks.plan_moves(table(t1="a", t2="b"), {"a", "b"}, ["a", "b", "c"])
     assert {move.target for move in moves} == {"c"}
 
 
-def test_with_nobody_there_they_go_to_the_queue_and_come_back() -> None:
+def test_tasks_without_a_healthy_target_are_queued_and_assigned_later() -> None:
     before = table("mine", t1="a", t2="b")
     after = tasks.apply_moves(before, tasks.plan_moves(before, {"a", "b"}, []))
     assert after.queue == ("mine", "t1", "t2")
@@ -47,12 +47,12 @@ def test_with_nobody_there_they_go_to_the_queue_and_come_back() -> None:
         "b": 1,
         "c": 1,
     }
-    assert given.tasks["t2"].worker_id == "b"  # its own
+    assert given.tasks["t2"].worker_id == "b"  # The task returns to its previous owner.
     assert tasks.assign_orphans(after, [], []) is after
     assert tasks.assign_orphans(after, ["c"], []) is after, "c takes none"
 
 
-def test_orphans_go_to_whom_the_configuration_gives_them_unless_their_own_worker_starts() -> None:
+def test_orphans_go_to_the_configured_worker_unless_their_previous_owner_starts() -> None:
     before = table(t1="gone", t2="gone", t3="a")
     orphans = tasks.apply_moves(before, tasks.plan_moves(before, {"gone", "a"}, []))
     configured = {"t1": "new", "t2": "new", "t3": "new"}
@@ -64,7 +64,7 @@ def test_orphans_go_to_whom_the_configuration_gives_them_unless_their_own_worker
     }
 
 
-def test_a_move_of_a_task_that_is_elsewhere_by_now_is_not_made() -> None:
+def test_stale_move_is_skipped() -> None:
     before = table(t1="a")
     moves = tasks.plan_moves(before, {"a"}, ["b"])
     assert tasks.apply_moves(tasks.assign(before, "t1", "c"), moves).tasks["t1"].worker_id == "c"
@@ -94,7 +94,7 @@ def test_completed_tasks_are_remembered_up_to_a_limit(monkeypatch: pytest.Monkey
         (lambda b: tasks.assign(tasks.complete(b, "t1"), "t1", "b"), "task 't1' is completed"),
     ],
 )
-def test_what_cannot_be(change: Any, said: str) -> None:
+def test_invalid_task_operations_are_rejected(change: Any, said: str) -> None:
     with pytest.raises(UsageError) as caught:
         change(table(t1="a"))
     assert str(caught.value).startswith(said)
@@ -110,13 +110,13 @@ def test_what_cannot_be(change: Any, said: str) -> None:
         TaskTable({"t1": Task(worker_id="a", completed=True)}),
     ],
 )
-def test_a_book_that_cannot_be_is_noticed(broken: TaskTable) -> None:
+def test_inconsistent_task_table_is_detected(broken: TaskTable) -> None:
     with pytest.raises(ValueError, match="t1"):
         tasks.check(broken)
 
 
 class Bookkeeping(RuleBasedStateMachine):
-    """Any changes in any order."""
+    """Applies random task operations in any order."""
 
     names = st.sampled_from(["t1", "t2", "t3", "t4"])
     workers = st.sampled_from("abc")

@@ -1,4 +1,4 @@
-"""A worker that runs and is not ready is still starting, for whoever waits for it."""
+"""A recovery treats a running worker as starting until the worker is ready."""
 
 from __future__ import annotations
 
@@ -28,17 +28,17 @@ def seen(state: WorkerState, health: HealthStatus) -> WorkerState:
 
 
 @pytest.mark.parametrize("health", [HealthStatus.STARTING, HealthStatus.UNKNOWN, HealthStatus.DEAD])
-def test_a_process_of_which_the_monitor_does_not_know_that_it_is_ready_is_starting(
+def test_running_worker_not_known_to_be_ready_is_starting(
     health: HealthStatus,
 ) -> None:
     assert seen(WorkerState.RUNNING, health) is WorkerState.STARTING
 
 
 @pytest.mark.parametrize("health", [HealthStatus.HEALTHY, HealthStatus.UNHEALTHY, HealthStatus.UNRESPONSIVE])
-def test_one_that_is_well_or_hangs_has_started(health: HealthStatus) -> None:
+def test_healthy_or_hung_worker_is_running(health: HealthStatus) -> None:
     assert seen(WorkerState.RUNNING, health) is WorkerState.RUNNING
 
 
 @pytest.mark.parametrize("state", [WorkerState.FAILED, WorkerState.WAITING, WorkerState.STOPPING])
-def test_of_what_does_not_run_the_manager_knows_all(state: WorkerState) -> None:
+def test_health_does_not_override_states_other_than_running(state: WorkerState) -> None:
     assert seen(state, HealthStatus.STARTING) is state

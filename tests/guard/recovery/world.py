@@ -1,8 +1,8 @@
-"""A machine for the recovery's tests: workers that outlive guards, a clock that is moved, a hand that cuts.
+"""A simulated machine for recovery tests, with a virtual clock and injected guard crashes.
 
-``World`` is what a killed guard leaves behind: living processes, and what each was told at its start. A
-``FakeManager`` is one guard's view of it, with the promises of ``ProcessManager`` that the recovery relies
-on; ``Guard`` is one life of a guard.
+``World`` holds what survives a guard crash: the running processes and their environments. ``FakeManager`` is
+one guard's view of it, with the ``ProcessManager`` guarantees that recovery relies on. ``Guard`` is one run
+of a guard.
 """
 
 from __future__ import annotations
@@ -22,11 +22,11 @@ from procguard.process.exits import Stop, WorkerState
 
 
 class Killed(BaseException):
-    """The guard was killed here: no ``except Exception`` sees it."""
+    """Simulates SIGKILL of the guard. ``except Exception`` does not catch it."""
 
 
 class Scissors:
-    """Counts the places at which a guard may be killed, and kills it at those that it is told."""
+    """Counts the points at which a guard can be killed, and raises Killed at the given indices."""
 
     def __init__(self, *cuts: int) -> None:
         self.cuts = set(cuts)
@@ -39,7 +39,7 @@ class Scissors:
 
 
 class Life:
-    """One guard's way to the scissors: a dead one does nothing more, on none of its threads."""
+    """Wraps Scissors for one guard. Once that guard is killed, every later call from any thread raises."""
 
     def __init__(self, scissors: Callable[[str], None]) -> None:
         self.scissors = scissors
@@ -62,7 +62,7 @@ class Process(NamedTuple):
 
 
 class World:
-    """Processes."""
+    """The simulated processes and clock."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -72,9 +72,9 @@ class World:
         self.starts: Counter[str] = Counter()
         self.stops: Counter[str] = Counter()
         self.away: dict[str, dict[str, Mapping[str, str]]] = {}
-        """Workers whose launcher is silent, with the commands that wait for it: ``stop``, then ``start``."""
+        """Workers whose remote agent is unreachable, with the pending commands: ``stop``, then ``start``."""
         self.doubles: list[str] = []
-        """Tasks that were on two living workers at once. There must never be any."""
+        """Tasks that were on two running workers at the same time. This list must stay empty."""
 
     def spawn(self, worker_id: str, environment: Mapping[str, str]) -> None:
         assert worker_id not in self.living, "started twice"
@@ -87,12 +87,12 @@ class World:
         self.ended.pop(worker_id, None)
 
     def end(self, worker_id: str, state: WorkerState = WorkerState.FAILED) -> None:
-        """It dies by itself."""
+        """Terminate the worker's process, if it is running, and leave it in ``state``."""
         if self.living.pop(worker_id, None) is not None:
             self.ended[worker_id] = state
 
     def come_back(self, worker_id: str) -> None:
-        """Its launcher is in touch again, and does what it was told meanwhile."""
+        """Reconnect the worker's remote agent and run its pending commands."""
         for verb, environment in self.away.pop(worker_id).items():
             if verb == "stop":
                 self.end(worker_id, WorkerState.STOPPED)
@@ -100,7 +100,7 @@ class World:
                 self.spawn(worker_id, environment)
 
     def holders(self) -> dict[str, list[str]]:
-        """Which living workers each task is on."""
+        """Return the running workers that hold each task."""
         holders: dict[str, list[str]] = {}
         for worker_id, process in self.living.items():
             for task in process.tasks:
@@ -109,7 +109,7 @@ class World:
 
 
 class FakeManager:
-    """One guard's ``ProcessManager``; what lives is adopted."""
+    """One guard's ``ProcessManager``. Running workers count as adopted."""
 
     def __init__(self, world: World, configs: Mapping[str, WorkerConfig], cut: Callable[[str], None]) -> None:
         self.world = world
@@ -120,7 +120,7 @@ class FakeManager:
         self.unstartable: set[str] = set()
         self.asked: list[str] = []
         self.reasons: dict[str, Stop] = {}
-        """Of the last stop of each that lived."""
+        """The reason for the last stop of each worker that was running at the time."""
         self.on_start: Callable[[str], None] = lambda worker_id: None
         self.on_stop: Callable[[str], None] = lambda worker_id: None
 
@@ -180,7 +180,7 @@ class FakeManager:
         return True
 
     def tick(self) -> None:
-        """Start whose time has come."""
+        """Start the workers whose delay has expired."""
         for worker_id, (due, environment) in list(self.waiting.items()):
             if due <= self.world.now:
                 del self.waiting[worker_id]
@@ -189,7 +189,7 @@ class FakeManager:
 
 
 class CutState(StateManager):
-    """A state whose guard may be killed before and after each write."""
+    """A StateManager with a kill point before and after each write."""
 
     def __init__(self, path: Path | None, cut: Callable[[str], None]) -> None:
         self.cut = cut
@@ -205,7 +205,7 @@ class CutState(StateManager):
 
 
 class Guard:
-    """One life of a guard."""
+    """One run of a guard, from its start until it exits or is killed."""
 
     def __init__(
         self,
@@ -232,7 +232,7 @@ class Guard:
         )
 
     def advance(self, seconds: float) -> None:
-        """Let that many seconds pass."""
+        """Advance the virtual clock."""
         self.world.now += seconds
         self.manager.tick()
 
@@ -246,5 +246,5 @@ def by_id(*workers: WorkerConfig) -> dict[str, WorkerConfig]:
 
 
 def named(names: Iterable[str], **keys: Any) -> dict[str, WorkerConfig]:
-    """Workers alike, each with a task of its own: a has ta."""
+    """Return identically configured workers with one task each: worker "a" has task "ta"."""
     return by_id(*(worker(name, tasks=[f"t{name}"], **keys) for name in names))

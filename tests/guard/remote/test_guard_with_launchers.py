@@ -1,4 +1,4 @@
-"""A whole guard with workers of another machine: their launcher is an object that remembers its commands."""
+"""A real guard with remote workers, whose agents are fakes that record their commands."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ web: {enabled: true, port: 0}
 
 
 class FakeLauncher:
-    """Does at once what the guard says, with a process that is only a number."""
+    """A remote agent that runs commands immediately on a simulated process."""
 
     def __init__(self, launchers: Launchers, worker_id: str = "far", name: str = "a") -> None:
         self.launchers = launchers
@@ -75,7 +75,7 @@ class FakeLauncher:
         return WorkerReport(state=self.state, health=health, pid=self.pid)
 
     def beat(self, *results: CommandResult) -> None:
-        """Report, and do what is answered."""
+        """Send a heartbeat, unless ``silent`` is set, and run the commands in the response."""
         with self.one_at_a_time:
             if not self.silent:
                 self._beat(*results)
@@ -170,7 +170,7 @@ def test_a_local_workers_death_restarts_the_remote_one(new_guard: MakesGuards) -
     assert far.done[-1].environment["PROCGUARD_TASKS"] == "[]"
 
 
-def test_verbs_reach_remote_workers(new_guard: MakesGuards, tmp_path: Path) -> None:
+def test_commands_reach_remote_workers(new_guard: MakesGuards, tmp_path: Path) -> None:
     guard = new_guard()
     far = FakeLauncher(guard.remote_workers.launchers)
     far.register()
@@ -182,7 +182,9 @@ def test_verbs_reach_remote_workers(new_guard: MakesGuards, tmp_path: Path) -> N
     assert far.verbs == ["stop", "start", "stop", "start", "signal"]
 
 
-def test_a_silent_launcher_holds_up_nobody_and_hears_on_its_return(new_guard: MakesGuards) -> None:
+def test_unreachable_agent_does_not_block_recovery_and_gets_its_commands_later(
+    new_guard: MakesGuards,
+) -> None:
     guard = new_guard(timeout_s=0.5)
     far = FakeLauncher(guard.remote_workers.launchers)
     far.register()
@@ -196,7 +198,7 @@ def test_a_silent_launcher_holds_up_nobody_and_hears_on_its_return(new_guard: Ma
     assert far.verbs[:2] == ["stop", "start"]
 
 
-def test_a_guard_that_was_cut_off_restarts_nobody(new_guard: MakesGuards) -> None:
+def test_guard_that_loses_all_agents_restarts_no_worker(new_guard: MakesGuards) -> None:
     guard = new_guard(timeout_s=0.5, config=CONFIG.replace("{worker_id: here, command: sleep 1000}", ""))
     pair = [FakeLauncher(guard.remote_workers.launchers, worker_id) for worker_id in ("far", "away")]
     for one in pair:
@@ -208,11 +210,13 @@ def test_a_guard_that_was_cut_off_restarts_nobody(new_guard: MakesGuards) -> Non
         one.silent = False
         one.beat()
     assert guard.failure_handler.stop(["far"]) == {"far": True}
-    # Twice, if the launcher's return is looked into just then.
+    # The stop can be sent twice if the guard is handling the agent's return at that moment.
     assert [{*one.verbs} for one in pair] == [{"stop"}, set()]
 
 
-def test_a_guard_that_gives_up_stays_for_its_launchers(new_guard: MakesGuards, tmp_path: Path) -> None:
+def test_guard_keeps_serving_its_agents_after_a_failed_recovery(
+    new_guard: MakesGuards, tmp_path: Path
+) -> None:
     guard = new_guard()
     far, away = (FakeLauncher(guard.remote_workers.launchers, worker_id) for worker_id in ("far", "away"))
     far.register(max_restarts=0)
@@ -227,12 +231,13 @@ def test_a_guard_that_gives_up_stays_for_its_launchers(new_guard: MakesGuards, t
     assert away.pid is not None
 
 
-def test_the_next_guard_expects_the_launchers_and_does_what_was_decided(new_guard: MakesGuards) -> None:
+def test_next_guard_expects_known_agents_and_enforces_earlier_stops(new_guard: MakesGuards) -> None:
     guard = new_guard()
     far = FakeLauncher(guard.remote_workers.launchers)
     far.register()
     assert guard.failure_handler.stop(["far"]) == {"far": True}
-    far.obey(RemoteCommand(number=9, verb=CommandVerb.START))  # by itself, while no guard is there
+    # The agent starts the worker while no guard is running.
+    far.obey(RemoteCommand(number=9, verb=CommandVerb.START))
     guard.close()
     assert far.pid is not None, "a guard that ends leaves the workers of other machines alone"
 
@@ -246,7 +251,7 @@ def test_the_next_guard_expects_the_launchers_and_does_what_was_decided(new_guar
     until(lambda: far.pid is None)
 
 
-def test_a_machine_that_will_not_come_back_is_struck_off(new_guard: MakesGuards) -> None:
+def test_unreachable_remote_worker_can_be_forgotten(new_guard: MakesGuards) -> None:
     guard = new_guard(
         timeout_s=0.5, config=CONFIG.replace("stop_all_on_failure: true", "stop_all_on_failure: false")
     )
@@ -265,7 +270,7 @@ def test_a_machine_that_will_not_come_back_is_struck_off(new_guard: MakesGuards)
         guard.remote_workers.launchers.forget("far")
 
 
-def test_a_name_is_one_workers(new_guard: MakesGuards) -> None:
+def test_duplicate_worker_id_is_rejected(new_guard: MakesGuards) -> None:
     guard = new_guard()
     with pytest.raises(Conflict, match=r"'here' .*local worker"):
         FakeLauncher(guard.remote_workers.launchers, "here").register()

@@ -1,4 +1,4 @@
-"""One remote worker in virtual time: what its launcher reports, and which commands are still to be heard."""
+"""The guard's session for one remote worker, in virtual time: agent reports and pending commands."""
 
 from __future__ import annotations
 
@@ -75,14 +75,15 @@ def test_events_count_once_and_in_order() -> None:
     assert remote.event_seq == 3
 
 
-def test_of_two_heartbeats_that_cross_the_later_report_counts() -> None:
-    """Else a worker that was just stopped seems to run again, until the next heartbeat."""
+def test_newer_report_wins_when_heartbeats_arrive_out_of_order() -> None:
+    """Otherwise, a worker that was just stopped would appear to run until the next heartbeat."""
     remote = session(RUNS.model_copy(update={"number": 4}))
     remote.heartbeat(heartbeat(DOWN.model_copy(update={"number": 6})), 1.0)
     remote.heartbeat(heartbeat(RUNS.model_copy(update={"number": 5})), 2.0)
     assert remote.status(0.0).state is WorkerState.STOPPED
-    assert remote.next_deadline() == 2.0 + TIMEOUT_S  # it is a sign of life all the same
-    remote.register(registration(RUNS.model_copy(update={"number": 1})), 3.0)  # its host has been restarted
+    assert remote.next_deadline() == 2.0 + TIMEOUT_S  # The stale heartbeat still renews the deadline.
+    # The agent's host has rebooted.
+    remote.register(registration(RUNS.model_copy(update={"number": 1})), 3.0)
     assert remote.status(0.0).state is WorkerState.RUNNING
 
 
@@ -93,7 +94,7 @@ def test_a_process_that_ran_before_this_guard_is_adopted() -> None:
     assert remote.heartbeat(heartbeat(), 2.0) == ()
 
 
-def test_a_command_is_given_until_its_result_is_there() -> None:
+def test_command_is_resent_until_its_result_arrives() -> None:
     remote = session()
     first, _ = remote.command(STOP)
     second, _ = remote.command(START)
@@ -105,7 +106,7 @@ def test_a_command_is_given_until_its_result_is_there() -> None:
     assert remote.heartbeat(heartbeat(results=(result,)), 2.0) == ()
 
 
-def test_a_silent_launcher_is_lost_and_its_worker_with_it() -> None:
+def test_heartbeat_timeout_marks_the_remote_worker_as_failed() -> None:
     remote = session()
     assert remote.time_passed(9.9) == ()
     assert remote.next_deadline() == 10.0
@@ -122,7 +123,7 @@ def test_a_silent_launcher_is_lost_and_its_worker_with_it() -> None:
     assert remote.status(0.0).state is WorkerState.RUNNING
 
 
-def test_a_guard_that_hears_nobody_blames_nobody_until_somebody_is_back() -> None:
+def test_isolated_guard_defers_failures_until_another_agent_reconnects() -> None:
     remote = session()
     assert [type(effect) for effect in remote.time_passed(10.0, hears_others=False)] == [HealthChanged]
     assert remote.status(0.0).state is WorkerState.UNREACHABLE
@@ -149,7 +150,7 @@ def test_a_stopped_worker_has_not_failed_when_its_launcher_is_lost() -> None:
 
 @pytest.mark.parametrize("state", [WorkerState.FAILED, WorkerState.STOPPED])
 def test_a_lost_launcher_may_have_started_its_worker_again(state: WorkerState) -> None:
-    """Unless that was down for good: then it is stopped, and a stop is done."""
+    """The exception is a worker that was reported to stay down. Stopping that worker succeeds."""
     remote = session(WorkerReport(state=state))
     remote.time_passed(10.0)
     assert remote.status(0.0).state is WorkerState.UNREACHABLE
@@ -162,8 +163,8 @@ def test_a_lost_launcher_may_have_started_its_worker_again(state: WorkerState) -
     assert remote.status(0.0).state is WorkerState.UNREACHABLE
 
 
-def test_nobody_waits_for_a_launcher_that_is_lost() -> None:
-    """A stop has not happened; a start will. Both are carried out on its return, a signal is not."""
+def test_commands_complete_immediately_when_the_agent_is_lost() -> None:
+    """A stop fails and a start succeeds. Both run when the agent returns, but a signal is dropped."""
     remote = session()
     for command in (SIGNAL, STOP, START):
         remote.command(command)
@@ -176,7 +177,7 @@ def test_nobody_waits_for_a_launcher_that_is_lost() -> None:
     )
 
 
-def test_what_is_asked_while_it_is_lost_does_not_pile_up() -> None:
+def test_commands_for_a_lost_agent_do_not_accumulate() -> None:
     remote = session()
     remote.time_passed(10.0)
     for _ in range(3):
@@ -193,7 +194,7 @@ def test_what_is_asked_while_it_is_lost_does_not_pile_up() -> None:
     assert [command.verb for command in remote.commands_after(0)] == [CommandVerb.STOP]
 
 
-def test_the_next_guard_tells_a_launcher_that_was_lost_what_it_missed() -> None:
+def test_next_guard_keeps_the_pending_commands_of_a_lost_agent() -> None:
     remote = session()
     remote.time_passed(10.0)
     remote.command(STOP)

@@ -1,4 +1,4 @@
-"""One call for all that failed together, and a report for each, whatever becomes of the call."""
+"""Simultaneous failures share one callback call, and each gets a report even if the call is skipped."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def always(_: FailureDetails) -> bool:
     return True
 
 
-def test_what_is_no_failure_any_more_is_reported_and_not_called() -> None:
+def test_stale_failure_gets_a_report_but_no_callback() -> None:
     got: list[list[FailureDetails]] = []
     reports = FailureReports(None)
     delivery = FailureDelivery(reports, lambda *_: "", lambda each: each.worker_id == "b")
@@ -39,7 +39,7 @@ def test_what_is_no_failure_any_more_is_reported_and_not_called() -> None:
     delivery.close()
 
 
-def test_the_end_of_stderr_is_taken_before_the_call_and_the_report_is_written_after_it_has_begun() -> None:
+def test_stderr_is_captured_before_the_callback_and_the_report_is_written_later() -> None:
     reports, seen = FailureReports(None), []
     stderr = ["of the old process"]
 
@@ -56,7 +56,7 @@ def test_the_end_of_stderr_is_taken_before_the_call_and_the_report_is_written_af
     delivery.close()
 
 
-def test_what_is_unwritten_at_the_end_is_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_writes_pending_reports(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "WRITE_DELAY_S", DEADLINE_S)
     reports, called = FailureReports(tmp_path), threading.Event()
     delivery = FailureDelivery(reports, lambda *_: "", always)
@@ -68,7 +68,7 @@ def test_what_is_unwritten_at_the_end_is_written(tmp_path: Path, monkeypatch: py
     assert reports.newest("a") is not None
 
 
-def test_evidence_that_cannot_be_had_does_not_stop_the_recovery(caplog: pytest.LogCaptureFixture) -> None:
+def test_unreadable_stderr_does_not_block_the_callback(caplog: pytest.LogCaptureFixture) -> None:
     def broken(*_: object) -> str:
         raise RuntimeError("no such luck")
 
@@ -100,7 +100,7 @@ def test_a_report_that_cannot_be_made_does_not_stop_the_next(
     delivery.close()
 
 
-def test_no_call_begins_after_the_end() -> None:
+def test_no_callback_starts_after_close() -> None:
     delivery = FailureDelivery(FailureReports(None), lambda *_: "", always)
     got: list[list[FailureDetails]] = []
     delivery.callback = got.append
@@ -110,7 +110,7 @@ def test_no_call_begins_after_the_end() -> None:
     assert got == []
 
 
-def test_a_call_may_close_what_calls_it() -> None:
+def test_callback_may_close_the_delivery() -> None:
     delivery = FailureDelivery(FailureReports(None), lambda *_: "", always)
     delivery.callback = lambda _: delivery.close()
     delivery.deliver([failure("a")])

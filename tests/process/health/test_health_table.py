@@ -22,14 +22,14 @@ def failed(table: HealthTable, now: float) -> list[str]:
     return [worker_id for worker_id, effect in table.tick(now) if isinstance(effect, Failed)]
 
 
-def test_who_is_not_here_is_not_told() -> None:
+def test_events_of_unknown_workers_are_ignored() -> None:
     table = HealthTable()
     assert table.step("a", Heartbeat(), 0.0) == ()
     assert table.due() is None
     assert table.tick(1e9) == []
 
 
-def test_each_is_ticked_at_its_own_time() -> None:
+def test_each_worker_is_ticked_at_its_own_deadline() -> None:
     table = HealthTable()
     for at, worker_id in enumerate("abc"):
         table.add(worker_id, RULES)
@@ -42,7 +42,7 @@ def test_each_is_ticked_at_its_own_time() -> None:
     assert table.due() is None
 
 
-def test_a_removed_one_is_never_due_again() -> None:
+def test_removed_worker_has_no_deadline() -> None:
     table = HealthTable()
     table.add("a", RULES)
     table.step("a", Heartbeat(), 0.0)
@@ -61,7 +61,7 @@ def test_a_new_worker_does_not_inherit_a_deadline_with_the_name() -> None:
     assert failed(table, 100.0) == []
 
 
-def test_beats_move_a_deadline_without_another_entry() -> None:
+def test_heartbeats_add_no_heap_entries() -> None:
     table = HealthTable()
     table.add("a", RULES)
     for now in range(1000):
@@ -71,7 +71,7 @@ def test_beats_move_a_deadline_without_another_entry() -> None:
     assert failed(table, 999 / 128 + 10.0) == ["a"]
 
 
-def test_a_worker_that_changes_its_timeout_for_ever_does_not_fill_the_heap() -> None:
+def test_repeated_timeout_changes_do_not_fill_the_heap() -> None:
     table = HealthTable()
     table.add("a", RULES)
     table.step("a", Started(1), 0.0)
@@ -92,7 +92,7 @@ def test_a_stall_moves_all_deadlines() -> None:
 
 
 def test_no_deadline_is_missed_in_random_order() -> None:
-    """Against a model that looks at every health all the time."""
+    """Compare the table with a model that checks every worker at every step."""
     seed = random.randrange(1 << 32)
     chance = random.Random(seed)
     table, ends = HealthTable(), {}

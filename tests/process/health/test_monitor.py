@@ -1,4 +1,4 @@
-"""The monitor around the rules: real processes, a process manager that is a fake, and its own bad luck."""
+"""ProcessMonitor with real processes and a fake process manager, including its own errors."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ FOR_EVER = 1000.0
 
 
 class Watching:
-    """A running monitor, and what it has told."""
+    """A running monitor and the callbacks that it has made."""
 
     def __init__(self, monitor: ProcessMonitor) -> None:
         self.monitor = monitor
@@ -68,7 +68,7 @@ def started(worker_id: str, pid: int) -> WorkerStarted:
 
 
 def ended(worker_id: str, code: int = 1) -> WorkerEnded:
-    """By its own fault."""
+    """Return the event for a worker that exited with an error."""
     return WorkerEnded(worker_id, Exit(ExitKind.ERROR, code, text=f"exit code {code}"), at=0.0)
 
 
@@ -78,7 +78,7 @@ def stopped(worker_id: str) -> WorkerEnded:
 
 @dataclass
 class FakeProcesses:
-    """A process manager whose events are told by the test."""
+    """A process manager whose events the test emits."""
 
     running: dict[str, WorkerStatus] = field(default_factory=dict)
     subscribers: list[Callable[[WorkerEvent], None]] = field(default_factory=list)
@@ -104,7 +104,7 @@ def status(worker_id: str, pid: int | None, state: WorkerState = WorkerState.RUN
     return WorkerStatus(worker_id, state, pid, started_at=1.5 if pid else None)
 
 
-# --- deaths ---
+# --- exits ---
 
 
 def test_the_death_of_a_process_registered_by_its_pid() -> None:
@@ -135,7 +135,7 @@ def test_a_process_that_was_gone_before_it_was_registered() -> None:
         assert seen.monitor.get_status("w") is HealthStatus.DEAD
 
 
-def test_a_process_that_cannot_be_watched_has_not_ended(
+def test_pidfd_error_is_not_treated_as_an_exit(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def too_many(_: int) -> int:
@@ -153,7 +153,7 @@ def test_workers_registered_before_the_start_are_watched_after_it() -> None:
     seen = Watching(monitor)
     with process(WAIT) as worker:
         monitor.register_worker("w", {"pid": worker.pid})
-        for _ in range(2):  # and again after a stop
+        for _ in range(2):  # The second iteration starts the monitor after a stop.
             monitor.start()
             monitor.start()
             monitor.stop()
@@ -175,7 +175,7 @@ def test_new_settings_do_not_lose_a_running_process() -> None:
         seen.until_failed("w")
 
 
-def test_who_is_watched_no_longer_fails_no_longer() -> None:
+def test_unregistered_worker_is_not_reported_as_failed() -> None:
     with watching() as seen, process(WAIT) as worker, process(WAIT) as other:
         seen.monitor.register_worker("w", {"pid": worker.pid})
         seen.monitor.register_worker("other", {"pid": other.pid})
@@ -187,7 +187,7 @@ def test_who_is_watched_no_longer_fails_no_longer() -> None:
         seen.until_failed("other")
 
 
-def test_the_process_manager_tells_of_starts_and_ends() -> None:
+def test_status_follows_process_manager_events() -> None:
     processes = FakeProcesses(
         running={
             "adopted": status("adopted", os.getpid()),
@@ -216,7 +216,7 @@ def test_the_process_manager_tells_of_starts_and_ends() -> None:
         ]
 
 
-def test_who_is_registered_after_its_start_is_known_to_run_and_after_its_end_to_have_ended() -> None:
+def test_late_registration_picks_up_earlier_starts_and_exits() -> None:
     processes = FakeProcesses()
     with watching(process_manager=processes) as seen:
         seen.monitor.register_worker("first")
@@ -224,14 +224,15 @@ def test_who_is_registered_after_its_start_is_known_to_run_and_after_its_end_to_
         processes.tell(started("gone", os.getpid()))
         processes.tell(ended("gone"))
         processes.tell(started("first", os.getppid()))
-        seen.until_status("first", HealthStatus.HEALTHY)  # so the others have been taken in too
+        # Events are handled in order, so the earlier ones are done too.
+        seen.until_status("first", HealthStatus.HEALTHY)
         seen.monitor.register_worker("w")
         assert seen.monitor.get_status("w") is HealthStatus.HEALTHY
         seen.monitor.register_worker("gone")
         seen.until_failed("gone")
 
 
-def test_an_event_knows_better_than_a_list_that_is_older() -> None:
+def test_event_overrides_an_older_status_snapshot() -> None:
     class Racing(FakeProcesses):
         def statuses(self) -> dict[str, WorkerStatus]:
             self.tell(ended("w", 3))
@@ -242,13 +243,13 @@ def test_an_event_knows_better_than_a_list_that_is_older() -> None:
         assert seen.monitor.get_status("w") is HealthStatus.DEAD
 
 
-def test_all_that_fail_in_one_wake_are_one_call() -> None:
+def test_failures_in_one_wakeup_share_one_callback_call() -> None:
     processes = FakeProcesses()
     with watching(process_manager=processes) as seen:
         names = [f"w{number}" for number in range(20)]
         for worker_id in names:
             seen.monitor.register_worker(worker_id)
-        with seen.monitor._inbox._lock:  # as if the loop were busy just now
+        with seen.monitor._inbox._lock:  # Queue all events together, as if the loop were busy.
             seen.monitor._inbox._messages += [
                 (
                     0.0,
@@ -262,7 +263,7 @@ def test_all_that_fail_in_one_wake_are_one_call() -> None:
         assert len(seen.calls) == 1
 
 
-def test_a_failure_is_told_with_all_that_is_known_of_it() -> None:
+def test_details_callback_receives_the_pid_reason_and_exit() -> None:
     processes, failures = FakeProcesses(), []
     with watching(process_manager=processes) as seen:
         seen.monitor.set_failure_details_callback(failures.extend)
@@ -297,7 +298,7 @@ def test_a_recovery_that_takes_long_does_not_stop_the_watching() -> None:
         until(lambda: calls == [["a"], ["b", "c"]])
 
 
-def test_a_failure_that_a_recovery_has_dealt_with_meanwhile_is_not_told_again() -> None:
+def test_failure_already_recovered_is_not_delivered() -> None:
     processes = FakeProcesses()
     recovering, calls = threading.Event(), []
 
@@ -322,7 +323,7 @@ def test_a_failure_that_a_recovery_has_dealt_with_meanwhile_is_not_told_again() 
         until(lambda: seen.monitor.report("b"))
 
 
-def test_who_is_being_stopped_may_fall_silent() -> None:
+def test_stopping_worker_may_miss_heartbeats() -> None:
     processes = FakeProcesses()
     with watching(process_manager=processes, heartbeat_timeout=0.3) as seen:
         for worker_id in ("stopping", "hung"):
@@ -337,7 +338,7 @@ def test_who_is_being_stopped_may_fall_silent() -> None:
         assert seen.calls == [["hung"]]
 
 
-def test_what_a_callback_raises_is_logged_and_the_watching_goes_on(caplog: pytest.LogCaptureFixture) -> None:
+def test_callback_exception_is_logged_and_monitoring_continues(caplog: pytest.LogCaptureFixture) -> None:
     processes = FakeProcesses()
 
     def stumble(*_: object) -> None:
@@ -359,10 +360,10 @@ def test_what_a_callback_raises_is_logged_and_the_watching_goes_on(caplog: pytes
         seen.until_failed("w")
 
 
-# --- silence ---
+# --- heartbeats and idle detection ---
 
 
-def test_a_worker_that_has_beaten_and_falls_silent() -> None:
+def test_worker_fails_when_its_heartbeats_stop() -> None:
     with watching(heartbeat_timeout=0.3) as seen:
         seen.monitor.register_worker("w")
         seen.monitor.register_worker("never")
@@ -398,7 +399,7 @@ def test_an_idle_worker_is_found_and_a_busy_one_beside_it_is_not(tmp_path: Path)
         assert seen.monitor.get_usage("stranger") is None
 
 
-def test_the_first_who_asks_gets_a_cpu_figure_too() -> None:
+def test_first_usage_query_includes_cpu_percent() -> None:
     jump = [0.0]
     with watching(clock=lambda: time.monotonic() + jump[0]) as seen:
         seen.monitor.register_worker("w", {"pid": os.getpid()})
@@ -408,7 +409,7 @@ def test_the_first_who_asks_gets_a_cpu_figure_too() -> None:
         assert usage.cpu_percent is not None
 
 
-def test_a_stalled_monitor_fails_nobody(caplog: pytest.LogCaptureFixture) -> None:
+def test_monitor_stall_does_not_fail_workers(caplog: pytest.LogCaptureFixture) -> None:
     jump = [0.0]
     with watching(heartbeat_timeout=1.5, clock=lambda: time.monotonic() + jump[0]) as seen:
         seen.monitor.register_worker("w")
@@ -434,14 +435,14 @@ def test_the_time_between_stop_and_start_is_no_stall(caplog: pytest.LogCaptureFi
         assert "stalled for" not in caplog.text
 
 
-# --- what it says of itself ---
+# --- sd_notify messages ---
 
 
 def telling(seen: Watching, program: str, log: Path | None = None) -> Any:
     return process(f"{NOTIFY}\n{program}", env=seen.monitor.environment("w"), output=log)
 
 
-def test_a_worker_that_promised_ready(tmp_path: Path) -> None:
+def test_notify_worker_is_starting_until_it_sends_ready(tmp_path: Path) -> None:
     with watching(state_dir=tmp_path) as seen:
         program = "sys.stdin.readline(); say('READY=1\\nSTATUS=step 7'); sys.stdin.read()"
         with telling(seen, program) as worker:
@@ -453,12 +454,15 @@ def test_a_worker_that_promised_ready(tmp_path: Path) -> None:
             assert seen.monitor.get_reasons("w") == ["says: step 7"]
 
 
-def test_a_child_of_a_worker_beats_for_it_and_a_stranger_does_not(caplog: pytest.LogCaptureFixture) -> None:
+def test_heartbeats_count_from_a_workers_child_but_not_from_unrelated_processes(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     with watching(heartbeat_timeout=0.3) as seen:
         child = "import os\nsys.stdin.readline()\nif os.fork() == 0: say('WATCHDOG=1')\nsys.stdin.read()"
         with telling(seen, child) as worker, telling(seen, "say('WATCHDOG=trigger')") as stranger:
             seen.monitor.register_worker("w", {"pid": worker.pid})
-            worker.stdin.write(b"\n")  # not before: of strangers only the first is named
+            # Send only after registration: the log names just the first unknown sender.
+            worker.stdin.write(b"\n")
             worker.stdin.flush()
             until(lambda: f"process {stranger.pid} belongs to no worker" in caplog.text)
             seen.until_failed("w")
@@ -482,7 +486,7 @@ def test_the_environment_is_that_of_a_systemd_service(tmp_path: Path) -> None:
     assert not place.parent.exists()
 
 
-def test_what_is_not_supported_is_said_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_unsupported_notify_key_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     program = "sys.stdin.readline(); [say('MAINPID=1') for _ in range(5)]; say('READY=1'); sys.stdin.read()"
     with watching() as seen, telling(seen, program) as worker:
@@ -507,10 +511,8 @@ sys.stdin.read()
 """
 
 
-def test_a_worker_that_is_faster_than_the_word_of_its_start(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Its child has spoken for it, and is gone when the worker becomes known."""
+def test_ready_sent_before_registration_is_applied(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    """The worker's child sends READY=1 and exits before the worker is registered."""
     log = tmp_path / "log"
     with watching() as seen, telling(seen, SPEAKS_THROUGH_A_CHILD, log) as worker, process(WAIT) as other:
         until(lambda: "belongs to no worker" in caplog.text)
@@ -523,7 +525,7 @@ def test_a_worker_that_is_faster_than_the_word_of_its_start(
         assert seen.monitor.get_status("other") is HealthStatus.STARTING
 
 
-def test_a_pidfd_number_that_has_been_given_to_another_process_fails_nobody() -> None:
+def test_reused_pidfd_number_does_not_fail_a_worker() -> None:
     with watching() as seen, process(WAIT) as worker:
         seen.monitor.register_worker("w", {"pid": worker.pid})
         pidfd = seen.monitor._workers._workers["w"].pidfd
@@ -551,7 +553,7 @@ def test_a_server_that_stops_answering() -> None:
         with listener.accept()[0] as connection:
             connection.recv(4096)
             connection.sendall(b"HTTP/1.1 200 OK\r\n\r\n")
-        seen.until_failed("w")  # it still listens, and accepts nobody
+        seen.until_failed("w")  # The server still listens but accepts no more connections.
         assert seen.monitor.get_status("w") is HealthStatus.UNHEALTHY
         assert "no response within 0.1 s" in seen.monitor.get_reasons("w")[0]
 
@@ -559,7 +561,7 @@ def test_a_server_that_stops_answering() -> None:
 # --- reports ---
 
 
-def test_a_death_is_reported_with_its_end_and_its_past(tmp_path: Path) -> None:
+def test_crash_report_includes_the_exit_stderr_and_history(tmp_path: Path) -> None:
     processes = FakeProcesses(stderr=b"x" * 100_000 + b"\xffTraceback: the end")
     with watching(process_manager=processes, state_dir=tmp_path) as seen:
         for worker_id in ("w", "unknown"):
@@ -639,14 +641,14 @@ def test_settings_may_come_in_a_list_or_by_name() -> None:
         ),
     ],
 )
-def test_settings_that_cannot_work_are_named(settings: dict[str, Any], said: str) -> None:
+def test_invalid_settings_are_named_in_the_error(settings: dict[str, Any], said: str) -> None:
     with pytest.raises(UsageError) as raised:
         ProcessMonitor(**settings)
     assert said in str(raised.value)
 
 
 @pytest.mark.parametrize("pid", [0, -1, "7", True])
-def test_a_pid_that_is_none(pid: object) -> None:
+def test_invalid_pid_is_rejected(pid: object) -> None:
     with pytest.raises(UsageError, match="process ID"):
         ProcessMonitor().register_worker("w", {"pid": pid})
 
@@ -661,7 +663,7 @@ def test_a_state_dir_that_cannot_be_used(tmp_path: Path) -> None:
     assert set(threading.enumerate()) <= before
 
 
-def test_a_bug_of_ours_does_not_end_the_watching(
+def test_internal_error_does_not_stop_monitoring(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(monitor_module, "PAUSE_AFTER_BUG_S", 0.0)

@@ -1,4 +1,4 @@
-"""NOTIFY_SOCKET: the words of sd_notify(3), and what a hostile sender cannot do."""
+"""NOTIFY_SOCKET: parsing sd_notify(3) messages, and tolerating malformed or excessive input."""
 
 from __future__ import annotations
 
@@ -70,21 +70,22 @@ def sender(notify: NotifySocket) -> Iterator[socket.socket]:
         (b"WATCHDOG_USEC=0", (Notified(),)),
         (b"WATCHDOG_USEC=-1", (Notified(),)),
         (b"WATCHDOG_USEC=1e9", (Notified(),)),
-        (b"WATCHDOG_USEC=\xc2\xb2", (Notified(),)),  # a digit to Python, not a number
+        # str.isdigit() accepts this character, but int() does not.
+        (b"WATCHDOG_USEC=\xc2\xb2", (Notified(),)),
         (b"EXTEND_TIMEOUT_USEC=" + b"9" * 5000, (TimeoutExtended(86_400.0),)),
         (os.urandom(4096).replace(b"=", b"-"), (Notified(),)),
     ],
 )
-def test_what_a_datagram_means(content: bytes, events: tuple[Event, ...]) -> None:
+def test_datagram_is_parsed_into_events(content: bytes, events: tuple[Event, ...]) -> None:
     assert parse(content, 7).events == events
 
 
-def test_what_else_a_datagram_may_say() -> None:
+def test_status_stack_signal_and_unsupported_keys_are_parsed() -> None:
     content = b"STATUS=step 7 of 9\nMAINPID=1\nFDSTORE=1\nX_PROCGUARD_STACK_SIGNAL=44\nX_OTHER=5"
     assert parse(content, 7) == Datagram(7, (Notified(),), "step 7 of 9", 44, ("MAINPID", "FDSTORE"))
 
 
-def test_a_status_steers_no_terminal() -> None:
+def test_status_is_sanitized_and_truncated() -> None:
     said = parse(b"STATUS=\x1b[2J\x07step\x0b7 \xff" + b"x" * 1000, 7).status
     assert said is not None
     assert said.startswith("?[2J?step")
@@ -102,7 +103,7 @@ LINES = st.sampled_from(
 
 
 @given(st.one_of(st.binary(max_size=200), st.lists(LINES, max_size=20).map(b"".join)))
-def test_whatever_is_sent_is_understood_or_left_out(content: bytes) -> None:
+def test_any_datagram_parses_to_bounded_values(content: bytes) -> None:
     said = parse(content, 7)
     for event in said.events:
         if isinstance(event, TimeoutExtended):
@@ -113,7 +114,7 @@ def test_whatever_is_sent_is_understood_or_left_out(content: bytes) -> None:
     assert said.stack_signal is None or said.stack_signal >= 0
 
 
-def test_the_kernel_says_who_has_sent_it(notify: NotifySocket) -> None:
+def test_datagram_carries_the_sender_pid(notify: NotifySocket) -> None:
     with process(
         f"{NOTIFY}\nsay('READY=1')\nsys.stdin.read()", env={"NOTIFY_SOCKET": str(notify.path)}
     ) as worker:
@@ -122,7 +123,7 @@ def test_the_kernel_says_who_has_sent_it(notify: NotifySocket) -> None:
         assert heard == [Datagram(worker.pid, (Ready(),))]
 
 
-def test_nothing_has_come(notify: NotifySocket) -> None:
+def test_empty_socket_yields_no_datagrams(notify: NotifySocket) -> None:
     assert notify.receive() == []
 
 
@@ -135,7 +136,7 @@ def test_descriptors_are_closed_which_is_what_a_barrier_waits_for(
     os.close(writing)
     (heard,) = notify.receive()
     assert heard.unsupported == ("BARRIER",)
-    assert os.read(reading, 1) == b""  # the other end is closed everywhere
+    assert os.read(reading, 1) == b""  # EOF means that all copies of the write end are closed.
     assert len(os.listdir("/proc/self/fd")) == before - 1
     os.close(reading)
 
@@ -146,7 +147,7 @@ def test_what_is_too_long_is_dropped(notify: NotifySocket, sender: socket.socket
     assert [each.events for each in notify.receive()] == [(Heartbeat(),)]
 
 
-def test_a_flood_is_taken_in_by_and_by(notify: NotifySocket, sender: socket.socket) -> None:
+def test_flood_is_received_in_bounded_batches(notify: NotifySocket, sender: socket.socket) -> None:
     sender.setblocking(False)
     sent = 0
     received = 0
@@ -162,7 +163,7 @@ def test_a_flood_is_taken_in_by_and_by(notify: NotifySocket, sender: socket.sock
     assert received == sent
 
 
-def test_it_is_for_this_user_only_and_goes_with_its_guard(tmp_path: Path) -> None:
+def test_socket_is_private_and_removed_on_close(tmp_path: Path) -> None:
     opened = NotifySocket(tmp_path / "new" / "notify.sock")
     assert stat.S_IMODE(opened.path.stat().st_mode) == 0o600
     opened.close()
@@ -180,7 +181,7 @@ def test_what_a_killed_guard_left_behind_is_replaced(tmp_path: Path) -> None:
         assert [(each.pid, each.events) for each in notify.receive()] == [(os.getpid(), (Ready(),))]
 
 
-def test_a_place_that_cannot_be_used_is_named(tmp_path: Path) -> None:
+def test_unusable_socket_path_is_named_in_the_error(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(StateError, match=r"file/notify\.sock: cannot create"):
         NotifySocket(tmp_path / "file" / "notify.sock")
@@ -200,9 +201,7 @@ def test_a_path_too_long_is_replaced_by_a_short_one_always_the_same(
     opened.close()
 
 
-def test_a_directory_that_somebody_else_has_made_is_not_used(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_directory_of_another_user_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / f"procguard-{os.getuid()}" / "x.sock"
     path.parent.mkdir()
     monkeypatch.setattr(os, "getuid", lambda: 12345)

@@ -1,4 +1,4 @@
-"""How a worker ended: in the process manager's words, and in the kernel's."""
+"""Determining how a worker exited, from process manager events or from the kernel."""
 
 from __future__ import annotations
 
@@ -16,27 +16,27 @@ from tests.guard.programs import WAIT, letter_of, no_descriptor_left, process, u
 
 
 @pytest.mark.parametrize("kind", ExitKind)
-def test_only_what_is_its_own_fault_is_a_failure(kind: ExitKind) -> None:
+def test_clean_and_guard_initiated_exits_are_not_failures(kind: ExitKind) -> None:
     exit_ = Exit(kind, 3, text="so it ended")
     ending = from_worker_event(WorkerEnded("w", exit_, 1.5))
     no_fault = kind in (ExitKind.CLEAN, ExitKind.OPERATOR, ExitKind.WATCHDOG, ExitKind.UNKILLABLE)
     assert ending == ProcessExit(Ended(not no_fault, "so it ended"), exit_)
 
 
-def test_a_delayed_start_that_failed_is_no_second_end_of_the_process_before() -> None:
+def test_failed_delayed_start_is_marked_as_never_started() -> None:
     ending = from_worker_event(WorkerEnded("w", not_started("no such file"), 1.5))
     assert isinstance(ending, ProcessExit) and ending.event.failed and ending.event.never_started
 
 
 def test_a_subclass_of_an_event_is_that_event() -> None:
     class Killed(WorkerEnded):
-        """As somebody may write it who wants to say more."""
+        """A user-defined subclass of an event."""
 
     exit_ = Exit(ExitKind.ERROR, 3, text="exit code 3")
     assert from_worker_event(Killed("w", exit_, 1.5)) == ProcessExit(Ended(True, "exit code 3"), exit_)
 
 
-def test_a_start_and_what_is_neither() -> None:
+def test_start_event_is_converted_and_unkillable_event_is_ignored() -> None:
     assert from_worker_event(WorkerStarted("w", 7, 1.5)) == ProcessStart(7, 1.5)
     assert from_worker_event(WorkerUnkillable("w", 7, 1.5)) is None
 
@@ -49,20 +49,20 @@ def test_a_start_and_what_is_neither() -> None:
         ("import os, signal; os.kill(os.getpid(), signal.SIGKILL)", True, "killed by SIGKILL"),
     ],
 )
-def test_the_end_of_our_own_child_is_read_and_not_reaped(program: str, failed: bool, text: str) -> None:
+def test_exit_status_of_a_child_is_read_without_reaping_it(program: str, failed: bool, text: str) -> None:
     with process(program) as child:
         until(lambda: letter_of(child.pid) == "Z")
         assert from_pid(child.pid).event == Ended(failed, text, defunct=True)
         assert child.wait() in (0, 3, -signal.SIGKILL)
 
 
-def test_the_end_of_somebody_elses_child() -> None:
+def test_exit_status_of_a_non_child_zombie_is_read() -> None:
     with process("sh -c 'exit 5' & read x", python=False) as parent:
         until(lambda: descendants(parent.pid) and letter_of(descendants(parent.pid)[0]) == "Z")
         assert from_pid(descendants(parent.pid)[0]).event == Ended(True, "exit code 5", defunct=True)
 
 
-def test_what_is_reaped_already() -> None:
+def test_exit_status_of_a_reaped_process_needs_a_pidfd() -> None:
     with process(WAIT) as child:
         pidfd = os.pidfd_open(child.pid)
         assert child.stdin is not None
@@ -73,11 +73,11 @@ def test_what_is_reaped_already() -> None:
         assert known in (
             Ended(False, "exit code 0"),
             from_pid(child.pid).event,
-        )  # the latter before Linux 6.15
+        )  # The second value applies before Linux 6.15.
         os.close(pidfd)
 
 
-def test_without_a_descriptor_nobody_can_tell_how_a_stranger_ended() -> None:
+def test_exit_status_is_unknown_when_out_of_descriptors() -> None:
     with process("import sys; sys.exit(3)") as ended:
         ended.wait()
         with no_descriptor_left():

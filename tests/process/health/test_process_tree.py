@@ -34,7 +34,7 @@ def test_cpu_and_memory_of_one_process() -> None:
         waiting.close()
 
 
-def test_the_tree_has_its_childrens_cpu_and_the_root_has_it_not() -> None:
+def test_tree_usage_includes_running_children_and_root_usage_does_not() -> None:
     with process(f"{sys.executable} -S -c '{SPIN}' & wait", python=False) as shell:
         tree = ProcessTree(shell.pid)
         until(lambda: cpu_s(tree, whole=True) > 0.2)
@@ -42,7 +42,7 @@ def test_the_tree_has_its_childrens_cpu_and_the_root_has_it_not() -> None:
         tree.close()
 
 
-def test_the_cpu_of_children_that_have_ended_is_the_roots() -> None:
+def test_root_usage_includes_the_cpu_time_of_reaped_children() -> None:
     busy = "import time; end = time.process_time() + 0.3\nwhile time.process_time() < end: pass"
     with process(f"{sys.executable} -S -c '{busy}'; read x", python=False) as shell:
         tree = ProcessTree(shell.pid)
@@ -50,7 +50,7 @@ def test_the_cpu_of_children_that_have_ended_is_the_roots() -> None:
         tree.close()
 
 
-def test_a_process_that_has_gone_is_not_seen_and_no_later_one_for_it() -> None:
+def test_exited_process_has_no_usage() -> None:
     with process(WAIT) as gone:
         tree = ProcessTree(gone.pid)
         gone.kill()
@@ -63,7 +63,7 @@ def test_a_process_that_has_gone_is_not_seen_and_no_later_one_for_it() -> None:
     assert descendants(gone.pid) == []
 
 
-def test_output_moves_with_the_files_it_is_written_to(tmp_path: Path) -> None:
+def test_writes_to_a_file_count_as_output(tmp_path: Path) -> None:
     program = "import sys\nfor line in sys.stdin: print(line, end='', flush=True)"
     with process(program, output=tmp_path / "log") as echo:
         tree = ProcessTree(echo.pid)
@@ -108,7 +108,7 @@ def test_a_process_belongs_to_the_worker_among_its_ancestors() -> None:
         assert owner_of(shell.pid, {}) is None
 
 
-def test_without_a_descriptor_nothing_is_known_and_nothing_raised() -> None:
+def test_lookups_return_nothing_when_out_of_descriptors() -> None:
     with process(WAIT) as worker, process(WAIT) as other, no_descriptor_left():
         assert owner_of(other.pid, {worker.pid: "w"}) is None
         assert descendants(worker.pid) == []

@@ -1,4 +1,4 @@
-"""Failure reports: whole or not at all, bounded in number, and never in the way of a recovery."""
+"""Failure reports are written atomically, are limited in number, and never block a recovery."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ def test_the_newest_is_found_also_by_the_next_guard(tmp_path: Path) -> None:
         ]
 
 
-def test_the_oldest_go(tmp_path: Path) -> None:
+def test_oldest_reports_are_deleted(tmp_path: Path) -> None:
     reports = FailureReports(tmp_path, count_max=3)
     (tmp_path / "notes.txt").write_text("mine")
     for at in range(10):
@@ -59,7 +59,7 @@ def test_without_a_directory_the_last_one_is_kept_in_memory() -> None:
     assert reports.newest("w") is None
 
 
-def test_a_place_that_cannot_be_written_costs_the_file_alone(
+def test_report_stays_in_memory_if_its_file_cannot_be_written(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / "failures").touch()
@@ -82,12 +82,12 @@ def test_a_full_disk_leaves_nothing_behind(tmp_path: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("content", ["", "[]", "{", "null"])
-def test_a_file_that_is_no_report_is_none(content: str, tmp_path: Path) -> None:
+def test_invalid_report_file_is_ignored(content: str, tmp_path: Path) -> None:
     (tmp_path / "20270115T080000.250000Z-w.json").write_text(content)
     assert FailureReports(tmp_path).newest("w") is None
 
 
-def test_what_the_machine_has() -> None:
+def test_machine_info_includes_memory_and_is_serializable() -> None:
     seen = machine()
     assert seen is not None
     assert 0 < seen["memory_available_bytes"] <= seen["memory_bytes"]
@@ -99,7 +99,7 @@ def test_failures_are_listed_newest_first_and_found_by_their_id(tmp_path: Path) 
     for at, worker_id in enumerate(["a", "b", "a"]):
         reports.add(worker_id, float(at), {"status": "failed", "text": f"no. {at}", "stderr": "x"})
     (tmp_path / "99990101T000000.000000Z-x.json").write_text("not ours")
-    for _ in range(2):  # the second time from memory
+    for _ in range(2):  # The second iteration reads from the cache.
         listed = reports.listed(10)
         assert [(one["worker_id"], one["text"]) for one in listed] == [
             ("a", "no. 2"),
@@ -113,7 +113,7 @@ def test_failures_are_listed_newest_first_and_found_by_their_id(tmp_path: Path) 
     assert (found["id"], found["worker_id"], found["stderr"]) == (listed[1]["id"], "b", "x")
 
 
-def test_an_id_is_no_path(tmp_path: Path) -> None:
+def test_report_id_cannot_escape_the_directory(tmp_path: Path) -> None:
     (tmp_path / "secret.json").write_text('{"key": 1}')
     reports = FailureReports(tmp_path / "failures")
     assert reports.listed(10) == []

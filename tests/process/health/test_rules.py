@@ -1,4 +1,4 @@
-"""The rules of health, each as a short story in virtual time."""
+"""The health rules of one worker, in virtual time."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ SILENT = Rules(idle_fails=False)
 
 
 class Story:
-    """A health, a clock, and a process that uses CPU, memory and output as told."""
+    """A WorkerHealth, a virtual clock, and a simulated process with adjustable CPU, memory and output."""
 
     def __init__(self, rules: Rules = RULES, *, started: bool = True, at: float = 1000.0) -> None:
         self.now = at
@@ -63,7 +63,7 @@ class Story:
         return self
 
     def advance(self, span_s: float, cpu: float = 0.0, child_cpu: float = 0.0, writes: bool = False) -> Story:
-        """Let time pass from one due time to the next, while the process works at these rates."""
+        """Advance the clock through each deadline while the process works at the given rates."""
         end = self.now + span_s
         while self.now < end:
             due = self.health.due()
@@ -79,7 +79,7 @@ class Story:
         return self
 
     def answer(self, good: bool) -> Story:
-        """The last question is asked and answered."""
+        """Start and complete the most recently requested URL check."""
         return self.tell(
             UrlCheckStarted(self.questions[-1]), UrlCheckDone(self.questions[-1], good, "HTTP status 503")
         )
@@ -112,7 +112,7 @@ class Story:
                     self.tell(Sampled(usage, effect.whole_tree))
 
 
-# --- start and end ---
+# --- starts and exits ---
 
 
 def test_nothing_is_known_of_a_worker_that_never_started() -> None:
@@ -121,7 +121,7 @@ def test_nothing_is_known_of_a_worker_that_never_started() -> None:
     assert story.health.due() is None
 
 
-def test_a_worker_without_any_promise_is_healthy_at_once() -> None:
+def test_worker_without_a_readiness_check_is_healthy_immediately() -> None:
     assert Story().status is HealthStatus.HEALTHY
 
 
@@ -134,14 +134,14 @@ def test_a_worker_without_any_promise_is_healthy_at_once() -> None:
         (Ended(False, "stopped by operator", defunct=True), HealthStatus.STOPPED, []),
     ],
 )
-def test_the_end_of_a_process(ended: Ended, status: HealthStatus, causes: list[Cause]) -> None:
+def test_exit_determines_the_health_status(ended: Ended, status: HealthStatus, causes: list[Cause]) -> None:
     story = Story().tell(ended)
     assert story.status is status
     assert story.causes == causes
     assert story.health.due() is None
 
 
-def test_a_worker_fails_once_in_a_life() -> None:
+def test_worker_fails_only_once_per_run() -> None:
     story = Story(SILENT).tell(Heartbeat()).advance(10.0)
     assert story.causes == [Cause.NO_HEARTBEAT]
     story.advance(100.0).tell(Ended(True, "killed by SIGKILL"))
@@ -150,13 +150,13 @@ def test_a_worker_fails_once_in_a_life() -> None:
     assert story.health.reasons() == ("no heartbeat for 10.0 s",)
 
 
-def test_a_new_life_begins_without_the_old_ones_debts() -> None:
+def test_restart_clears_the_previous_heartbeat_deadline() -> None:
     story = Story(SILENT).tell(Heartbeat()).advance(10.0).tell(Ended(True, "exit code 1"), Started(78))
     assert story.status is HealthStatus.HEALTHY
     assert story.advance(1000.0).causes == [Cause.NO_HEARTBEAT]
 
 
-def test_word_of_a_life_that_is_over_counts_for_nothing() -> None:
+def test_events_after_an_exit_are_ignored() -> None:
     story = Story().tell(Ended(True, "exit code 1"))
     story.tell(
         Heartbeat(),
@@ -182,11 +182,11 @@ def test_a_restart_that_could_not_be_started_is_a_failure_of_its_own() -> None:
     assert len(story.failures) == before + 1
 
 
-def test_who_has_never_beaten_is_not_failed_for_it() -> None:
+def test_heartbeat_timeout_does_not_apply_before_the_first_heartbeat() -> None:
     assert Story(SILENT).advance(10_000.0).causes == []
 
 
-def test_who_has_beaten_once_must_go_on() -> None:
+def test_first_heartbeat_starts_the_timeout() -> None:
     story = Story(SILENT).advance(3.0).tell(Heartbeat()).advance(9.999)
     assert story.status is HealthStatus.HEALTHY
     story.advance(0.001)
@@ -194,61 +194,61 @@ def test_who_has_beaten_once_must_go_on() -> None:
     assert story.failures[0].hung
 
 
-def test_each_beat_renews_the_deadline() -> None:
+def test_each_heartbeat_renews_the_deadline() -> None:
     story = Story(SILENT)
     for _ in range(100):
         story.tell(Heartbeat()).advance(9.0)
     assert story.causes == []
 
 
-def test_a_beat_brings_a_silent_worker_back_and_the_next_silence_fails_it_again() -> None:
+def test_heartbeat_recovers_a_worker_and_the_next_timeout_fails_it_again() -> None:
     story = Story(SILENT).tell(Heartbeat()).advance(20.0).tell(Heartbeat())
     assert (story.status, story.recoveries) == (HealthStatus.HEALTHY, 1)
     assert story.advance(10.0).causes == [Cause.NO_HEARTBEAT] * 2
 
 
-def test_a_worker_of_another_machine_lives_by_its_beats_alone() -> None:
+def test_remote_worker_health_depends_only_on_heartbeats() -> None:
     story = Story(RULES, started=False).tell(Heartbeat())
     assert story.status is HealthStatus.HEALTHY
     assert story.advance(10.0).status is HealthStatus.UNRESPONSIVE
     assert story.tell(Heartbeat()).status is HealthStatus.HEALTHY
 
 
-def test_a_late_word_of_an_earlier_beat_does_not_shorten_the_lease() -> None:
+def test_out_of_order_heartbeat_does_not_shorten_the_deadline() -> None:
     story = Story(SILENT).tell(Heartbeat())
     story.health.step(Heartbeat(), story.now - 5.0)
     assert story.advance(9.9).causes == []
 
 
-# --- what it says of itself ---
+# --- sd_notify messages ---
 
 
-def test_a_worker_that_promised_ready_is_starting_until_it_is() -> None:
+def test_notify_worker_is_starting_until_it_is_ready() -> None:
     story = Story(Rules(ready_expected=True, idle_fails=False))
     assert story.status is HealthStatus.STARTING
     assert story.advance(29.9).tell(Ready()).status is HealthStatus.HEALTHY
     assert story.advance(1000.0).causes == []
 
 
-def test_a_worker_that_promised_ready_and_is_not_in_time_has_failed() -> None:
+def test_notify_worker_fails_if_not_ready_in_time() -> None:
     story = Story(Rules(ready_expected=True, idle_fails=False)).advance(30.0)
     assert story.causes == [Cause.NOT_READY]
     assert story.tell(Ready()).status is HealthStatus.HEALTHY
 
 
-def test_more_time_may_be_asked_for() -> None:
+def test_timeout_extension_delays_the_readiness_deadline() -> None:
     story = Story(Rules(ready_expected=True, idle_fails=False)).advance(25.0).tell(TimeoutExtended(60.0))
     assert story.advance(59.9).status is HealthStatus.STARTING
     assert story.advance(0.1).causes == [Cause.NOT_READY]
 
 
-def test_more_time_holds_for_heartbeats_too() -> None:
+def test_timeout_extension_delays_the_heartbeat_deadline() -> None:
     story = Story(SILENT).tell(Heartbeat(), TimeoutExtended(60.0)).advance(59.9)
     assert story.causes == []
     assert story.advance(0.1).causes == [Cause.NO_HEARTBEAT]
 
 
-def test_who_speaks_before_it_is_ready_is_starting_for_the_start_period_at_most() -> None:
+def test_notification_before_ready_means_starting_until_the_start_period_expires() -> None:
     story = Story(SILENT).tell(Notified())
     assert story.status is HealthStatus.STARTING
     assert story.advance(30.0).status is HealthStatus.HEALTHY
@@ -265,13 +265,13 @@ def test_a_worker_may_set_its_own_heartbeat_timeout() -> None:
     assert story.advance(0.1).failures[0].text == "no heartbeat for 60.0 s"
 
 
-def test_who_says_that_it_stops_owes_no_beats_but_an_end() -> None:
+def test_stopping_replaces_the_heartbeat_timeout_with_the_stop_timeout() -> None:
     story = Story(Rules(stop_timeout_s=20.0)).tell(Heartbeat(), Stopping()).advance(19.9)
     assert story.causes == []
     assert story.advance(0.1).causes == [Cause.NOT_STOPPING]
 
 
-def test_who_says_that_it_stops_and_does_is_no_failure() -> None:
+def test_clean_exit_after_stopping_is_not_a_failure() -> None:
     story = (
         Story().tell(Heartbeat(), Stopping()).advance(5.0).tell(Ended(False, "exit code 0")).advance(100.0)
     )
@@ -288,13 +288,13 @@ def test_idle_for_a_whole_timeout_after_the_start_period_is_unresponsive() -> No
     assert story.status is HealthStatus.UNRESPONSIVE
 
 
-def test_nobody_is_idle_in_its_start_period() -> None:
+def test_idle_detection_waits_for_the_start_period() -> None:
     story = Story(Rules(start_period_s=600.0, memory_threshold_bytes=100 * MIB)).advance(610.0)
     assert story.causes == []
     assert story.advance(10.0).causes == [Cause.IDLE]
 
 
-def test_without_zombie_detection_nobody_is_idle() -> None:
+def test_idle_detection_is_off_without_zombie_detection() -> None:
     story = Story(SILENT).advance(1000.0)
     assert (story.causes, story.looks[False]) == ([], 0)
 
@@ -314,12 +314,12 @@ def test_output_is_a_sign_of_life() -> None:
     assert Story().advance(1000.0, writes=True).causes == []
 
 
-def test_who_fell_silent_after_its_last_output_is_found() -> None:
+def test_worker_is_idle_once_its_output_stops() -> None:
     story = Story().advance(1000.0, writes=True).advance(26.0)
     assert story.causes == [Cause.IDLE]
 
 
-def test_a_moment_of_work_begins_the_idle_time_anew() -> None:
+def test_brief_activity_resets_the_idle_timer() -> None:
     story = Story().advance(38.0)
     assert story.advance(3.0, cpu=1.0).advance(9.0).causes == []
     assert story.advance(7.0).causes == [Cause.IDLE]
@@ -332,14 +332,14 @@ def test_a_shell_that_waits_for_its_trainer_is_not_hung() -> None:
     assert story.advance(30.0).causes == [Cause.IDLE]
 
 
-def test_memory_of_children_counts_and_their_tree_is_not_looked_at_all_the_time() -> None:
+def test_memory_of_children_counts_and_tree_sampling_is_rate_limited() -> None:
     story = Story()
     story.children = Usage(0.0, 500 * MIB)
     assert story.advance(1000.0).causes == []
     assert story.looks[True] <= 110
 
 
-def test_who_beats_is_never_sampled() -> None:
+def test_worker_with_heartbeats_is_never_sampled() -> None:
     story = Story().tell(Heartbeat())
     for _ in range(100):
         story.advance(5.0).tell(Heartbeat())
@@ -347,14 +347,14 @@ def test_who_beats_is_never_sampled() -> None:
 
 
 @pytest.mark.parametrize("word", [Ready(), Notified()])
-def test_a_word_of_its_own_is_a_sign_of_life(word: Event) -> None:
+def test_notification_counts_as_activity(word: Event) -> None:
     story = Story().advance(30.0)
     for _ in range(20):
         story.advance(9.0).tell(word)
     assert story.causes == []
 
 
-def test_what_cannot_be_seen_is_not_idle() -> None:
+def test_worker_that_cannot_be_sampled_is_not_idle() -> None:
     story = Story()
     story.root = Usage(0.0, 0)
     health, now = story.health, story.now
@@ -365,7 +365,7 @@ def test_what_cannot_be_seen_is_not_idle() -> None:
         assert health.step(Sampled(None), now) == ()
 
 
-def test_an_idle_worker_that_works_again_is_well() -> None:
+def test_idle_worker_recovers_when_it_works_again() -> None:
     story = Story().advance(60.0)
     assert story.causes == [Cause.IDLE]
     assert story.advance(3.0, cpu=1.0).status is HealthStatus.HEALTHY
@@ -378,7 +378,7 @@ SERVER = Rules(idle_fails=False, url=URL, start_period_s=30.0)
 
 
 def asked(story: Story) -> Story:
-    """Serve what is due right now, as the loop does."""
+    """Send a Tick if a deadline is due, as the monitor loop does."""
     return story.tell(Tick()) if (story.health.due() or 0.0) <= story.now else story
 
 
@@ -398,7 +398,7 @@ def test_a_stall_of_the_monitor_is_not_the_servers_timeout() -> None:
     assert story.advance(2.0).health.reasons() != ()
 
 
-def test_good_answers_keep_it_healthy() -> None:
+def test_successful_url_checks_keep_the_worker_healthy() -> None:
     story = asked(Story(SERVER)).answer(True)
     assert story.status is HealthStatus.HEALTHY
     for _ in range(50):
@@ -407,7 +407,7 @@ def test_good_answers_keep_it_healthy() -> None:
     assert story.causes == []
 
 
-def test_failures_in_a_row_make_it_unhealthy() -> None:
+def test_consecutive_url_check_failures_make_the_worker_unhealthy() -> None:
     story = asked(Story(SERVER)).answer(True)
     for good in (False, False, True, False, False):
         story.advance(5.0).answer(good)
@@ -430,7 +430,7 @@ def test_failures_of_the_start_period_do_not_count() -> None:
     assert (story.causes, story.now) == ([Cause.URL_FAILS], 1040.0)
 
 
-def test_no_answer_in_time_is_a_failure_and_its_late_answer_is_nothing() -> None:
+def test_url_check_timeout_is_a_failure_and_its_late_response_is_ignored() -> None:
     story = asked(Story(SERVER)).answer(True)
     story.advance(5.0).tell(UrlCheckStarted(2)).advance(2.0)
     assert story.health.reasons() == ("1 recent health checks failed: no response within 2 s",)
@@ -439,7 +439,7 @@ def test_no_answer_in_time_is_a_failure_and_its_late_answer_is_nothing() -> None
     assert story.advance(3.0).questions == [1, 2, 3]
 
 
-def test_a_late_answer_to_the_life_before_is_nothing() -> None:
+def test_url_response_from_the_previous_run_is_ignored() -> None:
     story = asked(Story(SERVER)).tell(UrlCheckStarted(1), Ended(True, "exit code 1"), Started(78), Tick())
     assert story.questions == [1, 2]
     assert (
@@ -449,13 +449,13 @@ def test_a_late_answer_to_the_life_before_is_nothing() -> None:
     assert story.tell(UrlCheckDone(2, True, "HTTP status 200")).status is HealthStatus.HEALTHY
 
 
-def test_a_question_whose_asker_never_comes_back_fails_again_and_again() -> None:
+def test_stuck_url_check_keeps_counting_as_failures() -> None:
     story = asked(Story(SERVER)).answer(True).advance(5.0).tell(UrlCheckStarted(2)).advance(60.0)
     assert story.causes == [Cause.URL_FAILS]
     assert story.questions == [1, 2]
 
 
-def test_a_question_that_waits_for_its_turn_is_nobodys_failure() -> None:
+def test_queued_url_check_does_not_time_out() -> None:
     story = asked(Story(SERVER)).answer(True).advance(1000.0)
     assert (story.causes, story.questions) == ([], [1, 2])
 
@@ -469,7 +469,7 @@ def test_a_server_that_answers_is_not_idle() -> None:
 
 
 @pytest.mark.parametrize("interval_s", [0.5, 2.0, 7.0])
-def test_questions_keep_their_interval_whatever_the_timeout(interval_s: float) -> None:
+def test_url_checks_tolerate_any_ratio_of_interval_to_timeout(interval_s: float) -> None:
     story = asked(Story(Rules(idle_fails=False, url=UrlCheckRule(interval_s, 2.0, 10**9))))
     for _ in range(20):
         story.advance(interval_s)
@@ -481,7 +481,7 @@ def test_questions_keep_their_interval_whatever_the_timeout(interval_s: float) -
 # --- the monitor's own stall ---
 
 
-def test_a_stall_of_the_monitor_fails_nobody() -> None:
+def test_monitor_stall_does_not_fail_the_worker() -> None:
     story = Story(SILENT).tell(Heartbeat())
     story.now += 600.0
     story.tell(MonitorStalled(), Tick())

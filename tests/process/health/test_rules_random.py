@@ -1,4 +1,4 @@
-"""The rules under random events: what must hold whatever a worker, a server and a monitor do."""
+"""Invariants of the health rules under random worker, server and monitor events."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ WORDS: list[Callable[[random.Random], Event]] = [
 
 
 class Walk:
-    """One health on a random walk."""
+    """Feeds random events to one WorkerHealth."""
 
     def __init__(self, seed: int) -> None:
         self.chance = chance = random.Random(seed)
@@ -120,7 +120,7 @@ class Walk:
 
 
 @pytest.mark.parametrize("first", range(0, 200, 50))
-def test_random_walks(first: int) -> None:
+def test_invariants_hold_under_random_events(first: int) -> None:
     seen: set[Cause] = set()
     for seed in range(first, first + 50):
         walk = Walk(seed)

@@ -1,4 +1,4 @@
-"""Stacks of a hung worker: by py-spy or by signal, and never at the price of the worker's life."""
+"""Collecting a hung worker's stack traces with py-spy or a signal, without killing the worker."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ def test_stderr_that_is_no_file_cannot_be_read_back() -> None:
         assert worker.poll() is None
 
 
-def test_who_asked_for_nothing_and_no_py_spy() -> None:
+def test_missing_py_spy_and_signal_handler_are_explained() -> None:
     with process(WAIT) as worker:
         taken = take_stacks(worker.pid)
         assert taken.text == ""
@@ -99,7 +99,7 @@ def test_py_spy_finds_the_python_inside_a_shell(tmp_path: Path, monkeypatch: pyt
 
 
 @pytest.mark.parametrize("script", ["exit 1", "exec sleep 1000", "true"])
-def test_py_spy_that_fails_or_hangs_is_done_without(
+def test_failing_or_hanging_py_spy_falls_back_to_faulthandler(
     script: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fake_py_spy(tmp_path, monkeypatch, script)
@@ -111,20 +111,20 @@ def test_py_spy_that_fails_or_hangs_is_done_without(
         assert "py-spy could not read its processes" in take_stacks(worker.pid).by
 
 
-def test_stacks_without_end_are_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_stacks_are_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     fake_py_spy(tmp_path, monkeypatch, "head -c 300000 /dev/zero | tr '\\0' x")
     with process(WAIT) as worker:
         assert len(take_stacks(worker.pid).text) < 70_000
 
 
-def test_a_worker_that_has_gone(tmp_path: Path) -> None:
+def test_exited_worker_has_no_stacks(tmp_path: Path) -> None:
     with process(WAIT) as worker:
         worker.kill()
         worker.wait()
         assert take_stacks(worker.pid, [(worker.pid, STACK_SIGNAL)]).text == ""
 
 
-def test_threads_are_shown_with_what_they_sleep_in() -> None:
+def test_threads_are_listed_with_their_state() -> None:
     program = (
         f"import threading\nthreading.Thread(target=threading.Event().wait, daemon=True).start()\n{WAIT}"
     )

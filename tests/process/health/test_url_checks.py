@@ -1,4 +1,4 @@
-"""Health URLs against real servers: good ones, bad ones, slow ones, and such that drip."""
+"""Health URL checks against real servers that succeed, fail, stall or respond byte by byte."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.lighthouse.running import closed_port
 
 @contextlib.contextmanager
 def server(answer: Callable[[socket.socket, bytes], None]) -> Iterator[str]:
-    """Serves each connection in a thread, with what it was asked; yields its URL."""
+    """Yield the URL of a server that calls ``answer(connection, request)`` in a thread per connection."""
     ending = threading.Event()
     threads: list[threading.Thread] = []
 
@@ -51,7 +51,7 @@ def server(answer: Callable[[socket.socket, bytes], None]) -> Iterator[str]:
 
 
 def asking() -> list[threading.Thread]:
-    """The threads of the pool."""
+    """Return the threads of the URL check pool."""
     return [thread for thread in threading.enumerate() if thread.name == "procguard-url"]
 
 
@@ -72,12 +72,12 @@ def saying(text: bytes) -> Callable[[socket.socket, bytes], None]:
         (b"", False, "the connection was closed without a response"),
     ],
 )
-def test_what_a_server_says(text: bytes, good: bool, said: str) -> None:
+def test_response_determines_the_check_result(text: bytes, good: bool, said: str) -> None:
     with server(saying(text)) as url:
         assert ask(url, 5.0) == (good, said)
 
 
-def test_what_a_server_is_asked() -> None:
+def test_request_has_the_path_query_and_host() -> None:
     asked = []
 
     def note(connection: socket.socket, request: bytes) -> None:
@@ -103,21 +103,21 @@ def hold(connection: socket.socket, _: bytes) -> None:
 
 
 @pytest.mark.parametrize("slow", [drip, hold])
-def test_a_server_that_takes_too_long_does_not_get_longer(
+def test_slow_server_cannot_extend_the_timeout(
     slow: Callable[[socket.socket, bytes], None],
 ) -> None:
     with server(slow) as url:
         begun = time.monotonic()
         assert ask(url, 0.2) == (False, "no response within 0.2 s")
-        assert time.monotonic() - begun < 15.0  # the server would go on for 30 s
+        assert time.monotonic() - begun < 15.0  # The server would continue for 30 s.
 
 
-def test_a_tls_server_that_never_shakes_hands_does_not_get_longer() -> None:
+def test_stalled_tls_handshake_times_out() -> None:
     with server(hold) as url:
         assert ask(url.replace("http:", "https:"), 0.2) == (False, "no response within 0.2 s")
 
 
-def test_nobody_listens() -> None:
+def test_refused_connection_fails_the_check() -> None:
     with closed_port() as port:
         good, said = ask(f"http://127.0.0.1:{port}/", 1.0)
     assert (good, said) == (False, "Connection refused")
@@ -130,14 +130,14 @@ def test_nobody_listens() -> None:
         *("http://[::1/", "http://a/b c", "http://a/b\nHost: c", "http://ü/", "http://a/\0"),
     ],
 )
-def test_a_url_that_cannot_be_asked_is_named(url: str) -> None:
+def test_invalid_url_is_rejected(url: str) -> None:
     with pytest.raises(UsageError, match=r"health_check_url: .* is not a valid URL"):
         checked_url(url)
     assert not ask(url, 1.0)[0]
 
 
 class Answers:
-    """What the pool tells, in order."""
+    """Records the events of the URL check pool."""
 
     def __init__(self) -> None:
         self.begun: list[str] = []
@@ -150,7 +150,7 @@ class Answers:
             self.answered[worker_id] = event
 
 
-def test_many_are_asked_at_once_and_no_more_than_there_are_threads() -> None:
+def test_checks_run_concurrently_up_to_the_thread_limit() -> None:
     answers, free = Answers(), threading.Event()
 
     def wait(connection: socket.socket, _: bytes) -> None:
@@ -172,7 +172,7 @@ def test_many_are_asked_at_once_and_no_more_than_there_are_threads() -> None:
     until(lambda: not asking())
 
 
-def test_a_question_that_waits_is_replaced_by_the_next_of_the_same_worker() -> None:
+def test_queued_check_is_replaced_by_the_next_check_of_the_same_worker() -> None:
     answers, free = Answers(), threading.Event()
 
     def wait(connection: socket.socket, _: bytes) -> None:
@@ -193,7 +193,7 @@ def test_a_question_that_waits_is_replaced_by_the_next_of_the_same_worker() -> N
     until(lambda: not asking())
 
 
-def test_one_after_the_other_needs_one_thread() -> None:
+def test_sequential_checks_reuse_one_thread() -> None:
     answers = Answers()
     checks = UrlChecks(answers)
     with server(saying(b"HTTP/1.1 200 OK\r\n\r\n")) as url:
@@ -211,7 +211,7 @@ class NoThread(threading.Thread):
         raise RuntimeError("can't start new thread")
 
 
-def test_without_any_thread_a_question_is_answered_and_counts_for_nothing(
+def test_check_that_gets_no_thread_completes_without_counting_as_a_failure(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     answers = Answers()
@@ -236,7 +236,7 @@ def test_without_any_thread_a_question_is_answered_and_counts_for_nothing(
     until(lambda: not asking())
 
 
-def test_without_another_thread_a_question_waits_for_the_one_there_is(
+def test_check_waits_for_an_existing_thread_if_no_new_thread_can_start(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     answers, free = Answers(), threading.Event()

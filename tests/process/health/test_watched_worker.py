@@ -1,4 +1,4 @@
-"""What the monitor holds of one worker: the CPU figure, whoever else asks for it."""
+"""A worker's CPU percentage does not depend on how often it is queried."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from procguard.process.health.watched_worker import WatchedWorker
 
 
 class Process:
-    """Stands in for the tree of a real one."""
+    """A stand-in for ProcessTree."""
 
     cpu_s = 10.0
 
@@ -37,14 +37,14 @@ def cpu_percent(watched: WatchedWorker, now: float, used_s: float = 0.0) -> floa
     return usage.cpu_percent
 
 
-def test_a_question_of_somebody_else_does_not_change_the_figure(watched: WatchedWorker) -> None:
-    """The worker is busy for the first of 1.8 s; somebody else asks after 1.7 s."""
+def test_other_queries_do_not_change_cpu_percent(watched: WatchedWorker) -> None:
+    """The worker is busy for the first second of 1.8 s, and another client queries after 1.7 s."""
     assert cpu_percent(watched, 100.0) is None
     assert cpu_percent(watched, 101.7, used_s=1.0) == pytest.approx(100 / 1.7)
     assert cpu_percent(watched, 101.8) == pytest.approx(100 / 1.8)
 
 
-def test_however_often_it_is_asked_for_the_figure_is_of_the_last_seconds(watched: WatchedWorker) -> None:
+def test_cpu_percent_covers_recent_seconds_despite_frequent_queries(watched: WatchedWorker) -> None:
     for tenth in range(50):
         cpu_percent(watched, 100.0 + tenth / 10, used_s=0.1)
     assert cpu_percent(watched, 105.0, used_s=0.1) == pytest.approx(100)
@@ -53,7 +53,7 @@ def test_however_often_it_is_asked_for_the_figure_is_of_the_last_seconds(watched
     assert cpu_percent(watched, 107.1) == pytest.approx(0)
 
 
-def test_a_new_process_begins_anew(watched: WatchedWorker) -> None:
+def test_new_process_resets_cpu_percent(watched: WatchedWorker) -> None:
     cpu_percent(watched, 100.0)
     watched.process_started(8, at=0.0)
     assert cpu_percent(watched, 102.0, used_s=1.0) is None

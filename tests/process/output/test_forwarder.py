@@ -24,7 +24,7 @@ def run_to_exit(manager, script, log_file):
 
 
 def test_guard_and_workers_share_a_stdout_that_is_a_socket(tmp_path):
-    """As under journald, where /dev/stdout cannot be reopened."""
+    """This is the case under journald, where /dev/stdout cannot be reopened."""
     workers = [
         {"worker_id": name, "command": f"sh -c 'echo {name}-out; echo {name}-err >&2'", "log_file": path}
         for name, path in {"a": "/dev/stdout", "b": "/dev/stdout", "c": "/dev/fd/1"}.items()

@@ -62,7 +62,7 @@ def test_output_continues_at_the_same_path_and_offset(running, detach):
 
 
 @pytest.mark.parametrize("rotate", [os.unlink, rename, lambda path: os.truncate(path, 0)])
-def test_last_words_are_readable_after_repeated_rotation(running, rotate):
+def test_tail_is_readable_after_repeated_rotation(running, rotate):
     log, output = running
     for line in (b"third last\n", b"second\n", b"last\n"):
         rotate(log.path)
