@@ -135,7 +135,7 @@ class Fleet:
             self._quiet_at = max(self._quiet_at, schedule.gray.at + FORCED_KILL_S)
         try:
             self._run_to_the_end()
-        except Exception as error:  # noqa: BLE001  # whoever raised it: a bug, with the seed that shows it
+        except Exception as error:  # noqa: BLE001  # any exception is a bug, reported with its seed
             self.findings.report("no-bug", "".join(format_exception(error)))
         try:
             return Result(

@@ -292,7 +292,7 @@ def _faults(random: Random, names: tuple[str, ...], min_replicas: int) -> tuple[
     for kind in kinds:
         at = random.uniform(FIRST_FAULT_S, LAST_FAULT_S)
         if kind is Kind.GONE and not spare:
-            kind = Kind.CRASH  # noqa: PLW2901  # nobody can be spared
+            kind = Kind.CRASH  # noqa: PLW2901  # no member can be removed
         fault = _fault(random, kind, at, names)
         faults.append(fault._replace(who=(spare.pop(),)) if kind is Kind.GONE else fault)
     return tuple(sorted(faults, key=lambda fault: fault.at))

@@ -178,7 +178,7 @@ class Task:
             self._run()
         except Killed:
             pass
-        except Exception as error:  # noqa: BLE001  # whatever it is: the simulation says what that means
+        except Exception as error:  # noqa: BLE001  # the callback handles it
             self._failed(error)
 
 
@@ -231,7 +231,7 @@ class TaskWorker:
             job, future = self._jobs.pop(0)
             try:
                 job()
-            except Exception as error:  # noqa: BLE001  # it belongs to the one who waits for the future
+            except Exception as error:  # noqa: BLE001  # delivered through the future
                 future.set_exception(error)
             else:
                 future.set_result(None)

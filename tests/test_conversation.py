@@ -488,7 +488,7 @@ def test_a_lost_notification_is_recovered_when_a_later_one_arrives(trio: Stage) 
     assert len(trio["a"].told) == 2
 
 
-def test_a_lost_answer_is_given_again(trio: Stage) -> None:
+def test_a_lost_quorum_reply_is_resent(trio: Stage) -> None:
     trio["a"].wire.lost = (QuorumFormed,)
     for name in NAMES:
         trio[name].ask()
@@ -787,7 +787,7 @@ def test_each_exit_is_reported_once_and_the_survivors_continue(seed: int) -> Non
         if rng.random() < 0.5:
             disturb_harmlessly_for(stage, rng, victim)
         survivors = [name for name in NAMES if name != victim]
-        stage.advance_until(lambda: all(ended[-1] in told_of(stage[name]) for name in survivors))  # noqa: B023  # at once
+        stage.advance_until(lambda: all(ended[-1] in told_of(stage[name]) for name in survivors))  # noqa: B023  # called right away
         stage.trainers.pop(victim, None)
         stage.quorum(*survivors)
         stage.add(victim)

@@ -128,7 +128,7 @@ def _is_ours(process: psutil.Process, mark: str) -> bool:
 
 @pytest.mark.parametrize("is_proactive", [True, False], ids=["proactive", "waiting"])
 @pytest.mark.parametrize("how", HOWS)
-def test_the_survivors_go_on(jobs: dict[tuple[str, bool], Job], how: str, is_proactive: bool) -> None:
+def test_survivors_continue(jobs: dict[tuple[str, bool], Job], how: str, is_proactive: bool) -> None:
     job = jobs[how, is_proactive]
     (ending,) = job.victim.events("ending")
     assert ending["step"] == AT_STEP and ending["how"] == how

@@ -252,7 +252,7 @@ def test_an_error_names_the_variable_that_held_the_value() -> None:
     assert problem_of(TORCHFT_TIMEOUT_SEC="soon").startswith("TORCHFT_TIMEOUT_SEC: 'soon' ")
 
 
-def test_all_that_is_wrong_is_said_at_once() -> None:
+def test_all_invalid_variables_are_reported_together() -> None:
     problem = problem_of(PROCGUARD_LIGHTHOUSE="host:0", RANK="-1", PROCGUARD_TIMEOUT_SEC="60")
     assert [line.split(":")[0] for line in problem.splitlines()] == ["PROCGUARD_LIGHTHOUSE", "RANK"]
 
