@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -130,9 +131,12 @@ def test_abort_while_configure_waits_for_a_peer_that_never_configures(ranks: Ran
 
 def test_abort_while_configure_waits_for_a_host_that_does_not_answer(ranks: Ranks) -> None:
     (group,) = ranks.add(1)
-    blocked = ranks.start(group.configure, [group.handle(), "192.0.2.1:4711"], 0, 1, LONG)  # TEST-NET-1
-    group.abort(1)
-    assert isinstance(error_of(blocked), CollectiveAborted)
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as server:
+        host, port = server.getsockname()
+        with socket.create_connection((host, port)):  # fills the backlog, so the next connection hangs
+            blocked = ranks.start(group.configure, [group.handle(), f"{host}:{port}"], 0, 1, LONG)
+            group.abort(1)
+            assert isinstance(error_of(blocked), CollectiveAborted)
 
 
 def test_abort_is_sticky_also_before_configure(ranks: Ranks) -> None:
