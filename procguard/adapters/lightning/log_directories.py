@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Any
 
 from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
@@ -19,6 +20,7 @@ class LogDirectories:
     def __init__(self, loggers: list[Any]) -> None:
         self._loggers = [each for each in loggers if isinstance(each, (CSVLogger, TensorBoardLogger))]
         self._is_numbered = [not has_version(each) for each in self._loggers]
+        self._began_at = time.time()
         self.has_logged = False
         """Whether this process has trained, so that its files may hold metrics."""
 
@@ -31,4 +33,4 @@ class LogDirectories:
                 directory = logger.log_dir
                 set_version(logger, version)
                 if not self.has_logged:
-                    remove_own_events(directory, logger.log_dir)
+                    remove_own_events(directory, logger.log_dir, self._began_at)

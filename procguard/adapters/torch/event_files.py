@@ -12,12 +12,18 @@ SETUP_FILES = {"hparams.yaml", "config.yaml"}
 """What Lightning writes into a log directory before training."""
 
 
-def remove_own_events(directory: str, job_directory: str) -> None:
-    """Delete this process's event files, and a directory other than the job's if it holds no results."""
+def remove_own_events(directory: str, job_directory: str, since: float) -> None:
+    """Delete this process's event files, and a directory other than the job's if it holds no results.
+
+    Args:
+        since: the Unix time at which this run began. A restarted container may have the host name and PID of
+            its predecessor, whose files must stay.
+    """
     path = Path(directory)
     with suppress(OSError):  # it may be remote, or another replica may be removing it
-        for file in path.glob(f"events.out.tfevents.*.{escape(socket.gethostname())}.{os.getpid()}.*"):
-            file.unlink()
+        for file in path.glob(f"events.out.tfevents.[0-9]*.{escape(socket.gethostname())}.{os.getpid()}.*"):
+            if int(file.name.split(".")[3]) >= int(since):
+                file.unlink()
         if directory != job_directory and (remaining := set(os.listdir(path))) <= SETUP_FILES:
             for name in remaining:
                 (path / name).unlink()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import time
 from typing import Any
 
 from transformers.integrations.integration_utils import TensorBoardCallback, default_logdir
@@ -33,7 +34,7 @@ class CallbackState:
             and type(each).__module__.partition(".")[0] not in ("transformers", "procguard")
         ]
         self._initial: dict[int, dict[str, Any]] = {}
-        self._has_trained = False
+        self._has_trained, self._began_at = False, time.time()
         self._boards = [each for each in callbacks if _names_its_run_by_time(each)]
         for each in self._boards:
             each.logging_dir = os.path.join(trainer.args.output_dir, default_logdir())
@@ -53,7 +54,7 @@ class CallbackState:
                 board.tb_writer.close()
                 board.tb_writer = None
                 if not self._has_trained:
-                    remove_own_events(board.logging_dir, directory)
+                    remove_own_events(board.logging_dir, directory, self._began_at)
             board.logging_dir = directory
 
     def step_committed(self) -> None:

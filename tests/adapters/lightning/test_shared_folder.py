@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import csv
 import importlib.util
+import os
+import socket
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -15,10 +17,11 @@ if importlib.util.find_spec("lightning") is None:  # importing it takes seconds
 
 import lightning
 from lightning.pytorch.cli import SaveConfigCallback
-from lightning.pytorch.loggers import CSVLogger
+from lightning.pytorch.loggers import CSVLogger, TensorBoardLogger
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
 from procguard.adapters.lightning.internals import share_folder
+from procguard.adapters.lightning.log_directories import LogDirectories
 
 pytestmark = pytest.mark.filterwarnings("ignore")  # raised by Lightning and torch
 
@@ -68,3 +71,18 @@ def test_each_replica_can_save_the_lightning_cli_config(tmp_path: Path) -> None:
         share_folder(training)
         saving.setup(training, None, "fit")
     assert (tmp_path / "config.yaml").read_text() == "layers: 3"
+
+
+def test_a_restart_with_the_same_host_name_and_pid_keeps_the_earlier_events(tmp_path):
+    pytest.importorskip("tensorboard")
+    earlier = (
+        tmp_path / "version_0" / f"events.out.tfevents.1700000000.{socket.gethostname()}.{os.getpid()}.0"
+    )
+    earlier.parent.mkdir()
+    earlier.touch()
+    logger = TensorBoardLogger(tmp_path, name="")
+    directories = LogDirectories([logger])
+    for _ in range(2):  # a restarted replica loads the state more than once
+        logger.log_hyperparams({})
+        directories.load_state_dict([0])
+    assert list(tmp_path.glob("*/events.*")) == [earlier]
