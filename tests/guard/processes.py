@@ -72,7 +72,8 @@ def process(
     ) as running:
         try:
             # Popen waits for exec, but the new environment appears in /proc slightly later.
-            until(lambda: running.poll() is not None or tokens_of(running.pid), "its environment")
+            peek = os.WEXITED | os.WNOHANG | os.WNOWAIT  # unlike poll(), this leaves a zombie unreaped
+            until(lambda: os.waitid(os.P_PID, running.pid, peek) or tokens_of(running.pid), "its environment")
             yield running
         finally:
             running.kill()
