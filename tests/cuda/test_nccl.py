@@ -224,7 +224,8 @@ def test_collectives_of_different_steps_fail(ranks):
     works = [group.allreduce([full(step, 1)], step=step) for step, group in enumerate(ranks.warm())]
     until(lambda: all(group.errored() for group in ranks.groups))
     assert any(isinstance(group.errored(), CollectiveMismatch) for group in ranks.groups)
-    assert all(work.get_future().done() for work in works)
+    # A group records its error first, and then fails the pending futures.
+    assert all(isinstance(work.get_future().exception(DEADLINE_S), CollectiveError) for work in works)
 
 
 def test_graph_capture_can_begin_after_a_collective(ranks):
