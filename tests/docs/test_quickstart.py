@@ -89,7 +89,7 @@ def test_quickstart_survives_a_kill_and_heals(terminal, tmp_path):
 def test_readme_example_learns_the_sum(lighthouse, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (script,) = code_blocks("README.md", "python")
-    script, count = re.subn(r"loader.epoch < \d+", "loader.epoch < 4", script)
+    script, count = re.subn(r"loader\.epochs\(\d+\)", "loader.epochs(4)", script)
     assert count == 1
     names = {}
     exec(script, names)
