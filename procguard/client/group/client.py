@@ -18,7 +18,8 @@ from contextlib import suppress
 from math import inf
 from typing import NamedTuple, Protocol, TypeVar
 
-from procguard.client.membership.requests import describe_wait
+from procguard.client.membership.requests import RETRY_LAST_S, describe_wait
+from procguard.client.membership.session import RETRY_FIRST_S, RetryTimer
 from procguard.errors import ProtocolError, QuorumForgone, QuorumTimeout, ReplicaGroupLost, UsageError
 from procguard.system.deadlines import Suspensions
 from procguard.system.wakeup import Wakeup
@@ -39,8 +40,6 @@ from procguard.wire.messages import Cause, CauseKind, Incarnation, Participant
 
 _log = logging.getLogger(__name__)
 
-RETRY_FIRST_S = 0.1
-RETRY_LAST_S = 0.25
 LOOKUP_AFTER = 2
 """The number of unanswered requests after which the server's address is looked up again."""
 LOOKUP_TIMEOUT_S = 1.0
@@ -318,7 +317,8 @@ class GroupClient:
         left_s: Callable[[], float],
     ) -> A | None:
         """Retry a request until ``answers`` accepts a reply. Return None on a timeout."""
-        retry_s, retry_at, unanswered = RETRY_FIRST_S, self._clock(), 0
+        retry, unanswered = RetryTimer(RETRY_LAST_S), 0
+        retry.due_at = self._clock()
         while True:
             if self._loss is not None:
                 raise self._loss
@@ -330,17 +330,16 @@ class GroupClient:
                 limit_s = LOOKUP_TIMEOUT_S if self._transport is None else LOOKUP_AGAIN_TIMEOUT_S
                 self._find(min(limit_s, give_up_at - now))
                 unanswered = 0
-            elif self._eviction is not None and now >= retry_at:
+            elif self._eviction is not None and now >= retry.due_at:
                 self._find(min(LOOKUP_AGAIN_TIMEOUT_S, give_up_at - now), reconnect=False)
             if self._transport is None:
                 self._pause(RETRY_FIRST_S)
                 continue
-            if now >= retry_at:
+            if now >= retry.due_at:
                 self._transport.send(GROUP.encode(request()))
                 unanswered += 1
-                retry_at = self._clock() + retry_s
-                retry_s = min(2 * retry_s, RETRY_LAST_S)
-            for message in self._receive(self._transport, min(retry_at, give_up_at) - self._clock()):
+                retry.schedule(self._clock())
+            for message in self._receive(self._transport, min(retry.due_at, give_up_at) - self._clock()):
                 unanswered = 0
                 if isinstance(message, GroupWaiting):
                     self._waiting = message

@@ -26,7 +26,8 @@ from __future__ import annotations
 from math import inf
 from typing import NamedTuple
 
-from procguard.client.membership.requests import WITHDRAWAL_TIMEOUT_S
+from procguard.client.membership.requests import RETRY_LAST_S, WITHDRAWAL_TIMEOUT_S
+from procguard.client.membership.session import RetryTimer
 from procguard.wire.divergence import of_group, parted, with_sum
 from procguard.wire.group_messages import (
     FromRank,
@@ -51,9 +52,6 @@ from procguard.wire.messages import (
     StopScope,
 )
 from procguard.wire.protocol import Message
-
-RETRY_FIRST_S = 0.1
-RETRY_LAST_S = 0.25
 
 
 class Answer(NamedTuple):
@@ -101,8 +99,7 @@ class GroupCore:
         self._drain = StopScope.NONE, ""
         """The stop that an operator requested while the ranks were waiting."""
         self._withdraw_at = inf
-        self._retry_at = inf
-        self._retry_s = RETRY_FIRST_S
+        self._retry = RetryTimer(RETRY_LAST_S)
         self._effects: list[Effect] = []
 
     def rejoined(self, incarnation: Incarnation) -> None:
@@ -133,7 +130,7 @@ class GroupCore:
 
     def time_passed(self, now: float) -> tuple[Effect, ...]:
         """Retry unanswered requests to the lighthouse, and send the ranks the reason for their wait."""
-        if now >= self._retry_at:
+        if now >= self._retry.due_at:
             self._asked = {rank: asked for rank, asked in self._asked.items() if asked.expires_at > now}
             self._request(now)
             self._send_reason()
@@ -141,7 +138,7 @@ class GroupCore:
 
     def next_deadline(self) -> float:
         """Return when ``time_passed`` is due."""
-        return self._retry_at
+        return self._retry.due_at
 
     # --- quorum
 
@@ -158,7 +155,7 @@ class GroupCore:
         repeated = known is not None and known.asks.participant == asks.participant
         self._asked[asks.group_rank] = _Asked(peer, asks, now + asks.ttl_s)
         if not repeated:
-            self._retry_s = RETRY_FIRST_S
+            self._retry.reset_delay()
             self._request(now)
 
     def _this_round(self) -> dict[int, _Asked]:
@@ -174,7 +171,7 @@ class GroupCore:
         if not self._is_complete():
             self._withdraw_at = inf
         if not self._asked:
-            self._retry_at = inf
+            self._retry.due_at = inf
             return
         asking = self._this_round()
         if self._is_complete():
@@ -200,8 +197,7 @@ class GroupCore:
             rounds = {asked.asks.participant.round for asked in self._asked.values()}
             for this in sorted(rounds):  # the ranks may be in different rounds
                 self._effects.append(Request(AnswerWanted(self._token, self._incarnation, this)))
-        self._retry_at = now + self._retry_s
-        self._retry_s = min(2 * self._retry_s, RETRY_LAST_S)
+        self._retry.schedule(now)
 
     def _form(self, formed: QuorumFormed) -> None:
         """Pass a quorum to the ranks that are waiting for its round, which may not be the newest."""
@@ -224,7 +220,7 @@ class GroupCore:
         self._asked = {r: asked for r, asked in self._asked.items() if asked.asks.participant.round > this}
         self._waiting, self._drain, self._withdraw_at = None, (StopScope.NONE, ""), inf
         if not self._asked:
-            self._retry_at = inf
+            self._retry.due_at = inf
 
     def _send_reason(self) -> None:
         asking = self._this_round()

@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from procguard.client.membership.session import Reconnect, ToLighthouse
+from procguard.client.membership.session import Reconnect, RetryTimer, ToLighthouse
 from procguard.wire.messages import (
     Ack,
     Cause,
@@ -42,7 +42,6 @@ from procguard.wire.messages import (
 )
 from procguard.wire.protocol import KIND_OF, Message
 
-RETRY_FIRST_S = 0.1
 RETRY_LAST_S = 0.25
 SILENCE_FIRST_S = 2.0
 """Reconnect after this much silence. A pending request normally gets a reply or status twice per second."""
@@ -113,8 +112,7 @@ class Requests:
         self._asks: Participant | None = None
         self._expires_at = inf
         self._leave: Leave | None = None
-        self._retry_at = inf
-        self._retry_s = RETRY_FIRST_S
+        self._retry = RetryTimer(RETRY_LAST_S)
         self._silent_at = inf
         self._silence_s = SILENCE_FIRST_S
         self._effects: list[Effect] = []
@@ -214,7 +212,7 @@ class Requests:
     def give_up(self) -> None:
         """Clear the pending request and stop retrying."""
         self.pending = RequestKind.NONE
-        self._retry_at = self._silent_at = inf
+        self._retry.due_at = self._silent_at = inf
 
     def incarnation_ended(self, incarnation: Incarnation, epoch: int) -> tuple[Effect, ...]:
         """Stop claiming an incarnation that, according to the listener, ended in ``epoch``.
@@ -236,7 +234,7 @@ class Requests:
         if isinstance(message, Welcome):
             self._welcome(message, now)
         elif isinstance(message, QuorumFormed):
-            self._formed(message, now)
+            self._formed(message)
         elif isinstance(message, QuorumWaiting):
             self.waiting = message
         elif isinstance(message, Drain):
@@ -248,7 +246,7 @@ class Requests:
         elif isinstance(message, HelloWanted) and self._over and self.pending is RequestKind.LEAVE:
             self.give_up()
         elif isinstance(message, HelloWanted):
-            self._hello(now)
+            self._send_hello()
         elif isinstance(message, Rejected):
             self.refusal = message
         elif isinstance(message, Ack) and message.kind == _ACKNOWLEDGED.get(self.pending):
@@ -264,16 +262,16 @@ class Requests:
             self._silence_s = min(2 * self._silence_s, SILENCE_LAST_S)
             self._silent_at = now + self._silence_s
             self._request(now)
-        elif now >= self._retry_at:
+        elif now >= self._retry.due_at:
             self._request(now)
         return self._flush()
 
     def next_deadline(self) -> float:
         """Return when ``time_passed`` is due."""
-        return min(self._retry_at, self._silent_at)
+        return min(self._retry.due_at, self._silent_at)
 
     def _start(self, now: float) -> tuple[Effect, ...]:
-        self._retry_s = RETRY_FIRST_S
+        self._retry.reset_delay()
         self.refusal = None
         self._reset_silence(now)
         self._request(now)
@@ -287,7 +285,7 @@ class Requests:
         """Send the message that the request needs next, and schedule a retry."""
         rejoins = self._over and self.pending is not RequestKind.LEAVE
         if self.welcome is None or rejoins or self.pending is RequestKind.JOIN:
-            self._hello(now)
+            self._send_hello()
         elif self.pending in _ABOUT_QUORUM:
             assert self._asks is not None
             asks = self._asks
@@ -300,17 +298,13 @@ class Requests:
         elif self.pending is RequestKind.LEAVE:
             assert self._leave is not None
             self._effects.append(ToLighthouse(self._leave))
-        self._retry_at = now + self._retry_s
-        self._retry_s = min(2 * self._retry_s, RETRY_LAST_S)
+        self._retry.schedule(now)
 
-    def _hello(self, now: float) -> None:
+    def _send_hello(self, *, force_claim: bool = False) -> None:
         """Send a Hello. It claims the current incarnation, for a restarted lighthouse, unless that ended."""
-        self._send_hello(claims=not self._over)
-
-    def _send_hello(self, *, claims: bool) -> None:
         hello = self.hello._replace(epoch=self.epoch, topic=self._topic)
         self._topic = b""
-        if self.welcome is not None and claims:
+        if self.welcome is not None and (force_claim or not self._over):
             claim = self._last_quorum.claim if self._last_quorum else None
             hello = hello._replace(claim=Claim(self.welcome.incarnation, claim))
         self._effects.append(ToLighthouse(hello))
@@ -321,7 +315,7 @@ class Requests:
             return
         if known is not None and welcome.incarnation < known.incarnation:
             if welcome.epoch > max(known.epoch, self._over_since):
-                self._send_hello(claims=True)  # a delayed Hello made it adopt an earlier incarnation
+                self._send_hello(force_claim=True)  # a delayed Hello made it adopt an earlier incarnation
             return
         returns = self._over and known is not None and welcome.incarnation == known.incarnation
         if returns and welcome.epoch <= self._over_since:
@@ -366,11 +360,11 @@ class Requests:
             self.group_address = found.group_address
             self.give_up()
 
-    def _formed(self, formed: QuorumFormed, now: float) -> None:
+    def _formed(self, formed: QuorumFormed) -> None:
         if self.pending not in _ABOUT_QUORUM or self.welcome is None:
             return
         if formed.epoch < self.epoch:
-            self._hello(now)  # it knows this member from the listener, whose epoch is outdated
+            self._send_hello()  # it knows this member from the listener, whose epoch is outdated
             return
         assert self._asks is not None
         me = (self.hello.replica_id, self.welcome.incarnation, self._asks.round)
@@ -384,7 +378,7 @@ class Requests:
 
     def _flush(self) -> tuple[Effect, ...]:
         effects, self._effects = self._effects, []
-        return tuple(effects) if effects else ()
+        return tuple(effects)
 
 
 def describe_wait(waiting: QuorumWaiting | None) -> str:

@@ -14,10 +14,10 @@ from __future__ import annotations
 
 import logging
 import signal
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from math import inf
-from typing import Any, NamedTuple
+from typing import Concatenate, NamedTuple, ParamSpec
 
 from msgspec import Struct
 
@@ -54,7 +54,6 @@ from procguard.wire.messages import (
     NoticeBatch,
     Obituary,
     Phase,
-    QuorumClaim,
     Rejected,
     Rejoin,
     Resync,
@@ -130,6 +129,8 @@ class ToTrainer(Struct, frozen=True):
 
 
 Effect = ToLighthouse | Subscribe | Reconnect | ToTrainer
+Effects = Iterator[Effect]
+P = ParamSpec("P")
 
 
 class SessionState(Enum):
@@ -141,6 +142,152 @@ class SessionState(Enum):
     """The incarnation has ended. The trainer may rejoin."""
     REPORTING_DEATH = auto()
     DONE = auto()
+
+
+class RetryTimer:
+    """Schedules the retries of a request, with a delay that doubles from ``RETRY_FIRST_S`` to ``max_s``."""
+
+    def __init__(self, max_s: float) -> None:
+        self.due_at, self.max_s = inf, max_s
+        self._delay_s = RETRY_FIRST_S
+
+    def reset_delay(self) -> None:
+        self._delay_s = RETRY_FIRST_S
+
+    def schedule(self, now: float) -> None:
+        self.due_at = now + self._delay_s
+        self._delay_s = min(2 * self._delay_s, self.max_s)
+
+
+class HeartbeatSender:
+    """Schedules and builds the heartbeats, and the ``Vitals`` that accompany some of them."""
+
+    def __init__(self, threaded: bool) -> None:
+        self.due_at, self.interval_s = inf, 0.1
+        self._threaded = threaded
+        self._sent_at = 0.0
+        self._one_way = False
+        self._vitals: Vitals | None = None
+        self._vitals_due_at = 0.0
+
+    def send(self, token: bytes, incarnation: Incarnation, trainer: TrainerStatus, now: float) -> Effects:
+        self._sent_at = now
+        self.due_at = max(self.due_at + self.interval_s, now + self.interval_s / 2)
+        status = trainer.stopped, trainer.phase, trainer.progress, trainer.step, trainer.stops
+        yield ToLighthouse(Heartbeat(token, incarnation, self._threaded, *status), self._one_way)
+        # Alternate between the connections, so that a lost packet on one does not stop all heartbeats. Only
+        # the request connection can carry a reply.
+        self._one_way = not self._one_way
+        if trainer.compute_us or trainer.nonfinite_steps or self._vitals is not None:
+            saved = SavedState(*trainer.saved) if trainer.saved else None
+            vitals = Vitals(token, trainer.compute_us, trainer.nonfinite_steps, saved)
+            if now >= self._vitals_due_at or self._has_changed(vitals):
+                self._vitals, self._vitals_due_at = vitals, now + VITALS_INTERVAL_S
+                yield ToLighthouse(vitals)
+
+    def align_with_beacon(self, now: float) -> None:
+        """Move the next heartbeat up to a beacon, so that all members' heartbeats wake the lighthouse once.
+
+        This never delays a heartbeat, or repeats one that was just sent.
+        """
+        was_just_sent = now - self._sent_at < self.interval_s / 10
+        if self.due_at < inf and not was_just_sent and self.interval_s <= TOGETHER_INTERVAL_S_MAX:
+            self.due_at = now
+
+    def _has_changed(self, vitals: Vitals) -> bool:
+        last = self._vitals
+        if last is None or vitals.nonfinite_steps != last.nonfinite_steps:
+            return True
+        change_us = abs(vitals.compute_us - last.compute_us)
+        return change_us > max(VITALS_CHANGE_US, VITALS_CHANGE * last.compute_us)
+
+
+class ConnectionMonitor:
+    """Reconnects to a silent lighthouse with backoff, and reports the outage to the trainer."""
+
+    def __init__(self) -> None:
+        self._received_at = self._published_at = 0.0
+        self._timeout_s = SILENCE_FIRST_S
+
+    @property
+    def reconnect_at(self) -> float:
+        return min(self._received_at + self._timeout_s, self._published_at + NOTICES_TIMEOUT_S)
+
+    def start(self, now: float) -> None:
+        self._received_at = self._published_at = now
+
+    def on_message(self, now: float, *, is_broadcast: bool) -> Effects:
+        if self._timeout_s > SILENCE_FIRST_S:
+            yield _log(logging.INFO, "The lighthouse is reachable again")
+            yield ToTrainer(LighthouseAway(is_away=False))
+        self._received_at, self._timeout_s = now, SILENCE_FIRST_S
+        if is_broadcast:
+            self._published_at = now
+
+    def reconnect(self, lease_s: float, now: float) -> Effects:
+        """Reconnect. ``lease_s`` is how long training can continue without the lighthouse, for the log."""
+        yield Reconnect()
+        if now >= self._received_at + self._timeout_s:
+            yield ToTrainer(LighthouseAway(is_away=True))
+            text = f"No response from the lighthouse for {self._timeout_s:g} s, reconnecting; " + (
+                f"training continues without it for up to {lease_s:g} s"
+                if lease_s
+                else "quorum requests wait until it is reachable"
+            )
+        else:
+            text = (
+                f"No broadcast from the lighthouse for {NOTICES_TIMEOUT_S:g} s although it responds to "
+                "requests; reconnecting"
+            )
+        yield _log(logging.WARNING if self._timeout_s == SILENCE_FIRST_S else logging.INFO, text)
+        self.start(now)
+        self._timeout_s = min(2 * self._timeout_s, SILENCE_LAST_S)
+
+
+class NoticeTracker:
+    """Tracks the sequence number of the lighthouse's notifications, and requests the missed ones."""
+
+    def __init__(self) -> None:
+        self.epoch = self.seq = 0
+        self.resync_at = self.renew_at = inf
+
+    def raise_epoch(self, epoch: int) -> None:
+        """Adopt a later epoch, in which sequence numbers restart."""
+        if epoch > self.epoch:
+            self.epoch, self.seq = epoch, 0
+
+    def check_for_gap(self, hello: Hello | None, epoch: int, seq: int) -> Effects:
+        """Request missed notifications, if any. If the request is lost, the next beacon repeats it."""
+        self.raise_epoch(epoch)
+        if epoch == self.epoch and seq > self.seq and hello is not None:
+            yield ToLighthouse(Resync(hello.token, self.epoch, self.seq))
+
+    def resync(self, hello: Hello | None, lease_s: float, now: float) -> Effects:
+        """Request missed notifications. The reply confirms that none remain, which renews the quorum's lease.
+
+        Without ``hello``, the request is only postponed.
+        """
+        self.resync_at = max(self.resync_at, now + BEACON_TIMEOUT_S)
+        if hello is not None:
+            self.schedule_renewal(lease_s, now)
+            yield ToLighthouse(Resync(hello.token, self.epoch, self.seq, now if lease_s else 0.0))
+
+    def expect_beacon(self, now: float) -> None:
+        self.resync_at = now + BEACON_TIMEOUT_S
+
+    def schedule_renewal(self, lease_s: float, now: float) -> None:
+        self.renew_at = now + lease_s / RENEWALS_PER_LEASE if lease_s else inf
+
+
+def _event(
+    handle: Callable[Concatenate[Session, P], Effects],
+) -> Callable[Concatenate[Session, P], tuple[Effect, ...]]:
+    """Make an event handler return its effects as a tuple, and do nothing once the session is done."""
+
+    def run(session: Session, /, *args: P.args, **kwargs: P.kwargs) -> tuple[Effect, ...]:
+        return () if session.state is SessionState.DONE else tuple(handle(session, *args, **kwargs))
+
+    return run
 
 
 class Session:
@@ -157,396 +304,197 @@ class Session:
         self.state = SessionState.NEW
         self.is_left_behind = False
         """The others have continued without this replica, which made no progress and has not returned."""
-        self._threaded = threaded
-        self._topic = topic
-        self._pass_notices = pass_notices
+        self._topic, self._pass_notices = topic, pass_notices
         self._hello: Hello | None = None
         """The trainer's Hello. The claim and the epoch are filled in when it is sent."""
-        self._incarnation = EVER_SINCE
-        self._quorum: QuorumClaim | None = None
-        self._interval_s = 0.1
-        self._epoch = 0
-        self._seq = 0
-        self._renew_at = inf
-        self._beat_at = inf
-        self._beaten_at = 0.0
-        self._beats_one_way = False
-        self._retry_at = inf
-        self._retry_s = RETRY_FIRST_S
-        self._retry_max_s = RETRY_FIRST_S
-        self._received_at = 0.0
-        self._published_at = 0.0
-        self._resync_at = inf
-        self._silence_s = SILENCE_FIRST_S
+        self._claim = Claim(EVER_SINCE, None)
+        self._heartbeats = HeartbeatSender(threaded)
+        self._connection = ConnectionMonitor()
+        self._notices = NoticeTracker()
+        self._retry = RetryTimer(RETRY_FIRST_S)
+        self._exit_report: Obituary | Leave | None = None
         self._report_until = inf
-        self._uncaught = ""
-        self._refusal = ""
-        self._final: Obituary | Leave | None = None
-        self._trainer = TrainerStatus()
-        self._vitals: Vitals | None = None
-        self._vitals_due_at = 0.0
-        self._effects: list[Effect] = []
-        self._reactions: dict[type, Callable[[Any, float], None]] = {
-            Joining: self._joining,
-            Joined: self._joined,
-            InQuorum: self._in_quorum,
-            UncaughtError: self._uncaught_error,
-            Stop: self._stop,
-            Welcome: self._welcome,
-            HelloWanted: self._hello_wanted,
-            Rejoin: self._rejoin,
-            Rejected: self._rejected,
-            Excluded: self._excluded,
-            Ack: self._ack,
-            Diagnose: self._forward,
-            Abort: self._forward,
-            Diagnosis: self._diagnosis,
-        }
+        self._step = 0
+        self._uncaught = self._rejection = ""
 
-    def receive(self, message: Message, now: float) -> tuple[Effect, ...]:
+    @_event
+    def receive(self, message: Message, now: float) -> Effects:
         """Handle a message that the lighthouse sent directly to this listener."""
-        return self._react(self._received, message, now)
+        yield from self._connection.on_message(now, is_broadcast=False)
+        notices, report = self._notices, self._exit_report
+        match message:
+            case NoticeBatch() if message.epoch >= notices.epoch:  # the reply to a resync
+                notices.raise_epoch(message.epoch)
+                notices.seq = max(notices.seq, message.seq)
+                yield from self._forward_notices(message)
+                if message.asked_at:
+                    yield ToTrainer(LighthouseHeard(message.asked_at))
+            case Welcome() if message.incarnation == self._claim.incarnation:
+                if self.state is SessionState.GREETING and message.epoch >= notices.epoch:
+                    self.state, self._retry.due_at = SessionState.BEATING, inf
+                    yield ToTrainer(Ready())
+                    yield from notices.check_for_gap(self._hello, message.epoch, message.seq)
+            case HelloWanted() if self.state is SessionState.BEATING:
+                text = f"The lighthouse restarted (epoch {message.epoch}); registering again"
+                yield _log(logging.INFO, text)
+                yield self._register(now)
+            case HelloWanted() if self.state is SessionState.REPORTING_DEATH and report is not None:
+                yield ToLighthouse(self._hello_with_claim())  # reports of unknown members are not accepted
+                yield ToLighthouse(report)
+            case Rejoin() if message.incarnation == self._claim.incarnation:
+                yield from self._end_incarnation(message.cause)
+            case Rejected() if message.text != self._rejection:
+                self._rejection = message.text
+                yield _log(logging.WARNING, f"The lighthouse rejected this listener: {message.text}")
+            case Excluded():
+                self.is_left_behind = True
+                yield ToTrainer(ExcludedFromQuorum(message.quorum_id))
+            case Ack() if report is not None and message.kind == KIND_OF[type(report)]:
+                self.state = SessionState.DONE if self._report_until < inf else SessionState.SILENT
+                self._exit_report, self._retry.due_at = None, inf
+            case Diagnose() | Abort():
+                yield ToTrainer(message)
 
-    def receive_published(self, message: Message, now: float) -> tuple[Effect, ...]:
+    @_event
+    def receive_published(self, message: Message, now: float) -> Effects:
         """Handle a message that the lighthouse broadcast to all listeners of the job."""
-        return self._react(self._published, message, now)
+        yield from self._connection.on_message(now, is_broadcast=True)
+        notices = self._notices
+        notices.expect_beacon(now)
+        if not isinstance(message, Beacon | NoticeBatch):
+            return
+        if message.epoch < notices.epoch:
+            # The trainer registered this member with an outdated epoch. A Hello raises the lighthouse's.
+            if self.state is SessionState.BEATING:
+                yield self._register(now)
+            return
+        notices.raise_epoch(message.epoch)
+        if isinstance(message, NoticeBatch):
+            if message.seq == notices.seq + 1:
+                notices.seq = message.seq
+            yield from self._forward_notices(message)
+        else:
+            self._heartbeats.align_with_beacon(now)
+        yield from notices.check_for_gap(self._hello, message.epoch, message.seq)
 
-    def receive_from_trainer(self, message: FromTrainer, now: float) -> tuple[Effect, ...]:
+    @_event
+    def receive_from_trainer(self, message: FromTrainer, now: float) -> Effects:
         """Handle a message from the trainer."""
-        return self._react(self._dispatch, message, now)
+        match message:
+            case Joining() if self.state is SessionState.NEW:
+                self._hello = message.hello  # the trainer may crash as soon as the lighthouse has its Hello
+            case Joined() if self.state is not SessionState.REPORTING_DEATH:
+                yield from self._start_incarnation(message, now)
+            case InQuorum():
+                self._claim, self.is_left_behind = self._claim._replace(quorum=message.quorum), False
+                self._notices.schedule_renewal(self._standing_lease_s, now)
+                self._notices.raise_epoch(message.epoch)
+            case UncaughtError():
+                self._uncaught = message.text
+                if message.exit_code is not None and self.state is not SessionState.REPORTING_DEATH:
+                    cause = Cause(CauseKind.PROCESS_EXIT, message.exit_code)
+                    yield from self.trainer_died(cause, self._step, now)
+                    self._report_until = inf  # the trainer would replace a listener that exits before it
+            case Diagnosis():
+                yield ToLighthouse(message)
+            case Stop():
+                self.state = SessionState.DONE
 
-    def trainer_died(self, cause: Cause, step: int, now: float) -> tuple[Effect, ...]:
-        """Handle the trainer's exit or ``exec`` at this step."""
-        return self._react(self._died, cause, step, now)
+    @_event
+    def trainer_died(self, cause: Cause, step: int, now: float) -> Effects:
+        """Report the trainer's exit or ``exec`` at this step.
 
-    def time_passed(self, trainer: TrainerStatus, now: float) -> tuple[Effect, ...]:
+        The report is repeated until acknowledged, because one sent just before the listener exits is lost.
+        """
+        if self._hello is None:
+            self.state = SessionState.DONE
+        elif self.state is SessionState.REPORTING_DEATH:
+            self._report_until = min(self._report_until, now + DEATH_REPORT_S)
+        else:
+            if self.state is SessionState.NEW:
+                self._connection.start(now)
+            self._exit_report = _exit_report(self._hello, self._claim, cause, step, self._uncaught)
+            self.state, self._report_until = SessionState.REPORTING_DEATH, now + DEATH_REPORT_S
+            self._heartbeats.due_at = inf
+            self._retry.reset_delay()
+            yield self._send_request(now)
+
+    @_event
+    def time_passed(self, trainer: TrainerStatus, now: float) -> Effects:
         """Run the timers that are due. The heartbeat carries the trainer's status."""
-        return self._react(self._time_passed, trainer, now)
+        self._step = trainer.step
+        if self.state is SessionState.NEW or self._hello is None:
+            return
+        if now >= self._report_until:
+            self.state = SessionState.DONE
+            return
+        if now >= self._connection.reconnect_at:
+            yield from self._connection.reconnect(self._standing_lease_s, now)
+            self._notices.expect_beacon(now)
+            if self.state in (SessionState.BEATING, SessionState.GREETING):
+                yield self._register(now)
+        if now >= min(self._notices.resync_at, self._notices.renew_at):
+            hello = self._hello if self.state is SessionState.BEATING else None
+            yield from self._notices.resync(hello, self._standing_lease_s, now)
+        if now >= self._retry.due_at:
+            yield self._send_request(now)
+        if now >= self._heartbeats.due_at:
+            yield from self._heartbeats.send(self._hello.token, self._claim.incarnation, trainer, now)
 
     def next_deadline(self) -> float:
         """Return when ``time_passed`` is due. All times are monotonic seconds."""
         if self.state in (SessionState.NEW, SessionState.DONE):
             return inf
-        silent_at = min(self._received_at + self._silence_s, self._published_at + NOTICES_TIMEOUT_S)
-        renew_at = self._renew_at if self.state is SessionState.BEATING else inf
-        return min(self._beat_at, self._retry_at, self._resync_at, renew_at, self._report_until, silent_at)
-
-    def _react(self, method: Callable[..., None], *arguments: object) -> tuple[Effect, ...]:
-        """Run an event handler and return its effects. Does nothing once the session is done."""
-        if self.state is not SessionState.DONE:
-            method(*arguments)
-        effects = tuple(self._effects)
-        self._effects.clear()
-        return effects
-
-    def _received(self, message: Message, now: float) -> None:
-        self._lighthouse_spoke(now)
-        if isinstance(message, NoticeBatch):
-            self._resynced(message)
-        elif not isinstance(message, Diagnosis):  # only the trainer sends one
-            self._dispatch(message, now)
-
-    def _dispatch(self, message: Message | FromTrainer, now: float) -> None:
-        """Call the handler for a message's type, and ignore types without one."""
-        react = self._reactions.get(type(message))
-        if react is not None:
-            react(message, now)
-
-    # --- time ---------------------------------------------------------------------------------------
-
-    def _time_passed(self, trainer: TrainerStatus, now: float) -> None:
-        self._trainer = trainer
-        if self.state is SessionState.NEW:
-            return
-        if now >= self._report_until:
-            self.state = SessionState.DONE
-            return
-        if now >= min(self._received_at + self._silence_s, self._published_at + NOTICES_TIMEOUT_S):
-            self._reconnect(now)
-        if now >= min(self._resync_at, self._renew_at):
-            self._request_resync(now)
-        if now >= self._retry_at:
-            self._retry(now)
-        if now >= self._beat_at:
-            self._beat(now)
-
-    def _beat(self, now: float) -> None:
-        hello = self._hello
-        assert hello is not None
-        seen = self._trainer
-        self._beaten_at = now
-        self._beat_at = max(self._beat_at + self._interval_s, now + self._interval_s / 2)
-        beat = Heartbeat(
-            hello.token,
-            self._incarnation,
-            self._threaded,
-            seen.stopped,
-            seen.phase,
-            seen.progress,
-            seen.step,
-            seen.stops,
-        )
-        self._effects.append(ToLighthouse(beat, self._beats_one_way))
-        # Alternate between the connections, so that a lost packet on one does not stop all heartbeats. Only
-        # the request connection can carry a reply.
-        self._beats_one_way = not self._beats_one_way
-        if seen.compute_us or seen.nonfinite_steps or self._vitals is not None:
-            saved = SavedState(*seen.saved) if seen.saved else None
-            self._send_vitals(Vitals(hello.token, seen.compute_us, seen.nonfinite_steps, saved), now)
-
-    def _send_vitals(self, vitals: Vitals, now: float) -> None:
-        last = self._vitals
-        if last is not None and now < self._vitals_due_at and vitals.nonfinite_steps == last.nonfinite_steps:
-            change_us = abs(vitals.compute_us - last.compute_us)
-            if change_us <= max(VITALS_CHANGE_US, VITALS_CHANGE * last.compute_us):
-                return
-        self._vitals, self._vitals_due_at = vitals, now + VITALS_INTERVAL_S
-        self._effects.append(ToLighthouse(vitals))
-
-    def _retry(self, now: float) -> None:
-        if self._final is not None:
-            self._effects.append(ToLighthouse(self._final))
-        else:
-            self._send_hello()
-        self._retry_at = now + self._retry_s
-        self._retry_s = min(2 * self._retry_s, self._retry_max_s)
-
-    def _request_resync(self, now: float) -> None:
-        """Request missed notifications.
-
-        The reply confirms that none remain, and renews the quorum's lease.
-        """
-        self._resync_at = max(self._resync_at, now + BEACON_TIMEOUT_S)
-        if self.state is SessionState.BEATING and self._hello is not None:
-            self._plan_renewal(now)
-            asked_at = now if self._standing_lease_s else 0.0
-            self._effects.append(ToLighthouse(Resync(self._hello.token, self._epoch, self._seq, asked_at)))
-
-    def _plan_renewal(self, now: float) -> None:
-        lease_s = self._standing_lease_s
-        self._renew_at = now + lease_s / RENEWALS_PER_LEASE if lease_s else inf
-
-    def _reconnect(self, now: float) -> None:
-        silent_s = self._silence_s
-        self._effects.append(Reconnect())
-        if now >= self._received_at + silent_s:
-            text = f"No response from the lighthouse for {silent_s:g} s, reconnecting; {self._meanwhile()}"
-            self._effects.append(ToTrainer(LighthouseAway(is_away=True)))
-        else:
-            silent_s = NOTICES_TIMEOUT_S
-            text = (
-                f"No broadcast from the lighthouse for {silent_s:g} s although it responds to requests; "
-                "reconnecting"
-            )
-        is_first = self._silence_s == SILENCE_FIRST_S
-        self._log(logging.WARNING if is_first else logging.INFO, text)
-        self._received_at = self._published_at = now
-        self._resync_at = now + BEACON_TIMEOUT_S
-        self._silence_s = min(2 * self._silence_s, SILENCE_LAST_S)
-        if self.state is SessionState.BEATING or self.state is SessionState.GREETING:
-            self._greet(now)
-
-    def _meanwhile(self) -> str:
-        """Describe what happens to training while the lighthouse is unreachable."""
-        if self._standing_lease_s:
-            return f"training continues without it for up to {self._standing_lease_s:g} s"
-        return "quorum requests wait until it is reachable"
+        renew_at = self._notices.renew_at if self.state is SessionState.BEATING else inf
+        send_at = min(self._heartbeats.due_at, self._retry.due_at, self._notices.resync_at, renew_at)
+        return min(send_at, self._connection.reconnect_at, self._report_until)
 
     @property
     def _standing_lease_s(self) -> float:
         """The lease of the trainer's last quorum, or 0 if the trainer cannot reuse that quorum."""
-        return self._quorum.lease_s if self._quorum is not None and self._pass_notices else 0.0
+        return self._claim.quorum.lease_s if self._claim.quorum is not None and self._pass_notices else 0.0
 
-    def _lighthouse_spoke(self, now: float) -> None:
-        if self._silence_s > SILENCE_FIRST_S:
-            self._log(logging.INFO, "The lighthouse is reachable again")
-            self._effects.append(ToTrainer(LighthouseAway(is_away=False)))
-            self._silence_s = SILENCE_FIRST_S
-        self._received_at = now
-
-    # --- messages of the trainer --------------------------------------------------------------------
-
-    def _joining(self, joining: Joining, now: float) -> None:
-        """Record the trainer's identity early: it may crash as soon as the lighthouse has its Hello."""
-        if self.state is SessionState.NEW:
-            self._hello = joining.hello
-
-    def _joined(self, joined: Joined, now: float) -> None:
-        """Start sending heartbeats for an incarnation."""
-        if self.state is SessionState.REPORTING_DEATH:
-            return
+    def _start_incarnation(self, joined: Joined, now: float) -> Effects:
         assert joined.hello.claim is not None
         self.is_left_behind = False
-        self._incarnation, self._quorum = joined.hello.claim
+        self._claim = joined.hello.claim
         self._hello = joined.hello._replace(topic=self._topic)
-        self._interval_s = joined.settings.heartbeat_interval_s
-        self._retry_max_s = max(RETRY_FIRST_S, joined.settings.heartbeat_timeout_s / 4)
+        self._heartbeats.due_at, self._heartbeats.interval_s = now, joined.settings.heartbeat_interval_s
+        self._retry.max_s = max(RETRY_FIRST_S, joined.settings.heartbeat_timeout_s / 4)
         if self.state is SessionState.NEW:
-            self._epoch, self._seq = joined.hello.epoch, joined.seq
-            topics = (notice_topic(joined.hello.job_id), self._topic)
-            self._effects.append(Subscribe(joined.notice_port, topics))
-            self._received_at = self._published_at = now
-            self._resync_at = now + BEACON_TIMEOUT_S
-        self._raise_epoch(joined.hello.epoch)
-        self._beat_at = now
-        self._greet(now)
+            self._notices.epoch, self._notices.seq = joined.hello.epoch, joined.seq
+            self._notices.expect_beacon(now)
+            self._connection.start(now)
+            yield Subscribe(joined.notice_port, (notice_topic(joined.hello.job_id), self._topic))
+        self._notices.raise_epoch(joined.hello.epoch)
+        yield self._register(now)
 
-    def _in_quorum(self, message: InQuorum, now: float) -> None:
-        self._quorum, self.is_left_behind = message.quorum, False
-        self._plan_renewal(now)
-        self._raise_epoch(message.epoch)
-
-    def _uncaught_error(self, error: UncaughtError, now: float) -> None:
-        self._uncaught = error.text
-        if error.exit_code is not None and self.state is not SessionState.REPORTING_DEATH:
-            self._died(Cause(CauseKind.PROCESS_EXIT, error.exit_code), self._trainer.step, now)
-            self._report_until = inf  # the trainer would replace a listener that exits before it
-
-    def _stop(self, stop: Stop, now: float) -> None:
-        self.state = SessionState.DONE
-
-    def _died(self, cause: Cause, step: int, now: float) -> None:
-        """Report the exit until acknowledged: a message sent just before the listener exits is lost."""
-        hello = self._hello
-        if hello is None or self.state is SessionState.REPORTING_DEATH:
-            self.state = SessionState.DONE if hello is None else self.state
-            self._report_until = min(self._report_until, now + DEATH_REPORT_S)
-            return
-        if self.state is SessionState.NEW:  # the silence timers have not started yet
-            self._received_at = self._published_at = now
-        if cause.exit_code == 0 and cause.kind is CauseKind.PROCESS_EXIT:
-            self._final = Leave(hello.token, self._incarnation, step)
-            if self._incarnation == EVER_SINCE:  # a Leave needs the incarnation, which is unknown
-                self._final = Obituary(hello.job_id, hello.token, hello.process, Cause(CauseKind.LEFT))
-        else:
-            # after an exception, it is still a failure
-            if cause.signal in ASKED_TO_END and not self._uncaught:
-                cause = Cause(CauseKind.LEFT, signal=cause.signal)
-            cause = cause._replace(text=cause.text or self._uncaught)
-            self._final = Obituary(hello.job_id, hello.token, hello.process, cause, step)
-        self.state = SessionState.REPORTING_DEATH
-        self._beat_at = inf
-        self._retry_s = RETRY_FIRST_S
-        self._report_until = now + DEATH_REPORT_S
-        self._retry(now)
-
-    # --- messages of the lighthouse -----------------------------------------------------------------
-
-    def _greet(self, now: float) -> None:
-        """Send Hello with the claim until it is answered. Heartbeats continue meanwhile."""
-        self.state = SessionState.GREETING
-        self._retry_s = RETRY_FIRST_S
-        self._retry(now)
-
-    def _send_hello(self) -> None:
-        assert self._hello is not None
-        claim = Claim(self._incarnation, self._quorum)
-        self._effects.append(ToLighthouse(self._hello._replace(claim=claim, epoch=self._epoch)))
-
-    def _welcome(self, welcome: Welcome, now: float) -> None:
-        if welcome.incarnation != self._incarnation or welcome.epoch < self._epoch:
-            return
-        if self.state is SessionState.GREETING:
-            self.state = SessionState.BEATING
-            self._retry_at = inf
-            self._effects.append(ToTrainer(Ready()))
-            self._check_for_gap(welcome.epoch, welcome.seq)
-
-    def _hello_wanted(self, wanted: HelloWanted, now: float) -> None:
-        """Register with a restarted lighthouse. The Hello raises its epoch if that is behind."""
-        if self.state is SessionState.BEATING:
-            self._log(logging.INFO, f"The lighthouse restarted (epoch {wanted.epoch}); registering again")
-            self._greet(now)
-        elif self.state is SessionState.REPORTING_DEATH and self._final is not None:
-            self._send_hello()  # it must know the member to accept the report
-            self._effects.append(ToLighthouse(self._final))
-
-    def _rejoin(self, rejoin: Rejoin, now: float) -> None:
-        if rejoin.incarnation == self._incarnation:
-            self._over(rejoin.cause)
-
-    def _over(self, cause: Cause) -> None:
-        """Stop the heartbeats and notify the trainer, unless it has left by itself as the only rank."""
+    def _end_incarnation(self, cause: Cause) -> Effects:
+        """Stop the heartbeats. Notify the trainer, unless it is the only rank and has announced its leave."""
         if self.state in (SessionState.SILENT, SessionState.REPORTING_DEATH):
             return
         self.state, self.is_left_behind = SessionState.SILENT, cause.kind is CauseKind.STALLED
-        self._beat_at = self._retry_at = inf
-        is_alone = self._hello is None or self._hello.group_world_size == 1
-        if cause.kind is not CauseKind.LEFT or cause.signal is not None or not is_alone:
-            self._effects.append(ToTrainer(IncarnationOver(self._epoch, self._incarnation, cause)))
+        self._heartbeats.due_at = self._retry.due_at = inf
+        is_only_rank = self._hello is None or self._hello.group_world_size == 1
+        if cause.kind is not CauseKind.LEFT or cause.signal is not None or not is_only_rank:
+            yield ToTrainer(IncarnationOver(self._notices.epoch, self._claim.incarnation, cause))
 
-    def _rejected(self, rejected: Rejected, now: float) -> None:
-        if rejected.text != self._refusal:
-            self._refusal = rejected.text
-            self._log(logging.WARNING, f"The lighthouse rejected this listener: {rejected.text}")
+    def _register(self, now: float) -> Effect:
+        """Send Hello with the claim until it is answered. Heartbeats continue meanwhile."""
+        self.state = SessionState.GREETING
+        self._retry.reset_delay()
+        return self._send_request(now)
 
-    def _excluded(self, excluded: Excluded, now: float) -> None:
-        self.is_left_behind = True
-        self._effects.append(ToTrainer(ExcludedFromQuorum(excluded.quorum_id)))
+    def _send_request(self, now: float) -> Effect:
+        """Send the exit report if there is one and otherwise the Hello, and schedule a retry."""
+        self._retry.schedule(now)
+        return ToLighthouse(self._exit_report or self._hello_with_claim())
 
-    def _forward(self, message: Diagnose | Abort, now: float) -> None:
-        self._effects.append(ToTrainer(message))
+    def _hello_with_claim(self) -> Hello:
+        assert self._hello is not None
+        return self._hello._replace(claim=self._claim, epoch=self._notices.epoch)
 
-    def _diagnosis(self, diagnosis: Diagnosis, now: float) -> None:
-        self._effects.append(ToLighthouse(diagnosis))
-
-    def _ack(self, ack: Ack, now: float) -> None:
-        if self._final is not None and ack.kind == KIND_OF[type(self._final)]:
-            self.state = SessionState.DONE if self._report_until < inf else SessionState.SILENT
-            self._final, self._retry_at = None, inf
-
-    # --- notices ------------------------------------------------------------------------------------
-
-    def _published(self, message: Message, now: float) -> None:
-        self._lighthouse_spoke(now)
-        self._published_at = now
-        self._resync_at = now + BEACON_TIMEOUT_S
-        if not isinstance(message, Beacon | NoticeBatch):
-            return
-        if message.epoch < self._epoch:
-            if (
-                self.state is SessionState.BEATING
-            ):  # it knows this member from the trainer, whose epoch is outdated
-                self._greet(now)
-            return
-        self._raise_epoch(message.epoch)
-        if isinstance(message, NoticeBatch):
-            if message.seq == self._seq + 1:
-                self._seq = message.seq
-            self._pass_on(message)
-        else:
-            self._beat_with_all(now)
-        self._check_for_gap(message.epoch, message.seq)
-
-    def _beat_with_all(self, now: float) -> None:
-        """Align the heartbeat with the beacon, so that all members' heartbeats wake the lighthouse only once.
-
-        This never delays a heartbeat, or repeats one that was just sent.
-        """
-        is_new = now - self._beaten_at >= self._interval_s / 10
-        if self._beat_at < inf and is_new and self._interval_s <= TOGETHER_INTERVAL_S_MAX:
-            self._beat_at = now
-
-    def _resynced(self, batch: NoticeBatch) -> None:
-        if batch.epoch >= self._epoch:
-            self._raise_epoch(batch.epoch)
-            self._seq = max(self._seq, batch.seq)
-            self._pass_on(batch)
-            if batch.asked_at:
-                self._effects.append(ToTrainer(LighthouseHeard(batch.asked_at)))
-
-    def _raise_epoch(self, epoch: int) -> None:
-        """Adopt a later epoch, in which sequence numbers restart."""
-        if epoch > self._epoch:
-            self._epoch, self._seq = epoch, 0
-
-    def _check_for_gap(self, epoch: int, seq: int) -> None:
-        """Request missed notifications, if any. If the request is lost, the next beacon repeats it."""
-        self._raise_epoch(epoch)
-        if epoch == self._epoch and seq > self._seq and self._hello is not None:
-            self._effects.append(ToLighthouse(Resync(self._hello.token, self._epoch, self._seq)))
-
-    def _pass_on(self, batch: NoticeBatch) -> None:
+    def _forward_notices(self, batch: NoticeBatch) -> Effects:
         """Forward notifications about peers. Duplicates are harmless, because the fence detects them.
 
         A notification about this replica ends its current incarnation, or is ignored if it names another one.
@@ -556,12 +504,25 @@ class Session:
         own = self._hello.replica_id
         peers = tuple([notice for notice in batch.notices if notice.replica_id != own])
         if peers and self._pass_notices:
-            self._effects.append(ToTrainer(PeerNotices(batch.epoch, peers)))
+            yield ToTrainer(PeerNotices(batch.epoch, peers))
         if batch.regroup is not None and self._pass_notices:
-            self._effects.append(ToTrainer(RegroupPublished(batch.regroup)))
+            yield ToTrainer(RegroupPublished(batch.regroup))
         for notice in batch.notices:
-            if (notice.replica_id, notice.incarnation) == (own, self._incarnation):
-                self._over(notice.cause)
+            if (notice.replica_id, notice.incarnation) == (own, self._claim.incarnation):
+                yield from self._end_incarnation(notice.cause)
 
-    def _log(self, level: int, text: str) -> None:
-        self._effects.append(ToTrainer(LogLine(level, text)))
+
+def _exit_report(hello: Hello, claim: Claim, cause: Cause, step: int, uncaught: str) -> Obituary | Leave:
+    """Return the message for a trainer's exit: a departure or a failure. ``uncaught`` is its exception."""
+    if cause.exit_code == 0 and cause.kind is CauseKind.PROCESS_EXIT:
+        if claim.incarnation == EVER_SINCE:  # a Leave needs the incarnation
+            return Obituary(hello.job_id, hello.token, hello.process, Cause(CauseKind.LEFT))
+        return Leave(hello.token, claim.incarnation, step)
+    if cause.signal in ASKED_TO_END and not uncaught:  # a signal after an exception is still a failure
+        cause = Cause(CauseKind.LEFT, signal=cause.signal)
+    cause = cause._replace(text=cause.text or uncaught)
+    return Obituary(hello.job_id, hello.token, hello.process, cause, step)
+
+
+def _log(level: int, text: str) -> Effect:
+    return ToTrainer(LogLine(level, text))

@@ -10,7 +10,7 @@ from __future__ import annotations
 from math import inf
 from typing import Any
 
-from procguard.client.membership.session import Reconnect, ToLighthouse
+from procguard.client.membership.session import RETRY_FIRST_S, Reconnect, RetryTimer, ToLighthouse
 from procguard.wire.messages import Cause, HelloWanted, Incarnation, Rejected, Rejoin
 from procguard.wire.protocol import Message
 from procguard.wire.rendezvous_messages import (
@@ -28,7 +28,6 @@ from procguard.wire.rendezvous_messages import (
     StoreRequest,
 )
 
-RETRY_FIRST_S = 0.1
 RETRY_LAST_S = 1.0
 SILENCE_FIRST_S = 2.5
 """Reconnect after this much silence. The lighthouse answers every report."""
@@ -60,8 +59,8 @@ class NodeSession:
         self._report = NodeReport(token, incarnation, 1, 0, None, Finish.NOT_YET, "", RunEnd.OPEN, "", None)
         self._store_request: StoreRequest | None = None
         self._store_serial = 0
-        self._report_at = self._store_at = inf
-        self._retry_s = RETRY_FIRST_S
+        self._store_at = inf
+        self._report_timer = RetryTimer(RETRY_LAST_S)
         self._silence_s = SILENCE_FIRST_S
         self._silent_at = inf
 
@@ -77,7 +76,7 @@ class NodeSession:
         """Record an eviction, as reported by the lighthouse or the listener."""
         if incarnation == self._report.incarnation and self.gone is None:
             self.gone = cause
-            self._report_at = self._silent_at = inf
+            self._report_timer.due_at = self._silent_at = inf
 
     def ask_place(self, offer: NodeOffer | None, now: float) -> None:
         """Request a place in the next round, or withdraw the request if ``offer`` is None."""
@@ -113,8 +112,8 @@ class NodeSession:
     def _change(self, now: float, **fields: Any) -> None:
         self._report = self._report._replace(serial=self._report.serial + 1, **fields)
         self.refusal, self.refused_at = None, inf
-        self._report_at = now
-        self._retry_s = RETRY_FIRST_S
+        self._report_timer.due_at = now
+        self._report_timer.reset_delay()
         self._silent_at = min(self._silent_at, now + self._silence_s)
 
     # --- queries
@@ -188,7 +187,7 @@ class NodeSession:
         elif isinstance(message, Rejoin):
             self.is_over(message.incarnation, message.cause)
         elif isinstance(message, HelloWanted):  # retry after the listener has registered this node
-            self._report_at = min(self._report_at, now + RETRY_FIRST_S)
+            self._report_timer.due_at = min(self._report_timer.due_at, now + RETRY_FIRST_S)
 
     def _formed(self, formed: RoundFormed) -> None:
         me = self.name, self._report.incarnation, self._report.serial
@@ -204,10 +203,10 @@ class NodeSession:
         is_forgotten = self.round is not None and status.round < self.round.id
         claim = self.round if is_forgotten else None
         if claim is not None and self._report.claim is None:
-            self._report_at = now
+            self._report_timer.due_at = now
         elif self.is_answered:
             self.refusal, self.refused_at = None, inf
-            self._report_at = now + RETRY_LAST_S
+            self._report_timer.due_at = now + RETRY_LAST_S
         self._report = self._report._replace(claim=claim)
 
     # --- time
@@ -219,12 +218,11 @@ class NodeSession:
             effects.append(Reconnect())
             self._silence_s = min(2 * self._silence_s, SILENCE_LAST_S)
             self._silent_at = now + self._silence_s
-            self._report_at = now
+            self._report_timer.due_at = now
             self._store_at = now if self._store_request else inf
-        if now >= self._report_at:
+        if now >= self._report_timer.due_at:
             effects.append(ToLighthouse(self._report))
-            self._report_at = now + self._retry_s
-            self._retry_s = min(2 * self._retry_s, RETRY_LAST_S)
+            self._report_timer.schedule(now)
         if now >= self._store_at and self._store_request is not None:
             effects.append(ToLighthouse(self._store_request))
             self._store_at = now + RETRY_LAST_S
@@ -232,7 +230,7 @@ class NodeSession:
 
     def next_deadline(self) -> float:
         """Return when ``time_passed`` is due."""
-        return min(self._report_at, self._store_at, self._silent_at)
+        return min(self._report_timer.due_at, self._store_at, self._silent_at)
 
 
 def describe_wait(waiting: RoundWaiting | None) -> str:

@@ -154,7 +154,7 @@ class Chaos(RuleBasedStateMachine):
     @rule(message=published)
     def hears(self, message: Beacon | NoticeBatch) -> None:
         enrolled = self.session.state not in (SessionState.NEW, SessionState.DONE)
-        before = self.session._epoch, self.session._seq
+        before = self.session._notices.epoch, self.session._notices.seq
         effects = self.step(self.session.receive_published, message)
         if enrolled and message.epoch > before[0]:
             before = message.epoch, 0
