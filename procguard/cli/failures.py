@@ -20,12 +20,10 @@ from procguard.cli.guard_verbs import width_of_terminal
 from procguard.cli.report import report_page
 from procguard.cli.status_and_kill import guard_option, keys_option, lighthouse_option, timeout_option
 from procguard.errors import UsageError
-from procguard.system.logs import printable
+from procguard.system.text import printable
 
 REPORTS_SHOWN_MAX = 5
 """The number of full worker reports in the Markdown report."""
-PIPE_WIDTH = 1_000
-"""The output width without a terminal, which keeps each failure on one line for grep."""
 RULE = (
     "By default, this command queries the local guard and the lighthouse in PROCGUARD_LIGHTHOUSE. If "
     "there is neither, it queries the lighthouse on localhost. Passing options for only one of them "
@@ -130,8 +128,7 @@ def _print(known: Known, count: int) -> None:
         rows = [incidents.row(one, known.at) for one in told[-count:]]
         _print_table(incidents.HEADINGS, rows, incidents.NUMBERS)
         if job.health:
-            rows = [tuple(map(printable, row)) for row in health.incident_rows(job.health, known.at)]
-            _print_table(health.HEADINGS, rows[-count:])
+            _print_table(health.HEADINGS, health.incident_rows(job.health, known.at)[-count:])
     if known.failures is not None:
         shown = known.failures[:count]
         kept = f"The guard recorded {incidents.counted(len(known.failures), 'failure')}"
@@ -141,17 +138,8 @@ def _print(known: Known, count: int) -> None:
 
 
 def _print_table(headings: Sequence[str], rows: Sequence[Sequence[str]], right: Sequence[int] = ()) -> None:
-    """Print a table if it fits the terminal, and otherwise a block of lines per failure."""
-    if not rows:
-        return
-    width = width_of_terminal()
-    if width is not None and incidents.table_width(headings, rows) > width:
-        click.echo("\n".join(line for cells in rows for line in incidents.as_lines(headings, cells, width)))
-    else:
-        from rich.console import Console  # imported lazily, because JSON and reports do not need it
-
-        Console(width=width or PIPE_WIDTH).print(incidents.rich_table(headings, rows, right))
-    click.echo()
+    if lines := incidents.table_lines(headings, rows, right, width_of_terminal()):
+        click.echo("\n".join([*lines, ""]))
 
 
 # --- the report

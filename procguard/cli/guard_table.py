@@ -16,27 +16,25 @@ from collections.abc import Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from procguard.system.logs import printable
-from procguard.system.text import amount, span
+from procguard.system.text import GAP, align, amount, display_width, printable, span
 
 Worker = Mapping[str, Any]
 Snapshot = Mapping[str, Any]
 
 NARROWEST = 40
 """The minimum layout width. A narrower terminal wraps the lines itself."""
-GAP = "  "
 INDENT = "      "
 
 
 class Style(enum.Enum):
-    """The semantic style of a piece of text."""
+    """The styles of text, as ANSI SGR parameters."""
 
-    PLAIN = enum.auto()
-    GOOD = enum.auto()
-    BAD = enum.auto()
-    BUSY = enum.auto()
-    DIM = enum.auto()
-    STRONG = enum.auto()
+    PLAIN = "0"
+    GOOD = "32"
+    BAD = "1;31"
+    BUSY = "33"
+    DIM = "2"
+    STRONG = "1"
 
 
 class Piece(NamedTuple):
@@ -102,6 +100,11 @@ def as_text(lines: Sequence[Line]) -> str:
     return "\n".join("".join(piece.text for piece in line).rstrip() for line in lines)
 
 
+def as_ansi(lines: Sequence[Line]) -> str:
+    """Join the lines with colors."""
+    return "\n".join("".join(f"\x1b[{style.value}m{text}\x1b[0m" for text, style in line) for line in lines)
+
+
 # --- above the table
 
 
@@ -158,43 +161,27 @@ def _step(step: Mapping[str, Any]) -> str:
 
 
 def _table(workers: Sequence[Worker], now: float, width: int | None, room: int | None) -> list[Line]:
-    cells = {id(worker): _cells(worker, now) for worker in workers}
-    columns = _columns_that_fit(list(cells.values()), width)
-    widths = {i: max(len(_COLUMNS[i].title), *(len(row[i]) for row in cells.values())) for i in columns}
-    if width:
-        widths[0] = min(widths[0], max(8, width - sum(w + len(GAP) for i, w in widths.items() if i)))
-    head = (Piece(_row([c.title for c in _COLUMNS], widths) + GAP + "DETAILS", Style.DIM),)
-    table_width = sum(widths.values()) + len(GAP) * (len(widths) - 1)
-    if width and table_width + len(GAP) + len("DETAILS") > width:
-        head = (Piece(_row([c.title for c in _COLUMNS], widths), Style.DIM),)
+    titles, *rows = _fit_columns([_cells(worker, now) for worker in workers], width)
+    table_width = display_width(GAP.join(titles))
+    if not width or table_width + len(GAP + "DETAILS") <= width:
+        titles.append("DETAILS")
     blocks = []
-    for worker in workers:
-        row, style = cells[id(worker)], style_of(worker)
-        blocks.append(
-            (style, _state_of(worker), _block(row, widths, style, why(worker, now), table_width, width))
-        )
-    return [head, *_those_that_fit(blocks, None if room is None else room - 1)]
-
-
-def _block(
-    row: Sequence[str],
-    widths: Mapping[int, int],
-    style: Style,
-    reason: str,
-    table_width: int,
-    width: int | None,
-) -> list[Line]:
-    """Return one worker's row, with the reason next to it or below it."""
-    text = _row(row, widths)
-    name, state = text[: widths[0] + len(GAP)], text[widths[0] + len(GAP) :][: widths[1]]
-    rest = text[len(name) + len(state) :]
-    line: Line = (Piece(name, Style.STRONG), Piece(state, style), Piece(rest))
-    if not reason:
-        return [line]
-    if width is None or table_width + len(GAP) + len(reason) <= width:
-        return [(*line, Piece(GAP + reason, style if style is not Style.GOOD else Style.PLAIN))]
-    beneath = textwrap.wrap(reason, width, initial_indent=INDENT, subsequent_indent=INDENT)
-    return [line, *((Piece(part, style if style is not Style.GOOD else Style.PLAIN),) for part in beneath)]
+    for worker, (name, state, *rest) in zip(workers, rows, strict=True):
+        style, details = style_of(worker), why(worker, now)
+        details_style = Style.PLAIN if style is Style.GOOD else style
+        lines: list[Line] = [
+            (Piece(name + GAP, Style.STRONG), Piece(state, style), Piece(GAP + GAP.join(rest)))
+        ]
+        if width and table_width + len(GAP) + display_width(details) > width:
+            wrapped = textwrap.wrap(details, width, initial_indent=INDENT, subsequent_indent=INDENT)
+            lines += [(Piece(part, details_style),) for part in wrapped]
+        elif details:
+            lines[0] += (Piece(GAP + details, details_style),)
+        blocks.append((style, _state_of(worker), lines))
+    return [
+        (Piece(GAP.join(titles), Style.DIM),),
+        *_those_that_fit(blocks, None if room is None else room - 1),
+    ]
 
 
 def _those_that_fit(blocks: Sequence[tuple[Style, str, list[Line]]], room: int | None) -> Iterator[Line]:
@@ -219,10 +206,10 @@ def _cells(worker: Worker, now: float) -> list[str]:
     cpu, rss = worker.get("cpu_percent"), worker.get("rss_bytes")
     up = worker.get("state") in _UP
     return [
-        printable(str(worker.get("worker_id", "?"))),
-        printable(_state_of(worker)),
+        str(worker.get("worker_id", "?")),
+        _state_of(worker),
         _for_how_long(worker, now),
-        printable(str(worker.get("host") or "")),
+        str(worker.get("host") or ""),
         str(worker.get("pid") or "") if up else "",
         of,
         str(len(worker.get("tasks") or ())),
@@ -231,28 +218,25 @@ def _cells(worker: Worker, now: float) -> list[str]:
     ]
 
 
-def _columns_that_fit(rows: Sequence[Sequence[str]], width: int | None) -> list[int]:
-    """Return the columns to show, dropping empty ones and as many others as the width requires."""
-    columns = [i for i, column in enumerate(_COLUMNS) if not column.dropped or _says_something(rows, i)]
-    widths = {i: max(len(_COLUMNS[i].title), *(len(row[i]) for row in rows)) for i in columns}
-    while width and sum(widths.values()) + len(GAP) * (len(widths) - 1) > width:
-        most = max(widths, key=lambda i: _COLUMNS[i].dropped)
-        if not _COLUMNS[most].dropped:
+def _fit_columns(rows: Sequence[Sequence[str]], width: int | None) -> list[list[str]]:
+    """Return the aligned titles and rows, without empty columns and those that do not fit.
+
+    If the required columns alone are too wide, the worker names are truncated.
+    """
+    rows = [[column.title for column in _COLUMNS], *rows]
+    widths = {
+        i: display_width(title)
+        for i, title in enumerate(align(rows)[0])
+        if not _COLUMNS[i].dropped or any(row[i] not in ("", "0") for row in rows[1:])
+    }
+    while width and (excess := sum(widths.values()) + len(GAP) * (len(widths) - 1) - width) > 0:
+        least_important = max(widths, key=lambda i: _COLUMNS[i].dropped)
+        if not _COLUMNS[least_important].dropped:
+            widths[0] = max(8, widths[0] - excess)
             break
-        del widths[most]
-    return list(widths)
-
-
-def _says_something(rows: Sequence[Sequence[str]], column: int) -> bool:
-    return any(row[column] not in ("", "0") for row in rows)
-
-
-def _row(cells: Sequence[str], widths: Mapping[int, int]) -> str:
-    shown = []
-    for i, width in widths.items():
-        cell = cells[i] if len(cells[i]) <= width else cells[i][: width - 1] + "…"
-        shown.append(cell.rjust(width) if _COLUMNS[i].right else cell.ljust(width))
-    return GAP.join(shown)
+        del widths[least_important]
+    right = [i for i, column in enumerate(_COLUMNS) if column.right]
+    return [[row[i] for i in widths] for row in align(rows, right, widths)]
 
 
 # --- one worker

@@ -20,13 +20,12 @@ import click
 
 from procguard.cli.find_guard import Found, find_guard, guard_flags
 from procguard.cli.follow_logs import Following, WholeLines
-from procguard.cli.guard_table import Line, Style, as_text, event_line, guard_lines, task_rows
+from procguard.cli.guard_table import as_ansi, as_text, event_line, guard_lines, task_rows
 from procguard.env import parse_seconds
 from procguard.errors import GuardError, GuardUnreachable, UsageError
 from procguard.guard.control.client import ControlClient
-from procguard.system.logs import printable
 from procguard.system.signals import signal_name, signal_number
-from procguard.system.text import table
+from procguard.system.text import printable, table
 
 CHANGE_TIMEOUT_S = 300.0
 """The default timeout for commands that may wait for workers to stop."""
@@ -35,15 +34,6 @@ LOOK_S = 0.2
 LOOKS_PER_ASKING = 10
 """The number of polls between requests for a worker's current log paths."""
 EVENTS_PER_LOOK_MAX = 1_000
-
-_COLOURS: dict[Style, dict[str, Any]] = {
-    Style.PLAIN: {},
-    Style.GOOD: {"fg": "green"},
-    Style.BAD: {"fg": "red", "bold": True},
-    Style.BUSY: {"fg": "yellow"},
-    Style.DIM: {"dim": True},
-    Style.STRONG: {"bold": True},
-}
 
 C = TypeVar("C", bound=Callable[..., Any])
 
@@ -243,7 +233,9 @@ def show_status(found: Found, timeout: str, *, watch: bool, json_wanted: bool) -
     if json_wanted:
         _print_json(snapshot)
     else:
-        click.echo(coloured(guard_lines(snapshot, time.time(), width_of_terminal())))
+        width = width_of_terminal()
+        lines = guard_lines(snapshot, time.time(), width)
+        click.echo(as_ansi(lines) if width else as_text(lines))
 
 
 def width_of_terminal() -> int | None:
@@ -253,13 +245,6 @@ def width_of_terminal() -> int | None:
     import shutil
 
     return shutil.get_terminal_size().columns or 80  # Python 3.10 reports 0 for an unknown size
-
-
-def coloured(lines: Sequence[Line]) -> str:
-    """Join the lines, with colors if stdout is a terminal."""
-    if not sys.stdout.isatty():
-        return as_text(lines)
-    return "\n".join("".join(click.style(p.text, **_COLOURS[p.style]) for p in line) for line in lines)
 
 
 @click.command()

@@ -20,19 +20,12 @@ from typing import Any, Protocol
 
 import click
 
-from procguard.cli.guard_table import Style, as_text, guard_lines, without_usage
+from procguard.cli.guard_table import Piece, Style, as_ansi, as_text, guard_lines, without_usage
 from procguard.errors import GuardError
 from procguard.guard.control.client import ControlClient
+from procguard.system.text import printable
 
 INTERVAL_S = 0.5
-STYLES = {
-    Style.PLAIN: "",
-    Style.GOOD: "green",
-    Style.BAD: "bold red",
-    Style.BUSY: "yellow",
-    Style.DIM: "dim",
-    Style.STRONG: "bold",
-}
 
 
 class Screen(Protocol):
@@ -140,13 +133,9 @@ def live_screen(console: Any = None) -> Iterator[Screen]:
 
         def _draw(self, now: float, below: str, style: Style = Style.DIM) -> None:
             width, height = console.size
-            text = Text(overflow="fold")
             below_lines = 1 + len(below) // max(width, 1)
-            for line in guard_lines(self._snapshot, now, width, max(1, height - 1 - below_lines)):
-                for piece in line:
-                    text.append(piece.text, STYLES[piece.style])
-                text.append("\n")
-            text.append("\n" + below, STYLES[style])
+            lines = guard_lines(self._snapshot, now, width, max(1, height - 1 - below_lines))
+            text = Text.from_ansi(as_ansi([*lines, (), (Piece(printable(below), style),)]), overflow="fold")
             self._live.update(text, refresh=True)
 
     with Live(console=console, screen=True, auto_refresh=False) as live:

@@ -11,8 +11,7 @@ from collections.abc import Container, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING
 
-from procguard.system.logs import printable
-from procguard.system.text import span
+from procguard.system.text import display_width, printable, span, table
 from procguard.wire.snapshot_messages import IncidentView, JobView
 
 if TYPE_CHECKING:
@@ -48,6 +47,16 @@ def row(incident: IncidentView, now: float) -> tuple[str, ...]:
         lost(incident.steps_lost, incident.seconds_lost),
         back(incident),
     )
+
+
+def table_lines(
+    headings: Sequence[str], rows: Sequence[Sequence[str]], right: Container[int], width: int | None
+) -> list[str]:
+    """Return a table if it fits into ``width`` columns, and otherwise a block of lines per row."""
+    lines = list(table([headings, *rows], right, indent="")) if rows else []
+    if width is None or all(display_width(line) <= width for line in lines):
+        return lines
+    return [line for cells in rows for line in as_lines(headings, [*map(printable, cells)], width)]
 
 
 def table_width(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> int:

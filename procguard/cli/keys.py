@@ -10,6 +10,7 @@ from pathlib import Path
 
 import click
 
+from procguard.system.text import table
 from procguard.transport.zmq.key_files import (
     FOLDERS,
     SUFFIX,
@@ -115,6 +116,4 @@ def list_(directory: Path) -> None:
 
 def _show(directory: Path) -> None:
     rows = [(listed.role, listed.name, fingerprint(public)) for listed, public in listed_keys(directory)]
-    width = max(len(name) for _, name, _ in rows)
-    for role, name, print_ in rows:
-        click.echo(f"{role:<10}  {name:<{width}}  {print_}")
+    click.echo("\n".join(table(rows, indent="")))

@@ -22,8 +22,7 @@ from procguard.admin.query import VARIABLE, Target, as_json, ask, exchange, find
 from procguard.cli import health
 from procguard.env import Address, parse_name
 from procguard.errors import LighthouseError
-from procguard.system.logs import printable
-from procguard.system.text import listed, span, table
+from procguard.system.text import listed, printable, span, table, truncate
 from procguard.wire.rendezvous_messages import RunEnd
 from procguard.wire.snapshot_messages import (
     JobView,
@@ -78,7 +77,7 @@ def as_text(
     lines = [printable(line) for line in lines]
     if size:
         shown = _first_of(lines, size.lines - 1)  # the cursor occupies the last line
-        lines = [line if len(line) <= size.columns else f"{line[: size.columns - 1]}…" for line in shown]
+        lines = [truncate(line, size.columns) for line in shown]
     return "\n".join(lines)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from procguard.cli import health, incidents, worker_failures
 from procguard.cli.incidents import clock, counted
-from procguard.system.logs import printable
+from procguard.system.text import align, printable
 from procguard.wire.snapshot_messages import IncidentView, JobView, MemberState
 
 STACK_LINES, STDERR_LINES = 60, 15
@@ -192,7 +192,7 @@ def _listed(counts: Counter[str]) -> str:
 
 def _table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     lines = [headings, ["---"] * len(headings), *([_escaped(cell) for cell in row] for row in rows)]
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in align(lines))
 
 
 def _item(line: str) -> str:

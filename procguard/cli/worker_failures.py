@@ -10,8 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from procguard.cli.incidents import clock, counted
-from procguard.system.logs import printable
-from procguard.system.text import amount, span
+from procguard.system.text import amount, printable, span
 
 HEADINGS = ("When", "Worker", "Cause", "Report")
 STACK_LINES, STDERR_LINES = 200, 30

@@ -6,10 +6,7 @@ import logging
 from contextlib import suppress
 from typing import Any
 
-
-def printable(text: str) -> str:
-    """Return the text with escape sequences in place of characters that move the cursor or end the line."""
-    return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
+from procguard.system.text import printable
 
 
 def escape_log_messages(*prefixes: str) -> None:

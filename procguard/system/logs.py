@@ -21,7 +21,7 @@ from queue import Full, Queue
 
 from procguard.errors import StateError
 from procguard.system.files import is_at_path, is_stream, open_for_appending, own_descriptor
-from procguard.system.log_escaping import printable as printable  # noqa: PLC0414 - re-exported
+from procguard.system.text import printable as printable  # noqa: PLC0414 - re-exported
 
 LINES_WAITING_MAX = 10_000
 LOG_FILE_MODE = 0o600

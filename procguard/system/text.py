@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterator, Sequence
+from collections.abc import Collection, Container, Iterator, Mapping, Sequence
 from itertools import islice
 from urllib.parse import urlsplit
 
 _UNITS = ("B", "KiB", "MiB", "GiB", "TiB")
 _STEP = 1024.0
+GAP = "  "
+"""The separator between table columns."""
 
 
 LISTED_MAX = 50
 """The maximum number of names in one line."""
+
+
+def printable(text: str) -> str:
+    """Return the text with escape sequences in place of characters that move the cursor or end the line."""
+    return text if text.isprintable() else "".join(c if c.isprintable() else ascii(c)[1:-1] for c in text)
 
 
 def listed(names: Collection[str]) -> str:
@@ -41,13 +48,47 @@ def amount(count: float) -> str:
     return f"{count:.1f} {_UNITS[-1]}"
 
 
-def table(rows: Sequence[Sequence[str]], right: Container[int] = ()) -> Iterator[str]:
-    """Yield indented, aligned rows. Columns in ``right`` are right-aligned."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        cells = enumerate(zip(row, widths, strict=True))
-        aligned = [cell.rjust(width) if i in right else cell.ljust(width) for i, (cell, width) in cells]
-        yield ("  " + "  ".join(aligned)).rstrip()
+def display_width(text: str) -> int:
+    """Return how many terminal columns printable text takes: two per wide character, none per accent."""
+    if text.isascii():
+        return len(text)
+    from unicodedata import category, east_asian_width  # imported lazily, because most text is ASCII
+
+    return sum(1 + (east_asian_width(c) in ("W", "F")) for c in text if category(c) not in ("Mn", "Me"))
+
+
+def truncate(text: str, width: int) -> str:
+    """Shorten printable text to ``width`` terminal columns, marking the cut with an ellipsis."""
+    if display_width(text) <= width:
+        return text
+    while text and display_width(text) >= width:
+        text = text[: min(len(text), 2 * width) - 1]
+    return text + "…"
+
+
+def align(
+    rows: Sequence[Sequence[str]], right: Container[int] = (), widths_max: Mapping[int, int] | None = None
+) -> list[list[str]]:
+    """Escape control characters, and pad each cell to the width of its column.
+
+    Args:
+        right: The indices of the right-aligned columns.
+        widths_max: Width limits by column index. Longer cells are truncated.
+    """
+    columns = []
+    for i, column in enumerate(zip(*rows, strict=True)):
+        cells = [printable(cell) for cell in column]
+        width = max(map(display_width, cells))
+        width = min(width, (widths_max or {}).get(i, width))
+        cells = [truncate(cell, width) for cell in cells]
+        pad = str.rjust if i in right else str.ljust
+        columns.append([pad(cell, len(cell) + width - display_width(cell)) for cell in cells])
+    return [list(row) for row in zip(*columns, strict=True)]
+
+
+def table(rows: Sequence[Sequence[str]], right: Container[int] = (), *, indent: str = "  ") -> Iterator[str]:
+    """Yield escaped, aligned rows. Columns in ``right`` are right-aligned."""
+    return ((indent + GAP.join(row)).rstrip() for row in align(rows, right))
 
 
 def is_http_url(text: str) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from rich.cells import cell_len
 
 from procguard.cli.guard_table import (
     Style,
@@ -188,3 +189,9 @@ def test_a_remote_worker_shows_its_host() -> None:
     assert lines[-3].split()[:5] == ["WORKER", "STATE", "FOR", "HOST", "PID"]
     assert "unreachable" in lines[-1] and "node7" in lines[-1]
     assert why(away, NOW) == f"{silence}; will be synchronized when its launcher reconnects"
+
+
+@pytest.mark.parametrize("width", [40, 120])
+def test_worker_names_with_wide_characters_align(width: int) -> None:
+    rows = shown(worker("w0"), worker("\u8bad\u7ec3" * 9), width=width)[-2:]
+    assert cell_len(rows[0]) == cell_len(rows[1]) <= width

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from procguard.cli.report import report_page
@@ -13,9 +14,10 @@ NOW = 1_766_000_000.0
 
 
 def page(*incidents: Any, guard: FakeCommands | None = None, **changes: Any) -> str:
+    """Return the report without the padding of its table cells."""
     failures = guard.failures(100) if guard else None
     reports = [guard.failure(failure["id"]) for failure in failures or ()] if guard else []
-    return report_page((job(*incidents, **changes),), failures, reports, NOW)
+    return re.sub(r" +\|", " |", report_page((job(*incidents, **changes),), failures, reports, NOW))
 
 
 def test_the_report_counts_failures_by_cause_replica_and_machine() -> None:

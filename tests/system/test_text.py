@@ -1,0 +1,25 @@
+"""Tables align by terminal columns, and show control characters and markup as text."""
+
+from __future__ import annotations
+
+import pytest
+from rich.cells import cell_len
+
+from procguard.system.text import display_width, table, truncate
+
+NAMES = ["plain", "\u8bad\u7ec3", "cafe\u0301", "\U0001f525", "\uff21"]
+
+
+def test_wide_combining_and_escaped_characters_align():
+    lines = list(table([(name, name, "end") for name in [*NAMES, "\x1b[2J\n"]], right=[1]))
+    assert len({cell_len(line) for line in lines}) == 1
+
+
+def test_control_characters_are_escaped_and_markup_is_kept():
+    assert list(table([("\x1b[2J\n", "[bold]x[/bold]")], indent="")) == [r"\x1b[2J\n  [bold]x[/bold]"]
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_truncated_text_fills_but_does_not_exceed_the_width(name):
+    assert truncate(name, cell_len(name)) == name
+    assert display_width(truncate(name * 50, 8)) in (7, 8)
