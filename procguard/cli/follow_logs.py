@@ -1,4 +1,4 @@
-"""Tails and follows a worker's log files across rotations.
+"""``procguard logs``: tails and follows a worker's log files across rotations.
 
 The CLI reads the files directly, which puts no load on the guard. A log can be rotated in three ways: its
 front is copied to ``x.log.1`` and removed, the whole file is copied and truncated, or it is renamed and
@@ -6,17 +6,32 @@ replaced. A rename changes the inode. In the other cases, the new backups follow
 content, so the last bytes read are looked up at the same offset in that concatenation. If they are not there,
 because more was rotated out between polls than is kept, reading restarts at the top of the file.
 
-This module reads only regular files, and never writes or blocks.
+Only regular files are read, so reading never blocks.
 """
 
 from __future__ import annotations
 
 import contextlib
+import io
+import json
 import os
 import stat
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from math import inf
 from pathlib import Path
 
+import click
+
+from procguard.errors import GuardError, GuardUnreachable
+from procguard.guard.control.client import ControlClient
+from procguard.process.log_position import backup
+from procguard.process.output.follower import LogFollower, sequential
+from procguard.system.files import is_at_path
+
+POLL_S = 0.2
+POLLS_PER_PATH_REQUEST = 10
+"""The number of polls between requests for a worker's current log paths."""
 BLOCK_BYTES = 64 << 10
 TAIL_BYTES_MAX = 16 << 20
 READ_BYTES_MAX = 4 << 20
@@ -30,34 +45,14 @@ REMEMBERED_BYTES = 256
 """How many of the last bytes read are kept to recognize the position after a rotation."""
 
 
-def rotated(path: Path, number: int = 1) -> Path:
-    """Return the path of a backup. Number 1 is the newest."""
-    return path.with_name(f"{path.name}.{number}")
-
-
-def _count_lines(content: bytes) -> int:
-    """Count lines, including an unterminated last line."""
-    return content.count(b"\n") + (bool(content) and not content.endswith(b"\n"))
-
-
-def _tail_of(fd: int, end: int, count: int) -> bytes:
-    if count <= 0:
-        return b""
-    held = b""
-    at = end
-    while at > 0 and len(held) < TAIL_BYTES_MAX and _count_lines(held) <= count:
-        size = min(BLOCK_BYTES, at)
-        at -= size
-        held = os.pread(fd, size, at) + held
-    lines = held.splitlines(keepends=True) if b"\r" not in held else _split(held)
-    return b"".join(lines[-count:])
-
-
-def _split(content: bytes) -> list[bytes]:
-    """Split only at newlines, so that a progress bar's carriage returns stay within one line."""
-    parts = content.split(b"\n")
-    lines = [part + b"\n" for part in parts[:-1]]
-    return [*lines, parts[-1]] if parts[-1] else lines
+def _last_lines(fd: int, end: int, count: int) -> list[bytes]:
+    """Return up to ``count`` lines before ``end``. A carriage return does not end a line."""
+    size = BLOCK_BYTES
+    while True:
+        lines = io.BytesIO(os.pread(fd, min(size, end), max(0, end - size))).readlines()
+        if len(lines) > count or size >= min(end, TAIL_BYTES_MAX):
+            return lines[max(0, len(lines) - count) :]
+        size *= 4
 
 
 @contextlib.contextmanager
@@ -93,7 +88,7 @@ def _read_across(parts: Sequence[int], size: int, at: int) -> bytes:
     return found
 
 
-class Following:
+class RotatingFile:
     """Polls a log file for new output.
 
     Args:
@@ -122,34 +117,33 @@ class Following:
 
         If the file has fewer lines because it was just rotated, the rest come from the newest backup.
         """
-        lines = b""
+        lines: list[bytes] = []
         for _ in range(CUTS_DURING_TAIL_MAX):
             if self._fd is None:
                 break
-            end = os.fstat(self._fd).st_size
-            lines = _tail_of(self._fd, end, count)
-            missing = count - _count_lines(lines)
-            if missing > 0 and len(lines) == end:
-                with _opened(rotated(self.path)) as copy:
-                    if copy is not None:
-                        lines = _tail_of(copy, os.fstat(copy).st_size, missing) + lines
-            self._stand_at(end)
-            if self._copy == _identity(rotated(self.path)):
+            self._at = end = os.fstat(self._fd).st_size
+            self._last = os.pread(self._fd, min(end, REMEMBERED_BYTES), max(0, end - REMEMBERED_BYTES))
+            lines = _last_lines(self._fd, end, count)
+            with _opened(backup(self.path, 1)) as copy:
+                if copy is not None and len(lines) < count and end <= TAIL_BYTES_MAX:
+                    lines[:0] = _last_lines(copy, os.fstat(copy).st_size, count - len(lines))
+            known, self._copy = self._copy, _identity(backup(self.path, 1))
+            if self._copy == known:
                 break
-            self._copy = _identity(rotated(self.path))
-        return lines
+        return b"".join(lines)
 
     def read(self) -> bytes:
         """Return the new output in order and without duplicates, or no bytes if there is none."""
         if self._fd is None and not self._open():
             return b""
-        if self._renamed():
+        assert self._fd is not None
+        if os.path.exists(self.path) and not is_at_path(self._fd, self.path):
             new = self._forward()
             if new:
                 return new
             self.close()
             return self._forward() if self._open() else b""
-        if _identity(rotated(self.path)) != self._copy or not self._still_there():
+        if _identity(backup(self.path, 1)) != self._copy or not self._still_there():
             return self._after_a_cut()
         self._lost_looks = 0
         return self._forward()
@@ -157,13 +151,8 @@ class Following:
     def _open(self) -> bool:
         with _opened(self.path) as fd:
             self._fd = None if fd is None else os.dup(fd)
-        self._at, self._last, self._copy = 0, b"", _identity(rotated(self.path))
+        self._at, self._last, self._copy = 0, b"", _identity(backup(self.path, 1))
         return self._fd is not None
-
-    def _stand_at(self, at: int) -> None:
-        assert self._fd is not None
-        known = min(at, REMEMBERED_BYTES)
-        self._at, self._last = at, os.pread(self._fd, known, at - known)
 
     def _forward(self) -> bytes:
         assert self._fd is not None
@@ -180,7 +169,7 @@ class Following:
     def _after_a_cut(self) -> bytes:
         """Resume after a rotation, treating the new backups and the file as one stream."""
         assert self._fd is not None
-        latest = _identity(rotated(self.path))
+        latest = _identity(backup(self.path, 1))
         with contextlib.ExitStack() as stack:
             opened = [stack.enter_context(_opened(path)) for path in self._copies_since()]
             copies = [fd for fd in opened if fd is not None]
@@ -204,38 +193,95 @@ class Following:
         """Return the backups that are newer than the known one, oldest first."""
         found: list[Path] = []
         for number in range(1, COPIES_COUNT_MAX + 1):
-            path = rotated(self.path, number)
+            path = backup(self.path, number)
             identity = _identity(path)
             if identity is None or identity == self._copy:
                 break
             found.insert(0, path)
         return found
 
-    def _renamed(self) -> bool:
-        assert self._fd is not None
+
+def log_paths(client: ControlClient, name: str, stream: str | None) -> dict[str, Path]:
+    """Return the log paths by stream, limited to ``stream`` if given. A shared file is listed once."""
+    answer = client.ask("log_paths", id=name)
+    paths = {which: Path(path) for which, path in answer.items() if path and stream in (None, which)}
+    if len(set(paths.values())) < len(paths):
+        paths = {"output": next(iter(paths.values()))}
+    if not paths:
+        raise GuardError(f"the guard does not capture {stream or 'output'} of {name}")
+    return paths
+
+
+class LogPrinter:
+    """Prints the last ``count`` lines of each log in ``paths``, and with ``follow`` also its later output.
+
+    One stream is printed verbatim. Two are interleaved as whole lines under headings.
+    """
+
+    def __init__(
+        self, name: str, paths: dict[str, Path], count: int, *, follow: bool, json_wanted: bool
+    ) -> None:
+        self._name, self._follows, self._json_wanted = name, follow, json_wanted
+        self._by_line = json_wanted or len(paths) > 1
+        self._heading = ""
+        self._files = {stream: RotatingFile(path) for stream, path in paths.items()}
+        self._followers = {
+            stream: self._follow(stream, file.tail(count)) for stream, file in self._files.items()
+        }
+
+    def _follow(self, stream: str, tail: bytes) -> LogFollower:
+        unread = io.BytesIO(tail)
+        read = sequential(
+            lambda size: unread.read(size) or (self._files[stream].read() if self._follows else b"")
+        )
+        return LogFollower(stream, read, READ_BYTES_MAX, hold_s=inf if self._by_line else 0.0)
+
+    def switch_to(self, paths: dict[str, Path]) -> None:
+        """Continue at the top of each path that has changed."""
+        for stream, path in paths.items():
+            if (file := self._files.get(stream)) is None or file.path != path:
+                if file is not None:
+                    file.close()
+                self._files[stream] = RotatingFile(path)
+                self._followers.setdefault(stream, self._follow(stream, b""))
+
+    def print_new(self) -> None:
+        """Print the new output. Unless the logs are followed, that includes unterminated lines."""
+        for stream, follower in self._followers.items():
+            while content := follower.poll(flush=not self._follows):
+                sys.stdout.buffer.write(self._format(stream, content) if self._by_line else content)
+                sys.stdout.buffer.flush()
+                if self._follows:  # one chunk per call, so that a flood cannot starve the other stream
+                    break
+
+    def close(self) -> None:
+        for file in self._files.values():
+            file.close()
+
+    def _format(self, stream: str, content: bytes) -> bytes:
+        content = content.removesuffix(b"\n")
+        if self._json_wanted:
+            lines = content.decode(errors="backslashreplace").split("\n")
+            records = [{"worker_id": self._name, "stream": stream, "line": line} for line in lines]
+            return "".join(json.dumps(record) + "\n" for record in records).encode()
+        previous, self._heading = self._heading, f"==> {self._name} {stream} <==\n"
+        heading = "" if previous == self._heading else "\n" * bool(previous) + self._heading
+        return heading.encode() + content + b"\n"
+
+
+def follow_logs(
+    client: ControlClient, name: str, stream: str | None, printer: LogPrinter, pause: Callable[[float], None]
+) -> None:
+    """Print new output indefinitely, switching files if a restarted guard reports different paths."""
+    unreachable = False
+    while True:
+        for _ in range(POLLS_PER_PATH_REQUEST):
+            pause(POLL_S)
+            printer.print_new()
         try:
-            now = os.stat(self.path)
-        except OSError:
-            return False
-        here = os.fstat(self._fd)
-        return (now.st_dev, now.st_ino) != (here.st_dev, here.st_ino)
-
-
-class WholeLines:
-    """Buffers bytes into complete lines, so that two streams can share a terminal."""
-
-    def __init__(self) -> None:
-        self._begun = b""
-
-    def add(self, content: bytes) -> list[bytes]:
-        """Add bytes and return the completed lines, without newlines."""
-        *whole, self._begun = (self._begun + content).split(b"\n")
-        if len(self._begun) > READ_BYTES_MAX:  # emit a very long line in pieces
-            whole.append(self._begun)
-            self._begun = b""
-        return whole
-
-    def rest(self) -> bytes:
-        """Return and clear the unterminated last line."""
-        begun, self._begun = self._begun, b""
-        return begun
+            printer.switch_to(log_paths(client, name, stream))
+            unreachable = False
+        except GuardUnreachable as error:
+            if not unreachable:
+                click.echo(f"{error}; still following {name}'s files", err=True)
+            unreachable = True

@@ -12,17 +12,15 @@ import json
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from pathlib import Path
+from contextlib import closing, suppress
 from typing import Any, TypeVar
 
 import click
 
 from procguard.cli.find_guard import Found, find_guard, guard_flags
-from procguard.cli.follow_logs import Following, WholeLines
 from procguard.cli.guard_table import as_ansi, as_text, event_line, guard_lines, task_rows
 from procguard.env import parse_seconds
-from procguard.errors import GuardError, GuardUnreachable, UsageError
+from procguard.errors import GuardError, UsageError
 from procguard.guard.control.client import ControlClient
 from procguard.system.signals import signal_name, signal_number
 from procguard.system.text import printable, table
@@ -30,9 +28,7 @@ from procguard.system.text import printable, table
 CHANGE_TIMEOUT_S = 300.0
 """The default timeout for commands that may wait for workers to stop."""
 LOOK_S = 0.2
-"""The polling interval when following logs or events."""
-LOOKS_PER_ASKING = 10
-"""The number of polls between requests for a worker's current log paths."""
+"""The polling interval when following events."""
 EVENTS_PER_LOOK_MAX = 1_000
 
 C = TypeVar("C", bound=Callable[..., Any])
@@ -356,107 +352,12 @@ def logs(
     timeout: str,
 ) -> None:
     """Show a worker's recent stdout and stderr."""
+    from procguard.cli.follow_logs import LogPrinter, follow_logs, log_paths  # only this command needs it
+
     with _client(find_guard(config, socket), timeout) as client:
         paths = log_paths(client, name, stream)
-        printer = LogPrinter(name, json_wanted=json_wanted, several=len(paths) > 1)
-        following = {which: Following(path) for which, path in paths.items()}
-        for which, file in following.items():
-            printer.add(which, file.tail(count))
-            if not follow:
-                printer.end(which)
-                file.close()
-        if follow:
-            with suppress(KeyboardInterrupt):
-                follow_logs(client, name, stream, following, printer, time.sleep)
-
-
-def log_paths(client: ControlClient, name: str, stream: str | None) -> dict[str, Path]:
-    """Return the log paths by stream, limited to ``stream`` if given. A shared file is listed once."""
-    answer = client.ask("log_paths", id=name)
-    paths = {which: Path(path) for which, path in answer.items() if path and stream in (None, which)}
-    if len(set(paths.values())) < len(paths):
-        paths = {"output": next(iter(paths.values()))}
-    if not paths:
-        raise GuardError(f"the guard does not capture {stream or 'output'} of {name}")
-    return paths
-
-
-def follow_logs(
-    client: ControlClient,
-    name: str,
-    stream: str | None,
-    following: dict[str, Following],
-    printer: LogPrinter,
-    pause: Callable[[float], None],
-) -> None:
-    """Print new output indefinitely, switching files if a restarted guard reports different paths."""
-    away = False
-    looks = 0
-    try:
-        while True:
-            for which, file in following.items():
-                printer.add(which, file.read())
-            looks += 1
-            if looks % LOOKS_PER_ASKING == 0:
-                try:
-                    paths = log_paths(client, name, stream)
-                    away = False
-                except GuardUnreachable as error:
-                    paths = {}
-                    if not away:
-                        click.echo(f"{error}; still following {name}'s files", err=True)
-                    away = True
-                for which, path in paths.items():
-                    if which not in following or following[which].path != path:
-                        if which in following:
-                            following[which].close()
-                        following[which] = Following(path)
-            pause(LOOK_S)
-    finally:
-        for file in following.values():
-            file.close()
-
-
-class LogPrinter:
-    """Prints worker output verbatim. Two streams are interleaved as whole lines under headings."""
-
-    def __init__(self, name: str, *, json_wanted: bool, several: bool) -> None:
-        self._name = name
-        self._json_wanted = json_wanted
-        self._several = several
-        self._under = ""
-        self._lines: dict[str, WholeLines] = {}
-        self._out = sys.stdout.buffer
-
-    def add(self, stream: str, content: bytes) -> None:
-        """Print the next chunk of a stream."""
-        if not content:
-            return
-        if not self._json_wanted and not self._several:
-            self._out.write(content)
-            self._out.flush()
-            return
-        lines = self._lines.setdefault(stream, WholeLines()).add(content)
-        self._write(stream, lines)
-
-    def end(self, stream: str) -> None:
-        """Print a stream's unterminated last line, if any."""
-        if stream in self._lines and (rest := self._lines[stream].rest()):
-            self._write(stream, [rest])
-
-    def _write(self, stream: str, lines: Sequence[bytes]) -> None:
-        if not lines:
-            return
-        if self._json_wanted:
-            said = [
-                {"worker_id": self._name, "stream": stream, "line": line.decode(errors="backslashreplace")}
-                for line in lines
-            ]
-            self._out.write("".join(json.dumps(one) + "\n" for one in said).encode())
-        else:
-            if stream != self._under:
-                blank = "\n" if self._under else ""
-                self._out.write(f"{blank}==> {self._name} {stream} <==\n".encode())
-                self._under = stream
-            self._out.write(b"".join(line + b"\n" for line in lines))
-        self._out.flush()
+        with closing(LogPrinter(name, paths, count, follow=follow, json_wanted=json_wanted)) as printer:
+            printer.print_new()
+            if follow:
+                with suppress(KeyboardInterrupt):
+                    follow_logs(client, name, stream, printer, time.sleep)

@@ -420,7 +420,7 @@ class Launcher:
                 return
 
     def _ship_logs(self) -> None:
-        """Upload the worker's output. At shutdown, continue until the guard has all of it."""
+        """Upload the worker's output. At shutdown, continue until the guard has it all or accepts no more."""
         known, pause_s, is_done = None, 0.0, False
         while not is_done:
             is_last = self._ending.wait(pause_s)
@@ -431,7 +431,7 @@ class Launcher:
             try:
                 if guard is not None:
                     pause_s = self._sender.send(self._core.record.launcher_id)
-                is_done = is_last and (guard is None or self._sender.is_level)
+                is_done = is_last and (guard is None or not self._sender.can_send_more)
             except ProcGuardError:  # the command thread logs the cause
                 pause_s, is_done = RETRY_S_MAX, is_last
 

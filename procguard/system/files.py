@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import os
 import re
+import select
 import stat
 import time
 from collections.abc import Iterator
@@ -43,9 +44,7 @@ def replace_file(
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, mode)
     try:
         try:
-            rest = memoryview(content)
-            while rest:
-                rest = rest[os.write(descriptor, rest) :]
+            write_all(descriptor, content)
             if sync:
                 os.fsync(descriptor)
         finally:
@@ -101,6 +100,24 @@ def open_for_appending(path: Path, mode: int = 0o644, *, create: bool = True) ->
     descriptor = os.open(path, flags, mode)
     os.set_blocking(descriptor, True)
     return descriptor
+
+
+def write_some(descriptor: int, content: bytes | memoryview) -> int:
+    """``os.write`` that blocks even if another process has made the shared descriptor non-blocking."""
+    while True:
+        try:
+            return os.write(descriptor, content)
+        except BlockingIOError:
+            poll = select.poll()
+            poll.register(descriptor, select.POLLOUT)
+            poll.poll()
+
+
+def write_all(descriptor: int, content: bytes) -> None:
+    """Write all of ``content``. Raises ``OSError``."""
+    rest = memoryview(content)
+    while rest:
+        rest = rest[write_some(descriptor, rest) :]
 
 
 def is_at_path(descriptor: int, path: Path) -> bool:

@@ -12,7 +12,6 @@ import contextlib
 import json
 import logging
 import os
-import select
 import threading
 from collections.abc import Iterator
 from datetime import datetime, timezone
@@ -20,7 +19,7 @@ from pathlib import Path
 from queue import Full, Queue
 
 from procguard.errors import StateError
-from procguard.system.files import is_at_path, is_stream, open_for_appending, own_descriptor
+from procguard.system.files import is_at_path, is_stream, open_for_appending, own_descriptor, write_all
 from procguard.system.text import printable as printable  # noqa: PLC0414 - re-exported
 
 LINES_WAITING_MAX = 10_000
@@ -98,7 +97,7 @@ class LineWriter(logging.Handler):
             with contextlib.suppress(OSError):
                 self._reopen_if_rotated()
             with contextlib.suppress(OSError):  # a full disk or closed pipe must not stop the server
-                self._write(line)
+                write_all(self._fd, line)
         self._reopened.close()
 
     def _reopen_if_rotated(self) -> None:
@@ -106,13 +105,6 @@ class LineWriter(logging.Handler):
             self._fd = open_for_appending(self._path, LOG_FILE_MODE)
             self._reopened.close()
             self._reopened.callback(os.close, self._fd)
-
-    def _write(self, line: bytes) -> None:
-        while line:
-            try:
-                line = line[os.write(self._fd, line) :]
-            except BlockingIOError:  # another process made the shared descriptor non-blocking
-                select.select((), (self._fd,), ())
 
 
 @contextlib.contextmanager

@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from procguard.cli.follow_logs import LOST_LOOKS_MAX, Following, WholeLines, rotated
+from procguard.cli.follow_logs import LOST_LOOKS_MAX, RotatingFile
+from procguard.process.log_position import backup
 
 
 @pytest.fixture
@@ -18,9 +19,9 @@ def log(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def following(log: Path) -> Iterator[Following]:
+def following(log: Path) -> Iterator[RotatingFile]:
     log.write_bytes(b"")
-    found = Following(log)
+    found = RotatingFile(log)
     yield found
     found.close()
 
@@ -34,9 +35,9 @@ def copy_to_backup(path: Path, content: bytes) -> None:
     unfinished = path.with_name("unfinished")
     unfinished.write_bytes(content)
     for number in range(8, 0, -1):
-        if rotated(path, number).exists():
-            rotated(path, number).rename(rotated(path, number + 1))
-    unfinished.rename(rotated(path))
+        if backup(path, number).exists():
+            backup(path, number).rename(backup(path, number + 1))
+    unfinished.rename(backup(path, 1))
 
 
 def cut_all(path: Path) -> None:
@@ -59,7 +60,7 @@ def cut_front(path: Path, size: int) -> None:
 
 
 def tail(path: Path, count: int) -> bytes:
-    following = Following(path)
+    following = RotatingFile(path)
     lines = following.tail(count)
     following.close()
     return lines
@@ -89,7 +90,7 @@ def test_tail_returns_the_last_lines_of_a_large_file(log: Path) -> None:
 
 def test_tail_continues_into_the_backup_after_a_rotation(log: Path) -> None:
     log.write_bytes(b"3\n4\n")
-    rotated(log).write_bytes(b"0\n1\n2\n")
+    backup(log, 1).write_bytes(b"0\n1\n2\n")
     assert tail(log, 4) == b"1\n2\n3\n4\n"
     assert tail(log, 1) == b"4\n"
 
@@ -98,7 +99,7 @@ def test_a_path_that_is_not_a_regular_file_has_no_lines(tmp_path: Path) -> None:
     os.mkfifo(tmp_path / "fifo")
     for path in (tmp_path, tmp_path / "fifo", tmp_path / "nothing", Path("/dev/zero")):
         assert tail(path, 5) == b""
-        following = Following(path)
+        following = RotatingFile(path)
         assert following.read() == b""
         following.close()
 
@@ -106,7 +107,7 @@ def test_a_path_that_is_not_a_regular_file_has_no_lines(tmp_path: Path) -> None:
 # --- following
 
 
-def test_read_returns_appended_data(log: Path, following: Following) -> None:
+def test_read_returns_appended_data(log: Path, following: RotatingFile) -> None:
     assert following.read() == b""
     append(log, b"one\n")
     assert following.read() == b"one\n"
@@ -117,7 +118,7 @@ def test_read_returns_appended_data(log: Path, following: Following) -> None:
 
 def test_read_starts_where_the_tail_ended(log: Path) -> None:
     log.write_bytes(b"old\n" * 100)
-    following = Following(log)
+    following = RotatingFile(log)
     assert following.tail(3) == b"old\n" * 3
     append(log, b"new\n")
     assert following.read() == b"new\n"
@@ -125,14 +126,14 @@ def test_read_starts_where_the_tail_ended(log: Path) -> None:
 
 
 def test_a_file_created_later_is_followed(tmp_path: Path) -> None:
-    following = Following(tmp_path / "later.log")
+    following = RotatingFile(tmp_path / "later.log")
     assert following.read() == b""
     append(tmp_path / "later.log", b"here\n")
     assert following.read() == b"here\n"
     following.close()
 
 
-def test_unread_data_survives_a_copy_and_truncate_rotation(log: Path, following: Following) -> None:
+def test_unread_data_survives_a_copy_and_truncate_rotation(log: Path, following: RotatingFile) -> None:
     append(log, b"one\n")
     following.read()
     append(log, b"unread\n")
@@ -142,7 +143,7 @@ def test_unread_data_survives_a_copy_and_truncate_rotation(log: Path, following:
 
 
 def test_truncation_is_detected_after_the_file_grows_past_the_old_offset(
-    log: Path, following: Following
+    log: Path, following: RotatingFile
 ) -> None:
     append(log, b"one\n")
     following.read()
@@ -153,7 +154,7 @@ def test_truncation_is_detected_after_the_file_grows_past_the_old_offset(
 
 @pytest.mark.parametrize("size", [1, 4, 5, 8])
 def test_removing_the_front_of_the_file_loses_and_repeats_nothing(
-    log: Path, following: Following, size: int
+    log: Path, following: RotatingFile, size: int
 ) -> None:
     append(log, b"one\ntwo\n")
     assert following.read() == b"one\ntwo\n"
@@ -165,18 +166,18 @@ def test_removing_the_front_of_the_file_loses_and_repeats_nothing(
     assert following.read() == b"five\n"
 
 
-def test_read_waits_for_the_backup_to_be_renamed_after_a_rotation(log: Path, following: Following) -> None:
+def test_read_waits_for_the_backup_to_be_renamed_after_a_rotation(log: Path, following: RotatingFile) -> None:
     append(log, b"one\ntwo\n")
     following.read()
     append(log, b"three\n")
     cut_front(log, 8)
-    copy = rotated(log).rename(log.with_name("unfinished"))
+    copy = backup(log, 1).rename(log.with_name("unfinished"))
     assert following.read() == b""
-    copy.rename(rotated(log))
+    copy.rename(backup(log, 1))
     assert following.read() == b"three\n"
 
 
-def test_read_resumes_after_truncation_without_a_backup(log: Path, following: Following) -> None:
+def test_read_resumes_after_truncation_without_a_backup(log: Path, following: RotatingFile) -> None:
     append(log, b"one\ntwo\n")
     following.read()
     os.truncate(log, 0)
@@ -184,16 +185,16 @@ def test_read_resumes_after_truncation_without_a_backup(log: Path, following: Fo
     assert b"".join(following.read() for _ in range(LOST_LOOKS_MAX + 1)) == b"three\n"
 
 
-def test_a_renamed_and_recreated_file_is_followed(log: Path, following: Following) -> None:
+def test_a_renamed_and_recreated_file_is_followed(log: Path, following: RotatingFile) -> None:
     append(log, b"one\n")
     following.read()
     append(log, b"two\n")
-    log.rename(rotated(log))
+    log.rename(backup(log, 1))
     log.write_bytes(b"three\n")
     assert following.read() + following.read() == b"two\nthree\n"
 
 
-def test_a_removed_and_recreated_file_is_followed(log: Path, following: Following) -> None:
+def test_a_removed_and_recreated_file_is_followed(log: Path, following: RotatingFile) -> None:
     append(log, b"one\n")
     following.read()
     log.unlink()
@@ -204,7 +205,7 @@ def test_a_removed_and_recreated_file_is_followed(log: Path, following: Followin
 
 @pytest.mark.parametrize("seed", range(20))
 def test_each_line_is_read_exactly_once_across_random_rotations(
-    log: Path, following: Following, seed: int
+    log: Path, following: RotatingFile, seed: int
 ) -> None:
     chance = random.Random(seed)
     written, read = b"", b""
@@ -222,12 +223,3 @@ def test_each_line_is_read_exactly_once_across_random_rotations(
         elif chance.random() < 0.3:
             read += following.read()
     assert read + following.read() == written, f"seed {seed}"
-
-
-def test_partial_lines_are_buffered_until_complete() -> None:
-    lines = WholeLines()
-    assert lines.add(b"one\ntw") == [b"one"]
-    assert lines.add(b"o") == []
-    assert lines.add(b"\n\nthr") == [b"two", b""]
-    assert lines.rest() == b"thr"
-    assert lines.rest() == b""

@@ -10,6 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,14 +18,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from procguard.cli.follow_logs import Following
-from procguard.cli.guard_verbs import (
-    LOOKS_PER_ASKING,
-    LogPrinter,
-    follow_logs,
-    new_events,
-    width_of_terminal,
-)
+from procguard.cli.follow_logs import POLLS_PER_PATH_REQUEST, LogPrinter, follow_logs
+from procguard.cli.guard_verbs import new_events, width_of_terminal
 from procguard.env import guard_folders
 from procguard.errors import GuardError
 from procguard.guard.control.client import ControlClient
@@ -268,7 +263,7 @@ def test_logs_are_followed_across_rotation_path_changes_and_guard_outages(
         client.path = folder / "nobody.sock"
         client.close()
 
-    nothing = [lambda: None] * (LOOKS_PER_ASKING + 1)
+    nothing = [lambda: None] * (POLLS_PER_PATH_REQUEST + 1)
     pause = turns(
         add(out, "one\n"),
         rotate,
@@ -282,22 +277,22 @@ def test_logs_are_followed_across_rotation_path_changes_and_guard_outages(
         add(other, "last\n"),
     )
     with ControlClient(folder / "s.json.sock") as client:
-        following = {"stdout": Following(out)}
-        following["stdout"].tail(0)
-        printer = LogPrinter("w0", json_wanted=False, several=False)
-        with pytest.raises(Enough):
-            follow_logs(client, "w0", None, following, printer, pause)
+        printer = LogPrinter("w0", {"stdout": out}, 0, follow=True, json_wanted=False)
+        with closing(printer), pytest.raises(Enough):
+            follow_logs(client, "w0", None, printer, pause)
     printed = capfdbinary.readouterr()
     assert printed.out == b"one\ntwo\nelsewhere\nlast\n"
     assert printed.err.count(b"still following w0's files") == 1
 
 
-def test_lines_of_two_streams_never_mix(capfdbinary: pytest.CaptureFixture[bytes]) -> None:
-    printer = LogPrinter("w0", json_wanted=False, several=True)
-    printer.add("stdout", b"half of")
-    printer.add("stderr", b"error\n")
-    printer.add("stdout", b" a line\n")
-    printer.add("stdout", b"more\n")
+def test_lines_of_two_streams_never_mix(tmp_path: Path, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
+    paths = {stream: tmp_path / stream for stream in ("stdout", "stderr")}
+    writes = [("stdout", "half of"), ("stderr", "error\n"), ("stdout", " a line\n"), ("stdout", "more\n")]
+    with closing(LogPrinter("w0", paths, 0, follow=True, json_wanted=False)) as printer:
+        for stream, text in writes:
+            with paths[stream].open("a") as file:
+                file.write(text)
+            printer.print_new()
     assert capfdbinary.readouterr().out == (
         b"==> w0 stderr <==\nerror\n\n==> w0 stdout <==\nhalf of a line\nmore\n"
     )

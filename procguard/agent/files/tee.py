@@ -7,23 +7,20 @@ output follows with a short delay. It is complete when ``end_all`` returns, unle
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import re
-import select
 import threading
-import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import BinaryIO
 
-_log = logging.getLogger(__name__)
+from procguard.process.output.follower import LogFollower, sequential
+from procguard.system.files import write_all
 
 INTERVAL_S = 0.05
-CHUNK_BYTES = 1 << 20
-LINE_BYTES_MAX = 64 << 10
+LINE_BYTES_MAX = 1 << 20
 LAST_LINES_S = 5.0
 PARTIAL_LINE_S = 0.5
 """An unterminated line, such as a progress bar or a prompt, is shown once it has not grown for this long."""
@@ -45,52 +42,45 @@ class Sink:
     def write(self, prefix: bytes, lines: Sequence[bytes]) -> None:
         """Write the matching lines. This never raises, so that closing the console does not stop training."""
         wanted = [line for line in lines if not self.filters or any(text in line for text in self.filters)]
-        rest = memoryview(b"".join([b"%s%s\n" % (prefix, line) for line in wanted]))
         try:
-            while rest and not self.is_gone:
-                try:
-                    rest = rest[os.write(self.fd, rest) :]
-                except BlockingIOError:  # another process made the terminal non-blocking
-                    select.select((), (self.fd,), ())
+            if not self.is_gone:
+                write_all(self.fd, b"".join([b"%s%s\n" % (prefix, line) for line in wanted]))
         except OSError:
             self.is_gone = True
 
 
-@dataclass
-class _Followed:
-    file: BinaryIO
-    prefix: bytes
-    sinks: Sequence[Sink]
-    unfinished: bytes = field(default=b"")
-    grown_at: float = 0.0
-    was_flushed: bool = False
-    """The last line was shown before its terminator arrived."""
+class _Source:
+    """One followed file or pipe, and the sinks of its lines."""
 
-    def copy(self, *, to_the_end: bool) -> bool:
-        """Copy newly written lines to the sinks, and return whether there may be more."""
-        chunk = self.file.read(CHUNK_BYTES) or b""  # an empty pipe returns None
-        text = self.unfinished + chunk
-        if chunk:
-            self.grown_at = time.monotonic()
-        text = text.lstrip(b"\r")
-        if text and self.was_flushed:
-            text, self.was_flushed = text.removeprefix(b"\n"), False
-        *lines, self.unfinished = _LINE_END.split(text)
-        self.was_flushed |= text.endswith(b"\r")  # its line feed may still come
-        is_idle = not chunk and (to_the_end or time.monotonic() - self.grown_at > PARTIAL_LINE_S)
-        if self.unfinished and (is_idle or len(self.unfinished) > LINE_BYTES_MAX):
-            lines.append(self.unfinished)
-            self.unfinished, self.was_flushed = b"", True
-        for sink in self.sinks if lines else ():
-            sink.write(self.prefix, lines)
-        return bool(chunk)
+    def __init__(self, file: BinaryIO, prefix: bytes, sinks: Sequence[Sink]) -> None:
+        self.file, self._prefix, self._sinks = file, prefix, sinks
+        self._follower = LogFollower(
+            file,
+            sequential(file.read),
+            LINE_BYTES_MAX,
+            hold_s=PARTIAL_LINE_S,
+            renew_hold=True,
+            line_ends=b"\r\n",
+        )
+        self._owes_newline = False
+        """Whether the last line was shown before its line feed arrived."""
+
+    def copy(self, *, flush: bool = False) -> None:
+        """Copy the new lines to the sinks."""
+        while chunk := self._follower.poll(flush=flush):
+            if not (text := chunk.lstrip(b"\r")):
+                continue
+            *lines, rest = _LINE_END.split(text.removeprefix(b"\n") if self._owes_newline else text)
+            self._owes_newline = not text.endswith(b"\n")
+            for sink in self._sinks:
+                sink.write(self._prefix, [*lines, rest] if rest else lines)
 
 
 class Tee:
     """Follows all files on one thread, started on first use. A blocked console stalls only that thread."""
 
     def __init__(self) -> None:
-        self._told: SimpleQueue[_Followed | threading.Event] = SimpleQueue()
+        self._requests: SimpleQueue[_Source | threading.Event] = SimpleQueue()
         """Files to follow. An event means that all files before it are complete."""
         self._ending = threading.Event()
         self._thread: threading.Thread | None = None
@@ -104,7 +94,7 @@ class Tee:
 
     def follow_open(self, file: BinaryIO, prefix: str, sinks: Sequence[Sink]) -> None:
         """Show an unbuffered file or a nonblocking pipe, and close it at the end."""
-        self._told.put(_Followed(file, prefix.encode(), sinks))
+        self._requests.put(_Source(file, prefix.encode(), sinks))
         if self._thread is None:
             self._thread = threading.Thread(target=self._run, name="procguard-tee", daemon=True)
             self._thread.start()
@@ -114,7 +104,7 @@ class Tee:
         if self._thread is None:
             return True
         is_shown = threading.Event()
-        self._told.put(is_shown)
+        self._requests.put(is_shown)
         return is_shown.wait(timeout_s)
 
     def close(self) -> None:
@@ -124,24 +114,18 @@ class Tee:
             self._thread.join(LAST_LINES_S)
 
     def _run(self) -> None:
-        followed: list[_Followed] = []
+        sources: list[_Source] = []
         while not self._ending.is_set():
             with contextlib.suppress(Empty):
-                told = self._told.get(timeout=INTERVAL_S)
-                if isinstance(told, _Followed):
-                    followed.append(told)
+                request = self._requests.get(timeout=INTERVAL_S)
+                if isinstance(request, _Source):
+                    sources.append(request)
                 else:
-                    _show_rest(followed)
-                    followed.clear()
-                    told.set()
-            for one in followed:
+                    for source in sources:
+                        with contextlib.suppress(OSError), source.file:
+                            source.copy(flush=True)
+                    sources.clear()
+                    request.set()
+            for source in sources:
                 with contextlib.suppress(OSError):
-                    while one.copy(to_the_end=False):
-                        pass
-
-
-def _show_rest(followed: Sequence[_Followed]) -> None:
-    for one in followed:
-        with contextlib.suppress(OSError), one.file:
-            while one.copy(to_the_end=True):
-                pass
+                    source.copy()

@@ -9,14 +9,14 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import select
 import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
 
 from procguard.process.log_offsets import LogPart
-from procguard.system.files import is_at_path, open_for_appending
+from procguard.process.output.follower import LogFollower
+from procguard.system.files import is_at_path, open_for_appending, write_some
 
 _log = logging.getLogger(__name__)
 
@@ -40,33 +40,27 @@ class _Source:
         self.end: int | None = None
         """Where forwarding stops, once the log has been removed from the forwarder."""
         self.offset_file = path.with_name(f".{path.name}.forwarded")
-        self._flush_at: float | None = None
-        self.offset = read(None, 0).end
+        self.follower = LogFollower(path, self._read_up_to_end, CHUNK_BYTES, hold_s=PARTIAL_LINE_S)
+        self.unwritten = b""
+        """Output that the follower has returned and the destination has not accepted yet."""
+        self.follower.offset = read(None, 0).end
         with contextlib.suppress(OSError, ValueError):
-            self.offset = min(self.offset, int(self.offset_file.read_text()))
+            self.follower.offset = min(self.follower.offset, int(self.offset_file.read_text()))
         self.advance(0)
 
-    def next_chunk(self, *, flush: bool) -> bytes:
-        limit = CHUNK_BYTES if self.end is None else min(CHUNK_BYTES, max(0, self.end - self.offset))
-        offset, content, _ = self.read(self.offset, limit)
-        if offset > self.offset:
-            _log.warning("%s: %d bytes were rotated out before forwarding", self.path, offset - self.offset)
-        self.offset = offset
-        lines = content[: content.rfind(b"\n") + 1]
-        if content and not lines and not flush and len(content) < limit:
-            self._flush_at = self._flush_at or time.monotonic() + PARTIAL_LINE_S
-            if time.monotonic() < self._flush_at:
-                return b""
-        self._flush_at = None
-        return lines or content
+    def _read_up_to_end(self, offset: int, size: int) -> LogPart:
+        end = self.end
+        return self.read(offset, size if end is None else min(size, max(0, end - offset)))
 
     def advance(self, count: int) -> None:
-        self.offset += count
+        """Record that ``count`` more bytes were written, and save the offset."""
+        self.unwritten = self.unwritten[count:]
+        offset = self.follower.offset - len(self.unwritten)
         with (
             contextlib.suppress(OSError),
             open(os.open(self.offset_file, os.O_WRONLY | os.O_CREAT, 0o644), "w") as file,
         ):
-            file.write(f"{self.offset:20d}")  # in place, which also works on a full disk
+            file.write(f"{offset:20d}")  # in place, which also works on a full disk
 
 
 class Forwarder:
@@ -126,21 +120,15 @@ class Forwarder:
         self._disconnect()
 
     def _forward(self, source: _Source, *, flush: bool) -> None:
-        chunk = source.next_chunk(flush=flush)
-        while chunk:
+        source.unwritten = source.unwritten or source.follower.poll(flush=flush or source.end is not None)
+        while source.unwritten:
             if self._fd is None:
                 self._fd = open_for_appending(self._destination, create=False)
-            try:
-                count = os.write(self._fd, chunk)
-            except BlockingIOError:  # another process made the shared descriptor non-blocking
-                poll = select.poll()
-                poll.register(self._fd, select.POLLOUT)
-                poll.poll()
-                continue
+            count = write_some(self._fd, source.unwritten)
             source.advance(count)
-            chunk, self._written, self._failing = chunk[count:], self._written + count, False
+            self._written, self._failing = self._written + count, False
         with self._lock:
-            if source.end is not None and source.offset >= source.end:
+            if source.end is not None and source.follower.offset >= source.end:
                 del self._sources[source.path]
                 source.offset_file.unlink(missing_ok=True)
 

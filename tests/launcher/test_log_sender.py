@@ -1,0 +1,59 @@
+"""``LogSender`` uploads every byte, and reports a backlog for as long as the guard accepts output."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+
+from procguard.errors import GuardUnreachable
+from procguard.launcher.log_sender import FULL_PAUSE_S, PART_BYTES, LogSender
+from procguard.process.log_offsets import LogPart
+from procguard.process.remote_messages import LogEnd
+
+LOGS = {"stdout": b"o" * (2 * PART_BYTES + 1), "stderr": b"e"}
+
+
+class FakeLink:
+    """A guard that stores at most ``capacity`` bytes per request, or is unreachable if that is None."""
+
+    def __init__(self, capacity):
+        self.capacity, self.logs = capacity, dict.fromkeys(LOGS, b"")
+
+    def post(self, path, body, kind, content_type):
+        if self.capacity is None:
+            raise GuardUnreachable("down")
+        stream = path.partition("?")[0].rpartition("/")[2]
+        assert f"offset={len(self.logs[stream])}&" in path
+        self.logs[stream] += body[: self.capacity]
+        return LogEnd(end=len(self.logs[stream]))
+
+
+def registered_sender(link):
+    def read_log(worker_id, stream, offset, size):
+        return LogPart(offset, LOGS[stream][offset : offset + size], len(LOGS[stream]))
+
+    sender = LogSender(SimpleNamespace(read_log=read_log, advance_log=lambda *_: None), "w0", link)
+    sender.registered(dict.fromkeys(LOGS, 0))
+    return sender
+
+
+@pytest.mark.parametrize("capacity", [PART_BYTES, PART_BYTES // 2])
+def test_a_backlog_is_reported_until_the_guard_has_every_byte(capacity):
+    sender = registered_sender(link := FakeLink(capacity))
+    for _ in range(6):
+        sender.send("launcher")
+        assert sender.can_send_more == (link.logs != LOGS)
+    assert link.logs == LOGS
+
+
+def test_output_is_resent_after_an_outage_and_a_full_disk():
+    sender = registered_sender(link := FakeLink(None))
+    with pytest.raises(GuardUnreachable):
+        sender.send("launcher")
+    link.capacity = 0
+    assert (sender.send("launcher"), sender.can_send_more) == (FULL_PAUSE_S, False)
+    link.capacity = PART_BYTES
+    for _ in range(3):
+        sender.send("launcher")
+    assert link.logs == LOGS
