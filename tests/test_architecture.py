@@ -86,7 +86,6 @@ PURE = {
     "process.remote_messages",
     "guard.remote.session",
     "launcher.core",
-    "launcher.record",
     "lighthouse.admission",
     "lighthouse.core",
     "lighthouse.events",

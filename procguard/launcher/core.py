@@ -16,7 +16,8 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, TypeAlias
 
-from procguard.launcher.record import LauncherRecord
+from pydantic import BaseModel, ConfigDict
+
 from procguard.process.exits import ExitKind, StopReason
 from procguard.process.remote_messages import (
     EVENTS_COUNT_MAX,
@@ -41,6 +42,35 @@ GUARD_DECIDES_S = 300.0
 INTERRUPTED = "the launcher was restarted; the signal may not have been sent"
 _FINAL = (StopReason.OPERATOR, StopReason.GAVE_UP, StopReason.SHUTDOWN)
 """A worker that is stopped for these reasons stays down."""
+
+
+class LauncherRecord(BaseModel):
+    """The state that a launcher keeps across its own restarts. Fields of later versions are ignored."""
+
+    model_config = ConfigDict(extra="ignore", frozen=True)
+
+    launcher_id: str
+    wanted: bool
+    """Whether the worker should run. False once an operator has stopped it."""
+    finished: bool = False
+    """The worker exited with code 0 and has not been started since."""
+    next_event: int = 1
+    epoch: int = 0
+    """The guard's epoch, which scopes the command numbers."""
+    received: int = 0
+    """The greatest command number that has arrived."""
+    pending: tuple[RemoteCommand, ...] = ()
+    """Unfinished commands, in order."""
+    results: tuple[CommandResult, ...] = ()
+    """Command results that the guard has not confirmed."""
+    environment: dict[str, str] = {}
+    """From the guard's last start command, like ``tasks``."""
+    tasks: tuple[dict[str, object], ...] = ()
+    restarts_due: tuple[float, ...] = ()
+    """When recent restarts were due, in monotonic seconds of the boot ``boot_id``."""
+    failures_in_a_row: int = 0
+    boot_id: str = ""
+
 
 # --- events ---
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from pydantic import ValidationError
 
 from procguard.errors import StateError, UsageError
-from procguard.launcher.record import LauncherRecord
+from procguard.launcher.core import LauncherRecord
 from procguard.system import proc
 from procguard.system.files import Locked, lock_file, replace_file
 

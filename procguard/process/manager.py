@@ -44,7 +44,6 @@ from procguard.process.lifecycle import Stage
 from procguard.process.log_offsets import LogPart
 from procguard.process.log_rotation import LogFiles
 from procguard.process.oom import OomWatch
-from procguard.process.orphan_sweeper import OrphanSweeper
 from procguard.process.orphans import OrphanFinder
 from procguard.process.reaper import Reaper
 from procguard.process.records import RecordBook
@@ -70,6 +69,7 @@ _log = logging.getLogger(__name__)
 
 LOGS = "logs"
 TAIL_BYTES = 64 << 10
+ORPHANS_INTERVAL_S = 5.0
 LISTENERS_WAIT_S = 1.0
 """How long ``close`` waits for trainers' listeners to reach a lighthouse, which may be down."""
 
@@ -473,3 +473,33 @@ _RUNNING = (WorkerState.RUNNING, WorkerState.STARTING)
 
 def _was_stopped_with_all(worker: Worker) -> bool:
     return worker.stopped_with_all and worker.lifecycle.stage is Stage.IDLE
+
+
+class OrphanSweeper:
+    """Terminates and reaps all workers' orphans, with one search per turn. Runs on the event loop's thread."""
+
+    def __init__(self, context: Callable[[], WorkerContext], workers: Callable[[], list[Worker]]) -> None:
+        self._context, self._workers = context, workers
+        self._requested: dict[Worker, bool] = {}
+        """Workers to sweep at the end of this turn, and whether to use SIGKILL."""
+
+    def request(self, worker: Worker, kill: bool) -> None:
+        self._requested[worker] = kill or self._requested.get(worker, False)
+
+    def sweep(self) -> None:
+        """Run one search for all requested workers. Called at the end of each event loop turn."""
+        requested, self._requested = self._requested, {}
+        searches = {worker: search for worker in requested if (search := worker.orphan_search)}
+        if requested:
+            found = self._context().orphans.find(searches.values(), self._own_pids())
+            for worker, search in searches.items():
+                worker.end_orphans(found[search.key], kill=requested[worker])
+
+    def reap(self) -> None:
+        context = self._context()
+        context.orphans.reap(self._own_pids())
+        context.loop.call_at("orphans", context.clock() + ORPHANS_INTERVAL_S, self.reap)
+
+    def _own_pids(self) -> list[int]:
+        main_pids = [worker.main_pid for worker in self._workers()]
+        return [pid for pid in (*main_pids, self._context().reaper.pid) if pid is not None]

@@ -28,7 +28,7 @@ import time
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass
 
-from procguard.process.cleaners import is_torch_manager
+from procguard.process.reaper_program import TORCH_MANAGER, TRACKER
 from procguard.process.records import KEY_LENGTH
 from procguard.system.proc import ProcStat, all_pids, children_of, find_stat, read_entry
 from procguard.wire.guard_messages import LISTENER, START_VARIABLE
@@ -300,3 +300,17 @@ def _set_subreaper(on: bool) -> bool:
     with contextlib.suppress(OSError, AttributeError):  # not Linux, or a libc without it
         return bool(ctypes.CDLL(None).prctl(_PR_SET_CHILD_SUBREAPER, int(on), 0, 0, 0) == 0)
     return False
+
+
+# --- processes that remove shared memory after the last other process of a worker has exited ---
+# Killing them would leak the segments, and a segment with a fixed name would then block every restart.
+
+
+def is_resource_tracker(pid: int) -> bool:
+    """Whether this is the tracker of ``multiprocessing``, or of a fork such as loky. It exits immediately."""
+    return TRACKER.search(read_entry(f"{pid}/cmdline") or b"") is not None
+
+
+def is_torch_manager(pid: int) -> bool:
+    """Whether this is ``torch_shm_manager``. It exits after seconds, but its segments have random names."""
+    return TORCH_MANAGER.match(read_entry(f"{pid}/cmdline") or b"") is not None

@@ -35,7 +35,7 @@ ROUNDS_MAX = 500
 """Ten seconds. A process that survives this long is stuck in an uninterruptible system call."""
 TRACKER = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;")
 TORCH_MANAGER = re.compile(rb"([^\0]*/)?torch_shm_manager\0")
-"""The command lines of processes that remove shared memory. See ``procguard.process.cleaners``."""
+"""The command lines of processes that remove shared memory. See ``procguard.process.orphans``."""
 CLEANER_ROUNDS = 250
 """The number of rounds (five seconds) for which those processes are spared."""
 

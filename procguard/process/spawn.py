@@ -16,7 +16,7 @@ import subprocess
 from collections.abc import Callable, Mapping, Sequence
 
 from procguard.errors import UsageError
-from procguard.process.cleaners import is_resource_tracker
+from procguard.process.orphans import is_resource_tracker
 from procguard.system import proc
 from procguard.system.fork_lock import fork_lock
 from procguard.system.kernel_calls import pidfd_open, pidfd_wait

@@ -21,7 +21,6 @@ from pathlib import Path
 from procguard.config.worker import WorkerConfig, error_file_of
 from procguard.errors import UsageError
 from procguard.process import lifecycle
-from procguard.process.cleaners import is_resource_tracker
 from procguard.process.events import (
     WorkerEnded,
     WorkerEvent,
@@ -33,7 +32,7 @@ from procguard.process.exits import ExitKind, Stop, WorkerState, may_have_messag
 from procguard.process.lifecycle import Lifecycle, Stage
 from procguard.process.log_rotation import LogFiles
 from procguard.process.oom import OomWatch
-from procguard.process.orphans import OrphanFinder, OrphanSearch, ProcessId
+from procguard.process.orphans import OrphanFinder, OrphanSearch, ProcessId, is_resource_tracker
 from procguard.process.pid_file import PidFile
 from procguard.process.reaper import Reaper
 from procguard.process.records import Record, RecordBook, config_hash

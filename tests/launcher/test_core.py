@@ -19,6 +19,7 @@ from procguard.launcher.core import (
     GuardRegistered,
     Happened,
     LauncherCore,
+    LauncherRecord,
     Save,
     Say,
     Signal,
@@ -26,7 +27,6 @@ from procguard.launcher.core import (
     Stop,
     Tick,
 )
-from procguard.launcher.record import LauncherRecord
 from procguard.process.exits import ExitKind, StopReason, WorkerState
 from procguard.process.remote_messages import (
     CommandResult,

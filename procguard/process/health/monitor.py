@@ -33,9 +33,8 @@ from procguard.process.health.events import (
     HealthStatus,
 )
 from procguard.process.health.failure_delivery import FailureDelivery, FailureDetailsCallback
-from procguard.process.health.inbox import Inbox, Message
 from procguard.process.health.monitor_settings import MonitorSettings
-from procguard.process.health.monitored_workers import MonitoredWorkers, StatusChange
+from procguard.process.health.monitored_workers import Inbox, Message, MonitoredWorkers, StatusChange
 from procguard.process.health.notify_socket import NotifySocket, socket_path
 from procguard.process.health.process_exits import ProcessStart, from_worker_event
 from procguard.process.health.reports import DIRECTORY_NAME, FailureReports
