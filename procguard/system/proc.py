@@ -132,10 +132,13 @@ class ProcEntry:
 
     def __init__(self, pidfd: int) -> None:
         self.pid = pid_of(pidfd)
-        self._stat_fd = os.open(f"/proc/{self.pid}/stat", os.O_RDONLY)
-        self._status_fd = os.open(f"/proc/{self.pid}/status", os.O_RDONLY)
-        # Still not reaped, so the pid was not given to another process before the files were open.
-        pid_of(pidfd)
+        with contextlib.ExitStack() as on_error:
+            self._stat_fd = os.open(f"/proc/{self.pid}/stat", os.O_RDONLY)
+            on_error.callback(os.close, self._stat_fd)
+            self._status_fd = os.open(f"/proc/{self.pid}/status", os.O_RDONLY)
+            on_error.callback(os.close, self._status_fd)
+            pid_of(pidfd)  # raises if the process was reaped, in which case its PID may have been reused
+            on_error.pop_all()
 
     def stat(self) -> ProcStat:
         """Read ``stat``; raises ``ProcessLookupError`` once the process has been reaped."""

@@ -127,6 +127,26 @@ def test_a_proc_entry_raises_after_its_process_is_reaped(child: subprocess.Popen
     assert reaped_exit_status(pidfd) in (signal.SIGKILL, None)  # None before Linux 6.15
 
 
+@pytest.mark.parametrize("reaped_after", ["stat", "status"])
+def test_a_proc_entry_leaks_no_descriptor_if_the_process_is_reaped_while_it_opens(
+    child, pidfd, monkeypatch, reaped_after
+):
+    real_open, opened = os.open, []
+
+    def open_and_reap(path, flags):
+        opened.append(real_open(path, flags))
+        if path.endswith(reaped_after):
+            child.kill()
+            child.wait()
+        return opened[-1]
+
+    with monkeypatch.context() as patch, pytest.raises((FileNotFoundError, ProcessLookupError)):
+        patch.setattr(os, "open", open_and_reap)
+        ProcEntry(pidfd)
+    assert opened
+    assert not [fd for fd in opened if os.path.lexists(f"/proc/self/fd/{fd}")]
+
+
 def test_a_descriptor_that_is_not_a_pidfd_is_rejected() -> None:
     with open(os.devnull) as file, pytest.raises(OSError, match="not a pidfd"):
         ProcEntry(file.fileno())
