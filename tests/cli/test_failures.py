@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,13 +16,6 @@ from procguard.wire.messages import Cause, CauseKind, Obituary, Process
 from tests.cli.test_lighthouse_status import says_hello
 from tests.guard.fake_guard import FakeCommands, fake_guard
 from tests.lighthouse.running import Lighthouse, closed_port
-
-
-@pytest.fixture
-def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="pg-") as name:
-        monkeypatch.setenv("PROCGUARD_RUNTIME_DIR", str(Path(name) / "run"))
-        yield Path(os.path.realpath(name))
 
 
 @pytest.fixture
@@ -109,12 +100,14 @@ def test_reports_are_read_from_disk_after_the_guard_has_exited(folder: Path) -> 
     assert "last words" in procguard("report", f"--config={config}").stdout
 
 
-def test_the_error_mentions_both_guard_and_lighthouse_if_neither_is_running(folder: Path) -> None:
+def test_the_error_mentions_both_guard_and_lighthouse_if_neither_is_running(
+    folder: Path, default_port: int
+) -> None:
     for command in ("failures", "report"):
         shown = procguard(command, "--timeout=0.05")
         assert (shown.exit_code, shown.stdout) == (1, "")
         assert "no guard is running" in shown.stderr
-        assert "No lighthouse responded at localhost:29510" in shown.stderr
+        assert f"No lighthouse responded at localhost:{default_port}" in shown.stderr
     assert "--config FILE" in procguard("failures", "w0").stderr
 
 

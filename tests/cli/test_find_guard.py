@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,14 +12,6 @@ from procguard.env import guard_folders
 from procguard.errors import GuardUnreachable, UsageError
 from procguard.guard.control.socket_file import PATH_BYTES_MAX
 from tests.guard.fake_guard import fake_guard
-
-
-@pytest.fixture
-def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """Yield a directory with a short path. Guards register in its ``run`` subdirectory."""
-    with tempfile.TemporaryDirectory(prefix="pg-") as name:
-        monkeypatch.setenv("PROCGUARD_RUNTIME_DIR", str(Path(name) / "run"))
-        yield Path(os.path.realpath(name))
 
 
 def in_folder(folder: Path, name: str) -> Path:

@@ -7,7 +7,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
@@ -25,13 +24,6 @@ from procguard.errors import GuardError
 from procguard.guard.control.client import ControlClient
 from procguard.main import main
 from tests.guard.fake_guard import DEADLINE_S, STARTED_AT, FakeCommands, fake_guard, worker
-
-
-@pytest.fixture
-def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="pg-") as name:
-        monkeypatch.setenv("PROCGUARD_RUNTIME_DIR", str(Path(name) / "run"))
-        yield Path(os.path.realpath(name))
 
 
 @pytest.fixture

@@ -10,8 +10,6 @@ import select
 import signal
 import subprocess
 import sys
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -25,12 +23,6 @@ from tests.cli.test_guard_verbs import Enough, turns
 from tests.guard.fake_guard import DEADLINE_S, STARTED_AT, FakeCommands, fake_guard, worker
 
 NOW = STARTED_AT + 60
-
-
-@pytest.fixture
-def folder() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="pg-") as name:
-        yield Path(os.path.realpath(name))
 
 
 def snapshot(*workers: dict[str, Any]) -> dict[str, Any]:

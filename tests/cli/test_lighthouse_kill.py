@@ -68,13 +68,17 @@ def test_an_unknown_or_failed_replica_is_a_usage_error(name: str, job_id: str, s
         choose(snapshot("a", "other:b", dead="a"), name, job_id)
 
 
-def test_without_an_answer_the_outcome_is_not_known(tmp_path: Path) -> None:
+def test_without_an_answer_the_outcome_is_not_known(tmp_path: Path, default_port: int) -> None:
     kill = Kill("train", "a", Incarnation(1, 1))
     with pytest.raises(LighthouseUnreachable, match="outcome is unknown"):
-        command(Target(Address("127.0.0.1", 1), "said here", Keys(tmp_path / "keys").operator), kill, 0.05)
+        command(
+            Target(Address("127.0.0.1", default_port), "the default", Keys(tmp_path / "keys").operator),
+            kill,
+            0.05,
+        )
 
 
-def test_kill_requires_an_operator_key_before_it_connects() -> None:
+def test_kill_requires_an_operator_key_before_it_connects(folder: Path, default_port: int) -> None:
     shown = CliRunner().invoke(main, ["kill", "a"])
     assert shown.exit_code == 2
     assert "procguard keys add DIR NAME --operator" in shown.stderr

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,13 +13,6 @@ from procguard.env import guard_folders
 from procguard.main import main
 from tests.guard.fake_guard import fake_guard
 from tests.lighthouse.running import Lighthouse, closed_port
-
-
-@pytest.fixture
-def folder(monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(prefix="pg-") as name:
-        monkeypatch.setenv("PROCGUARD_RUNTIME_DIR", str(Path(name) / "run"))
-        yield Path(os.path.realpath(name))
 
 
 def procguard(*arguments: str, **environ: str) -> Result:
@@ -54,11 +44,13 @@ def test_an_explicit_lighthouse_takes_precedence_over_the_local_guard(folder: Pa
             assert procguard("status", flag, PROCGUARD_LIGHTHOUSE=address).stdout.startswith("Guard 4242")
 
 
-def test_the_error_mentions_both_guard_and_lighthouse_if_neither_is_running(folder: Path) -> None:
+def test_the_error_mentions_both_guard_and_lighthouse_if_neither_is_running(
+    folder: Path, default_port: int
+) -> None:
     shown = procguard("status", "--timeout=0.05")
     assert shown.exit_code == 1
     assert "procguard --config" in shown.stderr
-    assert "No lighthouse responded at localhost:29510" in shown.stderr
+    assert f"No lighthouse responded at localhost:{default_port}" in shown.stderr
     killed = procguard("kill", "a")
     assert killed.exit_code == 2
     assert "no guard is running" in killed.stderr
