@@ -8,23 +8,24 @@ import socket
 from collections.abc import Sequence
 from contextlib import suppress
 
-from procguard.errors import ConfigError, UsageError
+from procguard.env import PORT_MAX, Variable
+from procguard.errors import UsageError
 
-VARIABLE = "PROCGUARD_PORT_RANGE"
-PORT_MAX = 65535
+
+def _parse_range(text: str) -> range:
+    first, _, last = (part.strip() for part in text.partition("-"))
+    if not (first.isdecimal() and last.isdecimal() and 0 < int(first) <= int(last) <= PORT_MAX):
+        raise UsageError(f"{text!r} is not a valid port range; use FIRST-LAST, such as 29600-29699")
+    return range(int(first), int(last) + 1)
+
+
+PORT_RANGE = Variable("PROCGUARD_PORT_RANGE", _parse_range)
 
 
 def candidate_ports(port: int = 0) -> Sequence[int]:
     """Return the ports to try: the given one, else the configured range, else 0 for any free port."""
-    text = os.environ.get(VARIABLE, "").strip()
-    if port or not text:
-        return [port]
-    first, _, last = (part.strip() for part in text.partition("-"))
-    if not (first.isdecimal() and last.isdecimal() and 0 < int(first) <= int(last) <= PORT_MAX):
-        raise ConfigError(
-            f"{VARIABLE}={text!r} is not a valid port range; use FIRST-LAST, such as 29600-29699"
-        )
-    return range(int(first), int(last) + 1)
+    ports = None if port else PORT_RANGE.read(os.environ)
+    return ports if isinstance(ports, range) else [port]
 
 
 def bind_address(advertised: str | None) -> str:
@@ -47,7 +48,7 @@ def listen(address: str, port: int, backlog: int, preferred: int = 0) -> socket.
                     f"cannot listen on port {candidate} ({error}); choose another port, or 0 for any free one"
                 ) from error
     raise UsageError(
-        f"no free port in {VARIABLE}={ports[0]}-{ports[-1]}; allow three ports per rank on a host"
+        f"no free port in {PORT_RANGE.name}={ports[0]}-{ports[-1]}; allow three ports per rank on a host"
     )
 
 
