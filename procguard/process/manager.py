@@ -476,7 +476,7 @@ def _was_stopped_with_all(worker: Worker) -> bool:
 
 
 class OrphanSweeper:
-    """Terminates and reaps all workers' orphans, with one search per turn. Runs on the event loop's thread."""
+    """Terminates and reaps all workers' orphans, in one search per turn. Runs on the event loop's thread."""
 
     def __init__(self, context: Callable[[], WorkerContext], workers: Callable[[], list[Worker]]) -> None:
         self._context, self._workers = context, workers
