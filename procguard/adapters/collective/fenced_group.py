@@ -1,4 +1,4 @@
-"""The base class of ProcGuard's process groups, which fences each quorum off from the next.
+"""``FencedGroup``: the base of the built-in process groups, which fences each quorum off from the next.
 
 Each quorum is configured once, and quorum IDs increase. ``abort`` is sticky: it fails all current and future
 operations of that ID, and no others. A waiter wakes on its result or on the end of the quorum, whichever
@@ -12,7 +12,7 @@ import concurrent.futures
 import inspect
 import os
 import threading
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
 from concurrent.futures import Future
@@ -21,6 +21,7 @@ from datetime import timedelta
 from functools import cached_property
 from typing import Any, Generic, TypeVar
 
+from procguard.client.step.process_group import ProcessGroup
 from procguard.errors import CollectiveAborted, CollectiveError, CollectiveTimeout, UsageError
 from procguard.wire.messages import QuorumId
 
@@ -132,7 +133,7 @@ class GroupWork(Generic[Q]):
         return self._future
 
 
-class FencedGroup(ABC, Generic[Q]):
+class FencedGroup(ProcessGroup, Generic[Q]):
     """Tracks the current quorum and the aborted quorum IDs.
 
     ``timeout`` limits each collective. If None, the timeout of ``configure`` applies, so a Manager's
@@ -141,13 +142,11 @@ class FencedGroup(ABC, Generic[Q]):
     """
 
     accepts_probes = True
-    """``handle()`` is a TCP address that ignores connections from anything but a peer."""
 
     def __init__(self, timeout: timedelta | None, host: str | None) -> None:
         self._timeout_s = None if timeout is None else seconds(timeout)
         FencedGroup.advertise(self, "127.0.0.1" if host is None else host)
         self.given_host = None if host is None else self._host
-        """The ``host`` argument, which a Manager advertises in place of the address that it detects."""
         self._pid = os.getpid()
         self._lock = threading.Lock()
         self._quorum: Q | None = None
@@ -156,9 +155,9 @@ class FencedGroup(ABC, Generic[Q]):
         self._is_shut_down = False
 
     @cached_property
-    def checks_steps(self) -> bool:
+    def checks_steps(self) -> bool:  # type: ignore[override]
         """Whether ``allreduce`` takes ``step``. A subclass may override that method without the argument."""
-        return "step" in inspect.signature(self.allreduce).parameters  # type: ignore[attr-defined]
+        return "step" in inspect.signature(self.allreduce).parameters
 
     # --- subclass hooks
 

@@ -1,8 +1,7 @@
 """``RingProcessGroup``: all-reduce of NumPy arrays over TCP, for the demo, tests and CPU jobs.
 
-It satisfies ``procguard.client.step.process_group.ProcessGroup`` without importing it. It is designed for
-abortability rather than speed: ``abort`` immediately unblocks ``configure`` and ``RingWork.wait``, and an
-abandoned operation never writes to the caller's buffers.
+It is designed for abortability rather than speed: ``abort`` immediately unblocks ``configure`` and
+``RingWork.wait``, and an abandoned operation never writes to the caller's buffers.
 
 ``io_thread`` implements that guarantee, ``rendezvous`` forms the ring, ``ring`` reduces, and ``links`` has
 the socket helpers. Only the I/O thread may use the sockets.

@@ -1,8 +1,7 @@
 """``ProcessGroupGloo`` and ``ProcessGroupNCCL``: all-reduces of PyTorch tensors that any thread can abort.
 
-Both implement the ``ProcessGroup`` protocol of ``client/step/process_group`` without importing it. They are
-reconfigured for each quorum, ``abort`` immediately releases a blocked ``configure`` or ``TorchWork.wait``,
-and an aborted operation never writes to the caller's tensors unless it runs ``in_place``.
+They are reconfigured for each quorum, ``abort`` immediately releases a blocked ``configure`` or
+``TorchWork.wait``, and an aborted operation never writes to the caller's tensors unless it runs ``in_place``.
 
 This module is the public interface, and ``fenced_group`` holds the code shared with the ring all-reduce.
 ``quorum`` enforces the guarantees above, ``store`` connects the ranks, ``backends`` and ``nccl`` call Gloo
@@ -103,10 +102,6 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
     inactive.
     """
 
-    device_type: str
-    """The ``torch.device.type`` of the tensors that this group reduces."""
-    confirms_steps = False
-    """Whether the Manager calls ``confirm`` before each commit. Must be the same on all replicas."""
     _stages_cuda = False
 
     def __init__(self, timeout: timedelta | None = None, host: str | None = None) -> None:
@@ -134,7 +129,7 @@ class TorchProcessGroup(FencedGroup[TorchQuorum]):
             stages_cuda=self._stages_cuda,
         )
 
-    # --- the protocol -------------------------------------------------------------------------------
+    # --- the ProcessGroup interface -----------------------------------------------------------------
 
     def handle(self) -> str:
         """Return the ``host:port`` (``[host]:port`` for IPv6) that peers pass to ``configure``."""
@@ -278,7 +273,6 @@ class ProcessGroupGloo(TorchProcessGroup):
         host: the address at which peers reach this rank. ``GLOO_SOCKET_IFNAME`` overrides it for gradients.
     """
 
-    device_type = "cpu"
     _stages_cuda = True
 
     def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
@@ -316,12 +310,14 @@ class ProcessGroupNCCL(TorchProcessGroup):
             )
         super().__init__(timeout, host)
         self._device = torch.device("cuda", torch.cuda.current_device())
-        self.waiting: Waiting = nullcontext
-        """Entered while this rank waits for peers outside ``Work.wait``. The Manager sets it."""
+        self._waiting: Waiting = nullcontext
+
+    def track_waits(self, waiting: Waiting) -> None:
+        self._waiting = waiting
 
     def _backend(self, store: dist.Store, place: Place, timeout_s: float) -> Backend:
         barrier = partial(_barrier, self._ring, place, timedelta(seconds=timeout_s))
-        return NcclBackend(store, place, timeout_s, self._device, barrier, self.waiting)
+        return NcclBackend(store, place, timeout_s, self._device, barrier, self._waiting)
 
     def _submit_checked(self, quorum: TorchQuorum, task: Task, announcement: Announcement) -> Begun:
         """Launch from the caller's thread, which keeps the kernel order across communicators deterministic.

@@ -111,7 +111,7 @@ class VerifyingManager(Manager):
             self._final = None
 
     def _reduced(self, op: str, timeout: timedelta | None, values: torch.Tensor) -> torch.Tensor | None:
-        if getattr(self._pg, "device_type", "cpu") != "cpu":
+        if self._pg.device_type != "cpu":
             values = values.to(loop_of(self).device)
         return values.cpu() if self.reduce_between_steps(values, op, timeout) else None
 

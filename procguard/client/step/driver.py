@@ -30,7 +30,7 @@ from procguard.client.step.formation import Formation
 from procguard.client.step.heal_check import HealCheck
 from procguard.client.step.heal_plan import RecoveryPlan
 from procguard.client.step.machine import Round, StepMachine, StepOptions, Terms
-from procguard.client.step.process_group import ProcessGroup
+from procguard.client.step.process_group import ProcessGroup, as_process_group
 from procguard.client.step.recorder import StepRecorder, failure_of
 from procguard.client.step.state_check import StateCheck
 from procguard.client.step.stop import scope_of
@@ -72,7 +72,7 @@ class StepDriver:
         options: StepOptions,
         replica_id: str,
         host: str,
-        pg: ProcessGroup,
+        pg: ProcessGroup | Any,
         transport: CheckpointTransport,
         load_state_dict: Callable[[Any], None] | None,
         state_dict: Callable[[], Any] | None,
@@ -85,7 +85,7 @@ class StepDriver:
         self._options = options
         self._replica_id = replica_id
         self._pid = os.getpid()
-        self._pg = pg
+        self._pg = pg = as_process_group(pg)
         self._transport = transport
         self._state = TrainState(options.may_differ)
         self.set_state_dict_fns(load_state_dict, state_dict)
@@ -100,15 +100,16 @@ class StepDriver:
         self._commit_checks: list[Callable[[], None]] = []
         self._alike: list[str] = []
         self._closed = self._has_voted = False
-        pg.advertise(getattr(pg, "given_host", None) or host)
+        pg.advertise(pg.given_host or host)
         transport.advertise(host)
         abort = FencedAbort(replica_id, pg, transport, self._committed_step, self._call_later, self._reopen)
         self._abort, self._membership = abort, join(abort)
         member = self._membership
         self._machine = StepMachine(options, replica_id, member.group_rank, member.group_world_size)
-        accepts_probes = getattr(pg, "accepts_probes", False)
-        self._recorder = StepRecorder(options.timeout.total_seconds(), clock(), accepts_probes=accepts_probes)
+        timeout_s = options.timeout.total_seconds()
+        self._recorder = StepRecorder(timeout_s, clock(), accepts_probes=pg.accepts_probes)
         self._phases = Phases(self._update_status)
+        pg.track_waits(partial(self._phases.during, Phase.COLLECTIVE))
         self._progress = ManagerProgress(self._phases)
         self._formation = Formation(
             self._machine,
@@ -450,14 +451,13 @@ class StepDriver:
         except UsageError as error:
             self._fail(this, UsageError(str(error)))
             raise
-        if not (this.has_reduced and getattr(self._pg, "confirms_steps", False)):
+        if not (this.has_reduced and self._pg.confirms_steps and self._formation.checks_steps):
             return
-        confirm = getattr(self._pg, "confirm", None)
-        has_peers = self._formation.checks_steps and self._plan().replica_world_size > 1
-        if confirm is not None and has_peers and this.error is None:
+        if self._plan().replica_world_size > 1 and this.error is None:
             try:
                 with self._phases.during(Phase.COLLECTIVE):
-                    confirm(self.current_step()).wait(self._options.timeout)
+                    if (barrier := self._pg.confirm(self.current_step())) is not None:
+                        barrier.wait(self._options.timeout)
             except CollectiveError as error:
                 self._fail(this, without_frames(error))
 

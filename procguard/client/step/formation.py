@@ -6,7 +6,6 @@ import logging
 import secrets
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
 from procguard.client.checkpoint.transport import CheckpointTransport
@@ -81,8 +80,6 @@ class Formation:
         self._quarantine = ""
         if hasattr(transport, "on_progress"):
             transport.on_progress = phases.progressed
-        if hasattr(pg, "waiting"):
-            pg.waiting = partial(phases.during, Phase.COLLECTIVE)
         self._machine = machine
         self._options = machine.options
         self._membership = membership
@@ -93,7 +90,7 @@ class Formation:
         self._state = state
         self._host = host
         self._diverged = diverged
-        self._authenticate = getattr(pg, "authenticate", None) if self._options.authenticates else None
+        self._authenticates = self._options.authenticates and pg.supports_authentication
         self._nonce = ""
         self.checks_steps = False
         """All members of the configured quorum can check step numbers in collectives."""
@@ -108,7 +105,7 @@ class Formation:
 
     def description(self, lines: Sequence[str], *, abstains: bool = False) -> bytes:
         """Return the description of this replica's model, data and process group that its peers receive."""
-        return Description(lines, getattr(self._pg, "checks_steps", False), self._nonce, abstains).encode()
+        return Description(lines, self._pg.checks_steps, self._nonce, abstains).encode()
 
     def run(self, this: Round) -> None:
         """Form the quorum of this round. Raises errors that only the caller can fix, such as a timeout."""
@@ -215,7 +212,7 @@ class Formation:
     def _request(self, this: Round) -> Quorum:
         self._rounds += 1
         this.number = self._rounds
-        self._nonce = secrets.token_hex(16) if self._authenticate else ""
+        self._nonce = secrets.token_hex(16) if self._authenticates else ""
         timeout_s, goes_on = this.timeout.total_seconds(), this.reuses and not this.broken
         for _ in range(self._options.quorum_retries):
             try:
@@ -254,8 +251,8 @@ class Formation:
         quorum_id = quorum.quorum_id.packed
         if quorum_id != self._configured and self._are_alike(this, quorum, plan):
             handles = [participant.ranks[self._rank].handle for participant in quorum.participants]
-            if self._authenticate is not None:
-                self._authenticate(secret := secret_of(quorum, self._rank))
+            if self._authenticates:
+                self._pg.authenticate(secret := secret_of(quorum, self._rank))
                 if not secret:
                     _log.warning("Collectives are not authenticated: a replica runs an older ProcGuard")
             try:

@@ -1,37 +1,24 @@
-"""The interface that the Manager requires of a process group: collectives that another thread can abort.
-
-These are structural types: ``adapters/collective/group`` (NumPy over TCP) and ``adapters/torch`` (Gloo, NCCL)
-satisfy them without importing this module. A group opens its own endpoint and returns its address from
-``handle()``. The quorum distributes the handles, so no ``MASTER_ADDR`` is needed.
-
-Each quorum has an int64 ID, which ``abort`` takes. An abort is sticky: current and future ``configure`` calls
-and collectives with that ID fail. Other IDs are unaffected, so a late abort cannot break the next quorum.
-
-A group with its own future type may define ``foreign_future(future, value)``, which converts a future to that
-type. ``value`` is an example of the result. The Manager's works then return converted futures.
-
-A group whose ``checks_steps`` attribute is true takes ``allreduce(..., step=N)`` and fails with
-``CollectiveMismatch`` instead of combining operands of different steps. If ``confirms_steps`` is true as
-well, the group has ``confirm(step)``, whose work must succeed before the step commits.
-
-A group whose collectives can block a rank outside ``Work.wait``, as on a GPU, has a ``waiting`` attribute.
-The Manager sets it to a context manager for such waits. Its works may have ``wait_for_device(limit)``, which
-waits for this rank's own computation and returns the remainder of the limit.
-
-If ``accepts_probes`` is true, peers may open and close TCP connections to the handle to test the network. A
-``CollectiveTimeout`` from ``configure`` should name the handles that did not respond, each in parentheses.
-"""
+"""``ProcessGroup``: the base class of the collective backends that a Manager uses."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import inspect
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from contextlib import AbstractContextManager
 from datetime import timedelta
-from typing import Any, Protocol
+from functools import partial
+from typing import Any, Protocol, cast
+
+from procguard.errors import UsageError
 
 
 class Work(Protocol):
-    """A collective in flight."""
+    """A collective in flight.
+
+    On a GPU it may also have the methods ``synchronize`` and ``wait_for_device`` of ``TorchWork``.
+    """
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Block until the operation is complete and return True; raise its ``CollectiveError`` if it
@@ -43,43 +30,123 @@ class Work(Protocol):
         ...
 
 
-class ProcessGroup(Protocol):
-    """Reduces buffers across replicas, and is reconfigured for each quorum."""
+class ProcessGroup(ABC):
+    """Reduces buffers across replicas. It is reconfigured for each quorum, and any thread can abort it.
 
+    A group opens its own endpoint. The quorum distributes the addresses, so no ``MASTER_ADDR`` is needed.
+    """
+
+    given_host: str | None = None
+    """The address to advertise in place of the one that the Manager detects."""
+    device_type = "cpu"
+    """The ``torch.device.type`` of the tensors that this group reduces."""
+    accepts_probes = False
+    """Whether peers may open and close TCP connections to ``handle()`` to test the network."""
+    checks_steps = False
+    """Whether ``allreduce`` takes ``step=N``, and fails with ``CollectiveMismatch`` if the steps differ."""
+    confirms_steps = False
+    """Whether the Manager calls ``confirm`` before each commit. Must be the same on all replicas."""
+
+    @abstractmethod
     def handle(self) -> str:
         """Return this rank's address, as ``host:port`` or in a backend-specific format."""
-        ...
 
+    @abstractmethod
     def advertise(self, host: str) -> None:
         """Set the host in ``handle()`` to the address at which peers reach this machine."""
-        ...
 
+    @abstractmethod
     def configure(self, handles: Sequence[str], rank: int, quorum_id: int, timeout: timedelta) -> None:
         """Connect to the peers of a new quorum, replacing the previous one. Blocks.
 
         ``handles`` has one entry per replica, ordered by replica rank, and ``rank`` is the caller's index.
         Raises ``CollectiveAborted`` if ``abort(quorum_id)`` is called before or during this call, and
-        ``CollectiveError`` if a peer cannot be reached within ``timeout``.
+        ``CollectiveError`` if a peer cannot be reached within ``timeout``. A ``CollectiveTimeout`` should
+        name the handles that did not respond, each in parentheses.
         """
-        ...
 
+    @abstractmethod
     def allreduce(self, buffers: Sequence[Any], op: str = "sum", *, in_place: bool = False) -> Work:
         """Reduce ``buffers`` elementwise across replicas. ``op`` is "sum", "avg", "max" or "min".
 
         The result overwrites the buffers, and a failure leaves them unchanged. With ``in_place`` the backend
-        may skip its copy: after a failure it may keep writing to the buffers, so the caller must discard
-        them.
+        may skip its copy and keep writing to the buffers after a failure, so the caller must discard them.
         """
-        ...
 
+    @abstractmethod
     def abort(self, quorum_id: int) -> None:
-        """Abort all operations of one quorum. Thread-safe and nonblocking."""
-        ...
+        """Fail current and future ``configure`` calls and collectives of one quorum, without blocking.
+
+        Any thread may call this. Other quorums are unaffected, so a late abort cannot break the next one.
+        """
+
+    @abstractmethod
+    def shutdown(self) -> None:
+        """Close the endpoint and abort pending operations."""
 
     def errored(self) -> Exception | None:
         """Return the error that ended the current quorum, if any."""
-        ...
+        return None
 
-    def shutdown(self) -> None:
-        """Close the endpoint and abort pending operations."""
-        ...
+    def confirm(self, step: int) -> Work | None:
+        """Start a barrier that must succeed before ``step`` commits, or return None to skip it.
+
+        It is only called if the groups of all replicas have ``checks_steps``.
+        """
+        return None
+
+    def authenticate(self, secret: bytes) -> None:  # noqa: B027  # optional
+        """Require peers to prove that they know ``secret`` in the next ``configure``."""
+
+    @property
+    def supports_authentication(self) -> bool:
+        """Whether ``authenticate`` is implemented."""
+        return type(self).authenticate is not ProcessGroup.authenticate
+
+    def foreign_future(self, future: Future[Any], value: Any) -> Any:
+        """Convert a future to the type that the Manager's works return. ``value`` is an example result."""
+        return future
+
+    def track_waits(self, waiting: Callable[[], AbstractContextManager[None]]) -> None:  # noqa: B027
+        """Receive the context manager to enter while a rank waits for peers outside ``Work.wait``."""
+
+
+def as_process_group(pg: Any) -> ProcessGroup:
+    """Return ``pg``, or an adapter if it has the required methods without inheriting ``ProcessGroup``."""
+    if isinstance(pg, (ProcessGroup, _DuckTypedGroup)):
+        return cast(ProcessGroup, pg)
+    if not callable(getattr(pg, "advertise", None)):
+        raise UsageError(
+            f"pg is a {type(pg).__module__}.{type(pg).__qualname__}, which this Manager cannot configure; "
+            "use ProcessGroupGloo or ProcessGroupNCCL from procguard.adapters.torch"
+        )
+    return cast(ProcessGroup, _DuckTypedGroup(pg))
+
+
+class _DuckTypedGroup:
+    """Forwards to a group, and supplies the defaults of ``ProcessGroup`` for the members that it lacks."""
+
+    def __init__(self, group: Any) -> None:
+        self._group = group
+        self.supports_authentication = hasattr(group, "authenticate")
+        self._ignores_in_place = _rejects_in_place(group.allreduce)
+
+    def allreduce(self, buffers: Sequence[Any], op: str = "sum", **options: Any) -> Any:
+        if self._ignores_in_place:
+            options.pop("in_place", None)
+        return self._group.allreduce(buffers, op, **options)
+
+    def __getattr__(self, name: str) -> Any:
+        if hasattr(self._group, name) or name in ProcessGroup.__abstractmethods__:
+            return getattr(self._group, name)
+        default = getattr(ProcessGroup, name)
+        return partial(default, self) if callable(default) else default
+
+
+def _rejects_in_place(allreduce: Callable[..., Any]) -> bool:
+    """Return whether ``allreduce`` has the signature of the first release, which lacked ``in_place``."""
+    try:
+        inspect.signature(allreduce).bind_partial(in_place=True)
+    except (TypeError, ValueError):  # ValueError: a built-in function without a signature
+        return True
+    return False

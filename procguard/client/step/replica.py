@@ -21,14 +21,12 @@ from procguard.client.step.nonfinite import counter_like, floating, is_finite
 from procguard.client.step.process_group import Work
 from procguard.client.step.work import (
     CompletedWork,
-    ConvertFuture,
     ManagedWork,
     WrappedFuture,
     changeable,
     op_name,
     positive_or,
     scaled,
-    unconverted,
     zeroed,
 )
 from procguard.env import OnNonfinite
@@ -62,11 +60,11 @@ class Replica(StepDriver):
         """
         this = self._this_round("allreduce")
         if this.error is not None or this.is_rehearsal:
-            return CompletedWork(buffers, self._convert_future)
+            return CompletedWork(buffers, self._pg.foreign_future)
         if not this.is_known:
             self.wait_quorum()
         if this.error is not None:
-            return CompletedWork(buffers, self._convert_future)
+            return CompletedWork(buffers, self._pg.foreign_future)
         many: Sequence[Any] = buffers if isinstance(buffers, (list, tuple)) else [buffers]
         many, op = [changeable(buffer) for buffer in many], op_name(op)
         try:
@@ -76,7 +74,7 @@ class Replica(StepDriver):
                 zeroed(many)
             count = self._screen(many) if op == "avg" and self.on_nonfinite != "ignore" else None
             if this.is_trial:
-                return CompletedWork(buffers, self._convert_future)
+                return CompletedWork(buffers, self._pg.foreign_future)
             extra: dict[str, Any] = {} if on_lost is None else {"in_place": True}
             if self._formation.checks_steps:
                 extra["step"] = self.current_step()
@@ -89,7 +87,7 @@ class Replica(StepDriver):
             raise
         except Exception as error:  # noqa: BLE001 - a backend error, or buffers that cannot be written
             self._fail(this, without_frames(error), is_reported=not isinstance(error, ProcGuardError))
-            return CompletedWork(buffers, self._convert_future)
+            return CompletedWork(buffers, self._pg.foreign_future)
         divisor = len(self._contributors()) if op == "avg" else 1
         finish = partial(_divide, many, divisor) if divisor > 1 else None
         if count is not None:
@@ -101,7 +99,7 @@ class Replica(StepDriver):
             finish=finish,
             on_error=partial(self._fail, this),
             waiting=partial(self._phases.during, Phase.COLLECTIVE),
-            convert=self._convert_future,
+            convert=self._pg.foreign_future,
             on_lost=on_lost,
         )
         this.pending.append(managed)
@@ -235,7 +233,7 @@ class Replica(StepDriver):
         if this is not None:
             this.pending.append(wrapped)
         plain = wrapped.get_future()
-        return plain if isinstance(future, Future) else self._convert_future(plain, default)
+        return plain if isinstance(future, Future) else self._pg.foreign_future(plain, default)
 
     # --- queries ------------------------------------------------------------------------------------
 
@@ -438,15 +436,11 @@ class Replica(StepDriver):
     @property
     def confirms_steps(self) -> bool:
         """Whether no replica can commit the current step unless this one also reaches ``should_commit``."""
-        return getattr(self._pg, "confirms_steps", False) and self._formation.checks_steps
+        return self._pg.confirms_steps and self._formation.checks_steps
 
     def _contributors(self) -> tuple[int, ...]:
         assert self._machine.round is not None
         return self._machine.contributors(self._machine.round)
-
-    @cached_property
-    def _convert_future(self) -> ConvertFuture:
-        return getattr(self._pg, "foreign_future", unconverted)
 
 
 def _divide(buffers: Sequence[Any], divisor: int) -> None:

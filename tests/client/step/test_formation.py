@@ -12,6 +12,7 @@ from procguard.client.checkpoint.device import QueuedWork
 from procguard.client.step.abort import FencedAbort
 from procguard.client.step.formation import Formation
 from procguard.client.step.machine import Round, StepMachine, StepOptions, Terms
+from procguard.client.step.process_group import as_process_group
 from procguard.client.step.train_state import DEFAULT_PART, Phases, Progress, TrainState
 from procguard.errors import (
     CheckpointError,
@@ -61,7 +62,7 @@ class Stage:
         self.formation = Formation(
             StepMachine(options, "a", self.membership.group_rank, self.membership.group_world_size),
             self.membership,
-            self.pg,
+            as_process_group(self.pg),
             self.transport,
             self.abort,
             Phases(lambda phase, signs: self.phases.append(phase)),
