@@ -16,8 +16,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -51,9 +50,20 @@ BUCKETS_WANTED, SMALL_BUCKET_MB = 8, 4.0
 model or shard that would otherwise have only a few."""
 MEBIBYTE = 1 << 20
 _owners: Any = WeakTensorKeyDictionary()
-"""The wrapper that averages each parameter."""
-_wrappers: WeakKeyDictionary[Any, WeakValueDictionary[int, DistributedDataParallel]] = WeakKeyDictionary()
-"""The wrappers of each Manager, in order of creation."""
+"""The wrapper that averages each parameter, under any Manager. An attribute would be pickled with it."""
+
+
+class WholeReplica(NamedTuple):
+    """Declares that all ranks of the replica hold one model and run their backward passes together.
+
+    The wrapper can then learn the order of the buckets, drop the gradients of unused parameters, and exclude
+    the replica for non-finite gradients.
+    """
+
+    local_group: Any
+    """The ranks over which the wrapper also averages, or None if PyTorch's DDP or FSDP does that."""
+    overlaps: bool = True
+    """Whether buckets may be sent before the backward pass ends."""
 
 
 class DistributedDataParallel(nn.Module):
@@ -74,21 +84,27 @@ class DistributedDataParallel(nn.Module):
         manager: this rank's ``Manager``.
         module: the model, on its device, with any other parallelism already applied.
         bucket_cap_mb: bucket size in MiB.
+        whole_replica: set by ``prepare``.
 
     Raises:
         UsageError: the model has no trainable parameter, or a parameter is already wrapped.
     """
 
-    _tracks_use = False
-    _spans_replica = False
-    """Whether all ranks of the replica are known to run their backward passes together."""
-
-    def __init__(self, manager: Reduces, module: nn.Module, bucket_cap_mb: float = BUCKET_CAP_MB) -> None:
+    def __init__(
+        self,
+        manager: Reduces,
+        module: nn.Module,
+        bucket_cap_mb: float = BUCKET_CAP_MB,
+        *,
+        whole_replica: WholeReplica | None = None,
+    ) -> None:
         super().__init__()
         if not bucket_cap_mb > 0:
             raise UsageError(f"bucket_cap_mb is {bucket_cap_mb!r}; use a size in MiB above 0")
         self.module = module
         self._manager = manager
+        self._spans_replica = whole_replica is not None
+        self._local_group: Any = whole_replica.local_group if whole_replica else None
         self._bucket_cap_bytes = bucket_cap_mb * MEBIBYTE
         parameters = list(module.parameters())
         self._known = [weakref.ref(parameter) for parameter in parameters]
@@ -113,10 +129,9 @@ class DistributedDataParallel(nn.Module):
         self._arrived: set[int] = set()
         self._leftovers = Leftovers()
         self._torch_wrappers = ddp_modules(module)
-        self._overlaps = not self._torch_wrappers
+        self._overlaps = not self._torch_wrappers and (whole_replica is None or whole_replica.overlaps)
         """Whether a gradient is final when its hook runs. torch's DDP writes gradients after backward."""
-        self._local_group: Any = None
-        self._ranks_verified = False
+        self._ranks_verified = self._spans_replica
         self._reduced_in = 0
         """The last step, as ``steps_begun`` counts them, whose gradients were reduced."""
         self._begun_in = 0
@@ -130,12 +145,11 @@ class DistributedDataParallel(nn.Module):
         if getattr(manager, "on_nonfinite", "ignore") != "ignore":
             self._finite = FiniteCheck(manager, spans_replica=self._spans_replica)
             description += " with on_nonfinite='exclude'" if self._finite.excludes else ""
-        take_back = manager.require_alike(description)
-        weakref.finalize(self, take_back).atexit = False
+        weakref.finalize(self, manager.require_alike(description)).atexit = False
         ready = weakref.WeakMethod(self._ready)  # otherwise the model would keep this wrapper alive
         for parameter in parameters:
             _hook(parameter, partial(_call, ready))
-        _wrappers_of(manager)[id(self)] = self
+        loop_of(manager).add_model(manager, self)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         """Call the wrapped module."""
@@ -181,13 +195,18 @@ class DistributedDataParallel(nn.Module):
         self._backward = NO_BACKWARD
         self._finish()
 
+    def check_before_commit(self) -> None:
+        """Conclude the reduction, and raise ``UsageError`` if it missed gradients. The Manager calls this."""
+        self._conclude()
+        self._check_parameters()
+        self._check_ranks()
+
     def step_counted(self) -> None:
         """Apply the averaged batch norm statistics after a commit. ``Optimizer.step`` calls this."""
         if self.has_reduced():
             self._statistics.apply()
             if self._order is not None:
                 self._order.commit()
-            if self._tracks_use:
                 self._leftovers.committed(self._reduced)
         if self._gave_frozen:
             for parameter in self._reduced:
@@ -351,7 +370,7 @@ class DistributedDataParallel(nn.Module):
             total_bytes = sum(local(each).nbytes for each in parameters)
             cap_bytes = min(cap_bytes, max(SMALL_BUCKET_MB * MEBIBYTE, total_bytes / BUCKETS_WANTED))
         notes = notes_needed(self._finite, self._order, ranks)
-        buckets = buckets_of(parameters, FIRST_BUCKET_MB * MEBIBYTE, cap_bytes, self._tracks_use, notes)
+        buckets = buckets_of(parameters, FIRST_BUCKET_MB * MEBIBYTE, cap_bytes, self._spans_replica, notes)
         if self._spans_replica:
             pad(buckets, ranks)
         return buckets
@@ -375,7 +394,7 @@ class DistributedDataParallel(nn.Module):
         if not self.has_reduced():
             self._leftovers.drop(self._reduced)
         reduction.finish()
-        if self._tracks_use and not self._torch_wrappers:  # torch's DDP writes gradients without hooks
+        if self._spans_replica and not self._torch_wrappers:  # torch's DDP writes gradients without hooks
             self._leftovers.reduced(self._reduced)
         self._finished = reduction
         self._gave_frozen = reduction.gives_frozen
@@ -387,40 +406,6 @@ def wrapper_of(parameter: torch.Tensor) -> DistributedDataParallel | None:
     found = _owners.get(parameter)
     wrapper: DistributedDataParallel | None = found and found()
     return wrapper
-
-
-def step_counted(manager: Any) -> None:
-    """Notify all wrappers of a Manager that its step has committed."""
-    for wrapper in _wrappers.get(manager, {}).values():
-        wrapper.step_counted()
-
-
-def _wrappers_of(manager: Reduces) -> WeakValueDictionary[int, DistributedDataParallel]:
-    """Return a Manager's mutable wrapper registry. The first call makes ``requires_grad`` part of healing."""
-    wrappers = _wrappers.get(manager)
-    if wrappers is None:
-        wrappers = _wrappers[manager] = WeakValueDictionary()
-        load, save = partial(_train_those, wrappers), partial(_trained, wrappers)
-        manager.register_state_dict_fn("trained parameters", load, save)
-        if hasattr(manager, "check_before_commit"):
-            manager.check_before_commit(partial(_check, wrappers))
-    return wrappers
-
-
-def _check(wrappers: WeakValueDictionary[int, DistributedDataParallel]) -> None:
-    for wrapper in wrappers.values():
-        wrapper._conclude()
-        wrapper._check_parameters()
-        wrapper._check_ranks()
-
-
-def _trained(wrappers: WeakValueDictionary[int, DistributedDataParallel]) -> list[bytes]:
-    return [wrapper.trained() for wrapper in wrappers.values()]
-
-
-def _train_those(wrappers: WeakValueDictionary[int, DistributedDataParallel], trained: list[bytes]) -> None:
-    for wrapper, theirs in zip(wrappers.values(), trained, strict=False):
-        wrapper.train_those(theirs)
 
 
 def _hook(parameter: torch.Tensor, hook: Callable[[torch.Tensor], None]) -> None:

@@ -1,11 +1,14 @@
-"""Decides which call in a training loop starts a step: taking a batch, ``zero_grad``, or ``backward``."""
+"""``Loop``: connects the loader, the model wrappers and the optimizers of one Manager.
+
+It also decides which call in a training loop starts a step: taking a batch, ``zero_grad``, or ``backward``.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
+from typing import Any, NamedTuple, Protocol
+from weakref import WeakValueDictionary
 
 from procguard.adapters.torch.turns import Turns
 from procguard.errors import ProcGuardError
@@ -24,10 +27,27 @@ class Share(NamedTuple):
     """Whether the step must not commit without these samples."""
 
 
+class WrappedModel(Protocol):
+    """The methods of ``DistributedDataParallel`` that healing and commits call."""
+
+    def trained(self) -> bytes: ...
+
+    def train_those(self, trained: bytes) -> None: ...
+
+    def check_before_commit(self) -> None: ...
+
+    def step_counted(self) -> None: ...
+
+
 @dataclass
 class Loop:
-    """What the loader, the model wrapper and the optimizer of one Manager know about each other."""
+    """The state that the loader, the model wrappers and the optimizers of one Manager share."""
 
+    models: WeakValueDictionary[int, WrappedModel] = field(default_factory=WeakValueDictionary)
+    """The live wrappers by ``id``, in order of creation."""
+    has_had_model: bool = False
+    schedulers: int = 0
+    """Number of registered schedulers, which identifies each one in healing."""
     has_optimizer: bool = False
     data_ranks: int = 1
     """Number of ranks in the replica that receive different batches."""
@@ -54,6 +74,20 @@ class Loop:
     updates: Callable[[], Any] = field(default_factory=lambda: lambda: None)
     """Returns the ``PreparedStep`` if it has several optimizers, and otherwise None."""
 
+    def add_model(self, manager: Any, model: WrappedModel) -> None:
+        """Include a wrapper in commits, and its ``requires_grad`` flags in healing."""
+        if not self.has_had_model:
+            self.has_had_model = True
+            manager.register_state_dict_fn("trained parameters", self._load_trained, self._trained)
+            if hasattr(manager, "check_before_commit"):
+                manager.check_before_commit(self._check_models)
+        self.models[id(model)] = model
+
+    def step_counted(self) -> None:
+        """Notify all wrappers that the step has committed."""
+        for model in self.models.values():
+            model.step_counted()
+
     def has_updates(self) -> bool:
         """Return whether some of several optimizers have stepped, and the step has not ended."""
         return (step := self.updates()) is not None and step.has_updates
@@ -63,13 +97,22 @@ class Loop:
         if (step := self.updates()) is not None:
             step.end()
 
+    def _check_models(self) -> None:
+        for model in self.models.values():
+            model.check_before_commit()
 
-_loops: WeakKeyDictionary[Any, Loop] = WeakKeyDictionary()
+    def _trained(self) -> list[bytes]:
+        return [model.trained() for model in self.models.values()]
+
+    def _load_trained(self, trained: list[bytes]) -> None:
+        for model, flags in zip(self.models.values(), trained, strict=False):
+            model.train_those(flags)
 
 
 def loop_of(manager: Any) -> Loop:
-    """Return the shared record of a Manager."""
-    return _loops.get(manager) or _loops.setdefault(manager, Loop())
+    """Return a Manager's ``Loop``. The first call creates it, as an attribute of the Manager."""
+    loop: Loop = vars(manager).get("_torch_loop") or vars(manager).setdefault("_torch_loop", Loop())
+    return loop
 
 
 def share_of(manager: Any) -> Share:

@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import inspect
 from typing import Any, Protocol
-from weakref import WeakKeyDictionary
 
 import torch
 
-from procguard.adapters.torch.ddp import DistributedDataParallel, step_counted, wrapper_of
+from procguard.adapters.torch.ddp import DistributedDataParallel, wrapper_of
 from procguard.adapters.torch.loop import begin_step, loop_of
 from procguard.client.checkpoint.shards import local
 from procguard.errors import UsageError
@@ -126,7 +125,7 @@ class Optimizer(torch.optim.Optimizer):
         loop.turns.check(self.manager, self, loop.device)
         commits = self.manager.should_commit()
         if commits:
-            step_counted(self.manager)
+            loop.step_counted()
             self._apply()
             if self.scheduler is not None:
                 self.scheduler.step()
@@ -241,11 +240,7 @@ def _is_required(parameter: inspect.Parameter) -> bool:
     return parameter.default is parameter.empty and not catches_all
 
 
-_schedules: WeakKeyDictionary[Any, int] = WeakKeyDictionary()
-"""The number of schedulers of each Manager. Healing matches schedulers by their order of registration."""
-
-
 def let_heal(manager: Any, scheduler: Schedule) -> None:
     """Register a scheduler as part of the state that healing replicas load."""
-    number = _schedules[manager] = _schedules.get(manager, 0) + 1
+    number = loop_of(manager).schedulers = loop_of(manager).schedulers + 1
     manager.register_state_dict_fn(f"schedule {number}", scheduler.load_state_dict, scheduler.state_dict)

@@ -20,6 +20,7 @@ from procguard.adapters.torch.checkpointing.manager_state import ManagerState
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.ddp import wrapper_of
 from procguard.adapters.torch.discovered_state import DiscoveredState
+from procguard.adapters.torch.duplicate_data import DuplicateData
 from procguard.adapters.torch.elastic_loader import ElasticLoader
 from procguard.adapters.torch.elastic_sampler import ElasticSampler
 from procguard.adapters.torch.generator_order import DistributedOrder, generator_seed
@@ -175,14 +176,15 @@ def prepare(
         saved_optimizer, covered = register_parts(manager, whole, optimizers)
         elastic = None if loader is None else loader_for(manager, loader, layouts[0], **options)
         sampler = None if elastic is None else elastic.sampler
+        duplicates = DuplicateData(manager) if sampler is None and manager.has_peers else None
+        # Several models are reduced after the backward pass, so that their order is fixed.
+        wrap = partial(PreparedModel, overlaps=len(trained) == 1, duplicates=duplicates)
         wrapped = {
-            id(each): PreparedModel(manager, each, layout.local_group, sampler)
+            id(each): wrap(manager, each, layout.local_group, sampler)
             for each, layout in zip(trained, layouts, strict=True)
         }
-        for each in wrapped.values() if len(wrapped) > 1 else ():
-            each._overlaps = False  # so that the models of one backward pass are reduced in a fixed order
         committing, discovered = _wrap_optimizers(
-            manager, [*wrapped.values()], optimizers, schedulers, sampler
+            manager, [*wrapped.values()], optimizers, schedulers, sampler, duplicates
         )
         manager.own_parts = set(manager.registered_keys()) - {DEFAULT_PART}
         epoch = None if sampler is None else partial(getattr, sampler, "epoch")
@@ -246,10 +248,11 @@ def _wrap_optimizers(
     optimizers: list[Any],
     schedulers: list[tuple[Schedule | None, str]],
     sampler: BatchSchedule | None,
+    duplicates: DuplicateData | None,
 ) -> tuple[list[PreparedOptimizer], DiscoveredState]:
     given = [each for each, interval in schedulers if each is not None and interval != "manual"]
     discovered = DiscoveredState(manager, optimizers, given)
-    shared = PreparedStep(manager, models, optimizers, sampler, discovered)
+    shared = PreparedStep(manager, models, optimizers, sampler, discovered, duplicates)
     wrapped = []
     for optimizer, (scheduler, interval) in zip(optimizers, schedulers, strict=True):
         wrapped.append(PreparedOptimizer(manager, optimizer, scheduler, interval, shared))

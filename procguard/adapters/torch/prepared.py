@@ -11,7 +11,7 @@ from torch import nn
 from torch.amp.grad_scaler import GradScaler
 
 from procguard.adapters.torch.batch_schedule import BatchSchedule
-from procguard.adapters.torch.ddp import DistributedDataParallel, wrapper_of
+from procguard.adapters.torch.ddp import DistributedDataParallel, WholeReplica, wrapper_of
 from procguard.adapters.torch.duplicate_data import DuplicateData
 from procguard.adapters.torch.loop import loop_of
 from procguard.adapters.torch.optimizer import Optimizer, Schedule
@@ -26,21 +26,24 @@ class PreparedModel(DistributedDataParallel):
     """A model whose gradients are averaged over all ranks of all replicas.
 
     The original model is ``module``, and its attributes are also available on this wrapper. A parameter that
-    no rank used in a step has no gradient, as in a single process.
+    no rank used in a step has no gradient, as in a single process. ``prepare`` creates this wrapper.
     """
 
-    _tracks_use = _spans_replica = True
     _manager: Manager
-    _duplicates: DuplicateData | None = None
 
     def __init__(
-        self, manager: Manager, module: nn.Module, local_group: Any, sampler: BatchSchedule | None
+        self,
+        manager: Manager,
+        module: nn.Module,
+        local_group: Any,
+        sampler: BatchSchedule | None,
+        *,
+        overlaps: bool = True,
+        duplicates: DuplicateData | None = None,
     ) -> None:
-        super().__init__(manager, module)
+        super().__init__(manager, module, whole_replica=WholeReplica(local_group, overlaps))
         self.training = module.training
-        self._local_group = local_group
-        self._sampler = sampler
-        self._ranks_verified = True
+        self._sampler, self._duplicates = sampler, duplicates
         # These buckets differ in size from those of the base class.
         manager.require_alike("a model from prepare()")
 
@@ -163,9 +166,9 @@ class PreparedOptimizer(Optimizer):
         return models if len(models) == 1 else [each for each in models if each in self._wrappers()]
 
     def _commit(self) -> bool:
-        return self._shared.step(self)
+        return self._shared.step(self, self._apply)
 
-    def _advance(self, steps: int, epochs: int) -> None:
+    def advance_scheduler(self, steps: int, epochs: int) -> None:
         """Step the scheduler after a commit."""
         if self.scheduler is not None and self.scheduler_interval != "manual":
             for _ in range(steps if self.scheduler_interval == "step" else epochs):

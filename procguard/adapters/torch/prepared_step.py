@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import logging
 import weakref
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch.optim.lr_scheduler import ExponentialLR, StepLR
 
 from procguard.adapters.torch.batch_schedule import BatchSchedule
-from procguard.adapters.torch.ddp import step_counted
 from procguard.adapters.torch.discovered_state import DiscoveredState
 from procguard.adapters.torch.duplicate_data import DuplicateData
 from procguard.adapters.torch.loop import loop_of
@@ -39,15 +38,14 @@ class PreparedStep:
         optimizers: Sequence[Any],
         sampler: BatchSchedule | None,
         discovered: DiscoveredState,
+        duplicates: DuplicateData | None,
     ) -> None:
         self._manager, self.models, self.sampler, self.discovered = manager, models, sampler, discovered
         self.optimizers: list[Any] = []
         self._updates = Updates(optimizers)
-        self._duplicates = DuplicateData(manager) if sampler is None and manager.has_peers else None
+        self._duplicates = duplicates
         self._watches_decay = sampler is not None
         self._mismatches = 0
-        for model in models:
-            model._duplicates = self._duplicates
         if len(optimizers) > 1:
             loop_of(manager).updates = weakref.ref(self)
 
@@ -56,11 +54,11 @@ class PreparedStep:
         """Whether an optimizer has stepped, and the step has not ended."""
         return bool(self._updates.counts)
 
-    def step(self, optimizer: Any) -> bool:
-        """Commit the step if this is its last optimizer. Otherwise apply the update tentatively."""
+    def step(self, optimizer: Any, update: Callable[[], None]) -> bool:
+        """Commit the step if this is its last optimizer. Otherwise run ``update`` tentatively."""
         manager, index = self._manager, self.optimizers.index(optimizer)
         if self._updates.add(index):
-            return self._commit(optimizer)
+            return self._commit(update)
         if self._updates.counts[index] > UPDATES_MAX:
             raise UsageError(
                 f"optimizer {index} has stepped {UPDATES_MAX} times while another has not, so the step never "
@@ -70,19 +68,19 @@ class PreparedStep:
             return False
         manager.await_snapshot()
         self._updates.back_up(index)
-        optimizer._apply()
+        update()
         return True
 
     def end(self) -> None:
         """Commit a step in which only some of the optimizers took part."""
         if self.has_updates and self._manager.is_in_step():
-            self._commit(None)
+            self._commit(lambda: None)
 
     def roll_back(self) -> None:
         """Undo the updates of a step that the loop has abandoned."""
         self._updates.end(committed=False)
 
-    def _commit(self, last: Any) -> bool:
+    def _commit(self, last_update: Callable[[], None]) -> bool:
         manager, sampler, stepped = self._manager, self.sampler, list(self._updates.counts)
         epoch, committed = 0 if sampler is None else sampler.epoch, False
         try:
@@ -95,12 +93,11 @@ class PreparedStep:
         if not committed:
             self._check_mismatch()
             return False
-        step_counted(manager)
-        if last is not None:
-            last._apply()
+        loop_of(manager).step_counted()
+        last_update()
         epochs = 0 if sampler is None else sampler.epoch - epoch
         for index, optimizer in enumerate(self.optimizers):
-            optimizer._advance(steps=int(index in stepped), epochs=epochs)
+            optimizer.advance_scheduler(steps=int(index in stepped), epochs=epochs)
         if self._watches_decay:
             self._watches_decay = not (epoch or epochs or self._warn_of_decay())
         return True

@@ -718,6 +718,15 @@ def test_the_wrapper_is_freed_without_garbage_collection() -> None:
     model(images(0)).sum().backward()  # the wrapper's hooks are now no-ops
 
 
+def test_a_manager_is_freed_with_its_wrapper_while_the_model_is_kept() -> None:
+    manager, model = Recorder(), a_model()
+    parallel, reference = DistributedDataParallel(manager, model), weakref.ref(manager)
+    parallel(images(0)).sum().backward()
+    del manager, parallel
+    gc.collect()
+    assert reference() is None
+
+
 def test_invalid_modules_and_options_are_rejected() -> None:
     with pytest.raises(UsageError, match="ReLU has no parameter"):
         DistributedDataParallel(Recorder(), torch.nn.ReLU())
