@@ -13,7 +13,7 @@ Errors that a peer can cause are never raised into autograd. They are reported t
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
@@ -25,7 +25,6 @@ from torch.utils.weak import WeakTensorKeyDictionary
 from procguard.adapters.torch.backward_end import NO_BACKWARD, after_backward, current_backward
 from procguard.adapters.torch.bucket import Bucket, buckets_of, layout_of, pad
 from procguard.adapters.torch.launch_order import LaunchOrder
-from procguard.adapters.torch.leftovers import Leftovers
 from procguard.adapters.torch.loop import begin_step_after_backward, lacks_step, loop_of
 from procguard.adapters.torch.nonfinite import FiniteCheck
 from procguard.adapters.torch.parallelism import (
@@ -127,7 +126,7 @@ class DistributedDataParallel(nn.Module):
         self._backward = NO_BACKWARD
         """The last backward pass that produced a gradient, until the gradients are reduced."""
         self._arrived: set[int] = set()
-        self._leftovers = Leftovers()
+        self._stale = _StaleGradients()
         self._torch_wrappers = ddp_modules(module)
         self._overlaps = not self._torch_wrappers and (whole_replica is None or whole_replica.overlaps)
         """Whether a gradient is final when its hook runs. torch's DDP writes gradients after backward."""
@@ -207,7 +206,7 @@ class DistributedDataParallel(nn.Module):
             self._statistics.apply()
             if self._order is not None:
                 self._order.commit()
-                self._leftovers.committed(self._reduced)
+                self._stale.committed(self._reduced)
         if self._gave_frozen:
             for parameter in self._reduced:
                 if not parameter.requires_grad:
@@ -242,7 +241,7 @@ class DistributedDataParallel(nn.Module):
 
     def _ready(self, parameter: torch.Tensor) -> None:
         """Handle a parameter's accumulated gradient. Autograd calls this during ``backward``."""
-        self._leftovers.used(parameter)
+        self._stale.used(parameter)
         if self._is_accumulating():
             return
         if id(parameter) not in self._places and wrapper_of(parameter) not in (None, self):
@@ -392,13 +391,43 @@ class DistributedDataParallel(nn.Module):
             begin_step_after_backward(self._manager)
         reduction, self._reduction = self._reduction or self._new_reduction(), None
         if not self.has_reduced():
-            self._leftovers.drop(self._reduced)
+            self._stale.drop(self._reduced)
         reduction.finish()
         if self._spans_replica and not self._torch_wrappers:  # torch's DDP writes gradients without hooks
-            self._leftovers.reduced(self._reduced)
+            self._stale.reduced(self._reduced)
         self._finished = reduction
         self._gave_frozen = reduction.gives_frozen
         self._reduced_in = self._manager.steps_begun()
+
+
+class _StaleGradients:
+    """Removes the gradients that exist only because of a step that did not commit.
+
+    ``zero_grad(set_to_none=False)`` keeps them as zeros. Their parameters would then count as used, and
+    weight decay and momentum would change them.
+    """
+
+    def __init__(self) -> None:
+        self._committed: set[int] = set()
+        self._uncommitted: set[int] = set()
+
+    def used(self, parameter: torch.Tensor) -> None:
+        """Record that a backward pass has produced this parameter's gradient."""
+        self._uncommitted.discard(id(parameter))
+
+    def reduced(self, parameters: Sequence[torch.Tensor]) -> None:
+        """Record that a reduction may have given each of these parameters a gradient."""
+        self._uncommitted = set(map(id, parameters)) - self._committed
+
+    def committed(self, parameters: Sequence[torch.Tensor]) -> None:
+        """Record a commit, after which the gradients match those of a single process."""
+        self._committed, self._uncommitted = {id(each) for each in parameters if each.grad is not None}, set()
+
+    def drop(self, parameters: Sequence[torch.Tensor]) -> None:
+        """Remove the stale gradients. Call before a step's first reduction fills in missing gradients."""
+        for parameter in parameters if self._uncommitted else ():
+            if id(parameter) in self._uncommitted:
+                parameter.grad = None
 
 
 def wrapper_of(parameter: torch.Tensor) -> DistributedDataParallel | None:

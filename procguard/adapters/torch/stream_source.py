@@ -6,19 +6,20 @@ import base64
 import json
 import logging
 from contextlib import nullcontext
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
+import torch.distributed as dist
 from torch.utils.data import DataLoader
 from torch.utils.data._utils.pin_memory import pin_memory
 
 from procguard.adapters.torch.batch_order import Place
 from procguard.adapters.torch.batch_schedule import BatchSchedule, batch_order
 from procguard.adapters.torch.loop import loop_of
+from procguard.adapters.torch.micro_batches import replica_group
 from procguard.adapters.torch.seeding import derived_seed, seeded
 from procguard.adapters.torch.shard_readers import Key, ShardReaders
 from procguard.adapters.torch.shards import Shards
-from procguard.adapters.torch.stream_exchange import Update, exchange
 from procguard.adapters.torch.stream_plan import Cursor, Position, Report, StepPlan
 from procguard.errors import ProcGuardError, UsageError
 
@@ -263,3 +264,56 @@ class StreamSource:
 def _report(before: Cursor, update: Update) -> Report:
     after = Cursor(before.shard, update.block, update.offset, update.state or before.state)
     return Report(update.samples, None if update.is_finished else after)
+
+
+class Update(NamedTuple):
+    """What the reader of a lane publishes."""
+
+    samples: int
+    is_short: bool
+    """The shard had fewer samples than requested, so another round follows."""
+    is_finished: bool
+    block: int
+    offset: int
+    state: bytes
+    """Empty if the block has not changed."""
+
+
+def exchange(manager: Any, ranks: int, lanes: int, own: dict[int, Update]) -> dict[int, Update] | None:
+    """Share one round's updates among all ranks of all replicas. Returns None if the step has failed.
+
+    The number and sizes of the collectives follow from the exchanged values alone, so a rank that has not
+    healed yet can take part. The ranks of a replica always agree on a failure.
+    """
+    rows = [[0] * (len(Update._fields) + 1) for _ in range(lanes)]
+    for lane, update in own.items():
+        rows[lane] = [1, *map(int, update[:-1]), len(update.state)]
+    table = _maximum(manager, ranks, torch.tensor(rows, dtype=torch.int64).flatten())
+    if table is None:
+        return None
+    rows = table.view(lanes, -1).tolist()
+    states = b""
+    if any(row[-1] for row in rows):
+        padded = b"".join(own[lane].state if lane in own else bytes(row[-1]) for lane, row in enumerate(rows))
+        merged = _maximum(manager, ranks, torch.frombuffer(bytearray(padded), dtype=torch.uint8))
+        if merged is None:
+            return None
+        states = merged.numpy().tobytes()
+    updates, start = {}, 0
+    for lane, (is_present, count, is_short, is_finished, block, offset, length) in enumerate(rows):
+        if is_present:
+            state = states[start : start + length]
+            updates[lane] = Update(count, bool(is_short), bool(is_finished), block, offset, state)
+        start += length
+    return updates
+
+
+def _maximum(manager: Any, ranks: int, values: torch.Tensor) -> torch.Tensor | None:
+    """Take the maximum over all ranks. Unlike a sum, it tolerates duplicates from tensor-parallel ranks."""
+    values = values.to(loop_of(manager).device)
+    manager.allreduce(values, "max").wait()
+    values = torch.cat([values, values.new_tensor([manager.errored() is not None])])
+    if ranks > 1:  # comes second, so that the ranks also agree on a failure
+        dist.all_reduce(values, dist.ReduceOp.MAX, group=replica_group())
+    values = values.cpu()
+    return None if values[-1] else values[:-1]

@@ -17,13 +17,15 @@ from procguard.client.checkpoint.device import finish_writes
 from procguard.client.step.catch_up import peers_of
 from procguard.client.step.driver import StepDriver
 from procguard.client.step.machine import Round, StepOptions, WorldSizeMode
-from procguard.client.step.nonfinite import counter_like, floating, is_finite
 from procguard.client.step.process_group import Work
 from procguard.client.step.work import (
     CompletedWork,
     ManagedWork,
     WrappedFuture,
     changeable,
+    counter_like,
+    floating,
+    is_finite,
     op_name,
     positive_or,
     scaled,

@@ -26,13 +26,12 @@ import torch
 
 from procguard.adapters.torch.checkpointing.buffers import Buffer, Copy
 from procguard.adapters.torch.checkpointing.capture import Capturer, Form, Source, lay_out
-from procguard.adapters.torch.checkpointing.disk_status import DiskStatus
 from procguard.adapters.torch.checkpointing.generators import generator_state
 from procguard.adapters.torch.checkpointing.model_state import ModelState
 from procguard.adapters.torch.checkpointing.options import CheckpointOptions
 from procguard.adapters.torch.checkpointing.reader import Reader, bytes_of
 from procguard.adapters.torch.checkpointing.resume import Resumed, Resumption
-from procguard.adapters.torch.checkpointing.writing import Write
+from procguard.adapters.torch.checkpointing.writing import DiskStatus, Write
 from procguard.adapters.torch.rank_group import RankGroup
 from procguard.client.checkpoint.device import QueuedWork
 from procguard.errors import CheckpointError, UsageError
