@@ -34,6 +34,7 @@ from procguard.adapters.torch.checkpointing.resume import Resumed, Resumption
 from procguard.adapters.torch.checkpointing.writing import DiskStatus, Write
 from procguard.adapters.torch.rank_group import RankGroup
 from procguard.client.checkpoint.device import QueuedWork
+from procguard.env import Variable
 from procguard.errors import CheckpointError, UsageError
 from procguard.exit_codes import STOPPED
 from procguard.snapshots import keeper
@@ -136,7 +137,7 @@ class Snapshotter:
 
     def _connect(self, job: Job | None) -> None:
         link, ranks = None, self._ranks
-        if path := os.environ.get(keeper.VARIABLE):
+        if isinstance(path := Variable(keeper.VARIABLE, str).read(os.environ), str):
             try:
                 link = keeper.KeeperLink(path)
                 self._resources.callback(link.close)
