@@ -32,8 +32,10 @@ DTYPES = (
     torch.uint8,
     torch.int32,
     torch.int64,
+    torch.complex64,
+    torch.complex128,
 )
-"""The dtypes that both Gloo and NCCL can sum."""
+"""The dtypes that both Gloo and NCCL can sum. ``Payload`` passes complex values as pairs of reals."""
 
 
 class GlooBackend:

@@ -61,6 +61,8 @@ class Payload:
             raise UsageError(f"op {op!r} is not known; use one of {', '.join(OPS)}")
         for place, buffer in enumerate(buffers):
             _check(place, buffer, device_type, dtypes, stages_cuda)
+            if buffer.is_complex() and op in ("max", "min"):
+                raise UsageError(f"buffer {place} is complex, so {op!r} is undefined; use 'sum' or 'avg'")
         self._buffers = list(buffers)
         self._divisor = ranks if op == "avg" else 1
         self._pool = pool
@@ -75,10 +77,10 @@ class Payload:
         with torch.no_grad():
             for kind, tensors in groups.items():
                 is_staged = stages_cuda and tensors[0].is_cuda
-                if in_place and not is_staged and len(tensors) == 1 and tensors[0].is_contiguous():
-                    self.flats.append(tensors[0].view(-1))
-                else:
-                    self.flats.append(self._copy(kind, tensors))
+                is_dense = len(tensors) == 1 and tensors[0].is_contiguous() and not tensors[0].is_conj()
+                can_view = in_place and is_dense and not is_staged
+                flat = tensors[0].view(-1) if can_view else self._copy(kind, tensors)
+                self.flats.append(torch.view_as_real(flat).view(-1) if flat.is_complex() else flat)
 
     @property
     def is_in_place(self) -> bool:
@@ -109,7 +111,7 @@ class Payload:
     def _divide(self, flat: torch.Tensor) -> None:
         if self._divisor == 1:
             return
-        if flat.is_floating_point() or flat.is_complex():
+        if flat.is_floating_point():
             flat.div_(self._divisor)
         else:
             flat.div_(self._divisor, rounding_mode="floor")

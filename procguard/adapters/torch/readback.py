@@ -14,7 +14,8 @@ class Readback:
     def __init__(self, tensors: Mapping[Hashable, torch.Tensor]) -> None:
         self._sizes = {key: tensor.numel() for key, tensor in tensors.items()}
         device = next(iter(tensors.values())).device
-        self._host = torch.cat([tensor.reshape(-1).to(device, torch.float32) for tensor in tensors.values()])
+        parts = [tensor.real.reshape(-1) for tensor in tensors.values()]  # a bucket may be complex
+        self._host = torch.cat([part.to(device, torch.float32) for part in parts])
         self._copied = None
         if device.type == "cuda":
             self._host = self._host.to("cpu", non_blocking=True)  # into pinned memory

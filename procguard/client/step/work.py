@@ -305,8 +305,10 @@ def positive_or(default: timedelta, what: str, value: Any) -> timedelta:
 
 
 def floating(buffers: Sequence[Any]) -> list[Any]:
-    """Return the floating-point buffers."""
-    return [buffer for buffer in buffers if "float" in str(getattr(buffer, "dtype", ""))]
+    """Return the floating-point buffers, and the real and imaginary parts of the complex ones."""
+    kinds = [(buffer, str(getattr(buffer, "dtype", ""))) for buffer in buffers]
+    parts = [part for buffer, kind in kinds if "complex" in kind for part in (buffer.real, buffer.imag)]
+    return [buffer for buffer, kind in kinds if "float" in kind] + parts
 
 
 def is_finite(buffer: Any) -> bool:

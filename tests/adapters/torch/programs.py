@@ -29,10 +29,12 @@ from procguard.adapters.torch import (
     Optimizer,
     ProcessGroupGloo,
     ProcessGroupNCCL,
+    job_rank,
     prepare,
 )
 from procguard.adapters.torch.rank_values import all_gather_values
 from procguard.errors import UsageError
+from tests.adapters.torch import reference
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, Net, loss_of, optimizer_of, token_losses
 from tests.nursery import serve
 
@@ -404,6 +406,17 @@ def sometimes_unused(replicas=2):
     assert optimizer.step()
     manager.shutdown()
     return weights(model)
+
+
+def complex_parameter(steps):
+    model, sgd = reference.complex_model()
+    manager, _, optimizer, _ = prepare(model, sgd, None, min_replica_size=2, check_state_every=1)
+    for _ in manager.steps(steps):
+        optimizer.zero_grad()
+        reference.complex_loss(model, job_rank()).backward()
+        optimizer.step()
+    manager.shutdown()
+    return torch.view_as_real(model[0].detach()).tolist(), model[1].tolist()
 
 
 def uninitialized(port, attempt):

@@ -64,6 +64,16 @@ def train(steps):
     return torch.cat([each.detach().flatten() for each in model.parameters()]), norms
 
 
+def complex_model():
+    """Return a model with a complex and a real parameter, and its optimizer."""
+    model = nn.ParameterList([torch.tensor([1 + 2j, -1j, 0.5]), torch.ones(2)])
+    return model, torch.optim.SGD(model.parameters(), 0.05, momentum=0.5)
+
+
+def complex_loss(model, sample):
+    return (model[0] * (sample + 1j) - model[1].sum()).abs().mean()
+
+
 def token_losses(model, indices):
     """Return one loss per token. Sample i has 1 + i % 4 tokens, and its input passes through dropout."""
     inputs = torch.randn(SAMPLES, WIDTH, generator=torch.Generator().manual_seed(1))[indices]

@@ -73,6 +73,17 @@ def test_ops(ranks: Ranks, op: str, result: float) -> None:
     assert [own[0].item() for own in mine] == [result, result]
 
 
+@pytest.mark.parametrize("in_place", [False, True])
+def test_complex_tensors_are_averaged(ranks: Ranks, in_place: bool) -> None:
+    groups = ranks.connected(2)
+    mine = [torch.tensor([1 + 2j, 3j]), torch.tensor([3 - 4j, 1j]).conj()]
+    works = [
+        group.allreduce([own], "avg", in_place=in_place) for group, own in zip(groups, mine, strict=True)
+    ]
+    assert all(work.wait() for work in works)
+    assert mine[0].tolist() == mine[1].tolist() == [2 + 3j, 1j]
+
+
 def test_tensors_are_read_when_the_call_is_made(ranks: Ranks) -> None:
     first, second = ranks.connected(2)
     mine = torch.ones(2)
@@ -99,6 +110,7 @@ def test_allreduce_rejects_invalid_arguments(ranks: Ranks) -> None:
         ([torch.ones(1)], "mean", "'mean'.*sum, avg, max, min"),
         ([torch.ones(1), torch.ones(1, dtype=torch.bool)], "sum", r"buffer 1 has dtype torch\.bool"),
         ([torch.ones(1, dtype=torch.int16)], "sum", "int16"),
+        ([torch.tensor([1j])], "max", "complex.*'sum' or 'avg'"),
         ([[1.0]], "sum", "buffer 0 is a list"),
         ([torch.ones(2).to_sparse()], "sum", "dense"),
         ([torch.ones(1, device="meta")], "sum", "is on meta"),

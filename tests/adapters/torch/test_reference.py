@@ -220,6 +220,17 @@ def test_a_parameter_that_no_rank_used_is_not_decayed(job):
     assert job.run("sometimes_unused", replicas=2, ranks=2) == [[-0.5, 0.25, 1.0]] * 4
 
 
+def test_a_complex_parameter_trains_as_in_one_process(job):
+    model, sgd = reference.complex_model()
+    for _ in range(3):
+        sgd.zero_grad()
+        (sum(reference.complex_loss(model, rank) for rank in range(4)) / 4).backward()
+        sgd.step()
+    for pairs, reals in job.run("complex_parameter", replicas=2, ranks=2, steps=3):
+        assert_weights(pairs, torch.view_as_real(model[0].detach()))
+        assert_weights(reals, model[1].detach())
+
+
 def test_a_step_with_an_extra_backward_on_one_replica_commits_on_none(job):
     for commits, weights in job.run("extra_backward", replicas=2):
         assert commits == [True, False, True]

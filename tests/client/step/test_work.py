@@ -18,6 +18,8 @@ from procguard.client.step.work import (
     ManagedWork,
     WrappedFuture,
     changeable,
+    floating,
+    is_finite,
     op_name,
     scaled,
     zeroed,
@@ -197,6 +199,11 @@ class Op(Enum):
     """An enum with named members, like torch's ``ReduceOp``."""
 
     AVG = 1
+
+
+def test_the_nonfinite_check_covers_both_parts_of_complex_buffers() -> None:
+    buffers = [np.ones(1, np.int32), np.array([complex(1, np.inf)])]
+    assert [is_finite(part) for part in floating(buffers)] == [True, False]
 
 
 def test_op_name_normalizes_strings_and_enum_members() -> None:
