@@ -44,6 +44,8 @@ def is_closed_by_peer(stranger: socket.socket) -> bool:
             pass
     except ConnectionResetError:
         pass
+    except TimeoutError:
+        return False
     return True
 
 

@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel as TorchDDP
 from torch.utils.data import DataLoader
 
 from procguard.adapters.torch import ProcessGroupGloo, ddp, prepare
-from tests.adapters.torch.programs import await_file, replica
+from tests.adapters.torch.programs import await_file, die, is_alone_after_kill, replica
 from tests.adapters.torch.reference import MAX_NORM, SAMPLES, WIDTH, Net, optimizer_of
 from tests.cuda.emulator import kernels, variable
 from tests.nursery import serve
@@ -58,10 +58,6 @@ def weights(model):
 
 def is_last_rank():
     return dist.get_rank() == dist.get_world_size() - 1
-
-
-def die(*_):
-    os.kill(os.getpid(), signal.SIGKILL)
 
 
 def clip(model):
@@ -131,7 +127,7 @@ def kill_and_rejoin(role, mode, scaled=False, environ=None, **options):
     while state["shared"] < 6:
         if train_step(model, optimizer, loader, scaler):
             state["shared"] += manager.num_participants() == 2
-            if manager.num_participants() == 1 and state["shared"] == 3:
+            if is_alone_after_kill(manager):
                 Path("trained alone").touch()
                 await_file("restarted joined")
         if manager.num_participants() == 1:
@@ -156,8 +152,9 @@ def with_checkpoints(mode, steps, dies_at=None):
     first = manager.current_step()
     while manager.current_step() < steps:
         train_step(model, optimizer, loader)
-        if dies_at is not None and (manager.checkpoint_status().checkpoint_step or 0) >= dies_at:
-            die()
+        saved = manager.checkpoint_status().checkpoint_step or 0
+        if dies_at is not None and saved >= dies_at and dist.get_rank() == 0:
+            die()  # only the rank that the test waits for: ranks learn of a checkpoint at different times
     result = {"weights": weights(model), "first": first}
     manager.shutdown()
     return result
@@ -184,7 +181,8 @@ def slow_peer(fault):
         load_state_dict=lambda _: time.sleep(6 if fault == "heals" else 0),
     )
     Path(f"{replica()} joined").touch()
-    await_file("1 joined")
+    with manager.pause_progress("the peer is starting"):
+        await_file("1 joined")
     attempts = []
     while manager.current_step() < 4:
         optimizer.zero_grad()
@@ -201,11 +199,12 @@ def slow_peer(fault):
 def stops_while_waiting():
     """Replica 0 gets a stop signal while its device waits for replica 1, which does not continue."""
     manager, model, optimizer, loader = prepared(Net(), "plain", min_replica_size=2, stop_signals=["SIGUSR1"])
+    timer = threading.Timer(1, os.kill, (os.getpid(), signal.SIGUSR1))
     while not manager.should_stop():
         if manager.current_step() == 4 and replica():
             await_file("never")
-        if manager.current_step() == 4:
-            threading.Timer(1, os.kill, (os.getpid(), signal.SIGUSR1)).start()
+        if manager.current_step() == 4 and timer.ident is None:
+            timer.start()  # once, because a second signal could arrive after shutdown removed the handler
         optimizer.zero_grad()
         for batch in loader.micro_batches():
             loss = loss_of(model, batch)

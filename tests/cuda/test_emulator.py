@@ -39,6 +39,7 @@ def test_memory_that_is_freed_too_early_is_overwritten(cuda):
         largest = values.max()
     del values
     torch.full((1 << 20,), 7.0, device="cuda")
+    torch.cuda.current_stream().synchronize()
     release.set()
     side.synchronize()
     assert largest.item() == 7

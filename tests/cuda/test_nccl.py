@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from procguard.adapters.torch import DistributedDataParallel, ProcessGroupGloo, ProcessGroupNCCL, nccl
+from procguard.adapters.torch.completion import STALL_S
 from procguard.errors import (
     CollectiveAborted,
     CollectiveError,
@@ -56,9 +57,9 @@ class Ranks(GroupRanks):
     def full(self, size, value):
         return full(int(value) - 1, value, size)
 
-    def warm(self, timeout=LONG):
+    def warm(self):
         """Return two groups that have connected, so that a small collective starts without its peer."""
-        groups = self.connected(2, timeout=timeout)
+        groups = self.connected(2)
         assert self.reduce(groups, [[full(rank, 0)] for rank in range(2)]) == [True, True]
         return groups
 
@@ -103,13 +104,14 @@ def test_a_collective_follows_the_work_in_its_stream(cuda, ranks):
 def test_abort_while_a_peer_has_not_reached_the_first_collective_of_an_algorithm(ranks, size):
     group, _ = ranks.warm() if size == LARGE else ranks.connected(2)
     trainer = ranks.start(lambda: group.allreduce([full(0, 1, size)]).wait())
-    time.sleep(0.2)
+    until(group._ring._quorum.head)  # the barrier that precedes the first collective
     assert not trainer.done()
     group.abort(1)
     assert isinstance(trainer.exception(DEADLINE_S), CollectiveAborted)
 
 
-def test_abort_during_a_launch(ranks):
+def test_an_abort_during_a_launch_fails_the_collective(ranks, monkeypatch):
+    monkeypatch.setattr(nccl, "LAUNCH_GRACE_S", DEADLINE_S)  # a launch may be slow under load
     group, _ = ranks.warm()
     variable("launch_delay_ms").value, launched = 300, variable("nonblocking_collectives").value
     trainer = ranks.start(lambda: group.allreduce([full(0, 1)]).wait())
@@ -130,7 +132,7 @@ def test_abort_frees_the_device_and_leaves_the_tensor(ranks):
 
 def test_python_threads_run_during_a_slow_abort(ranks):
     group, _ = ranks.warm()
-    variable("abort_delay_ms").value = 1000
+    variable("abort_delay_ms").value = 20_000  # elapses only if the GIL is held during the abort
     for _ in range(3):
         group.allreduce([full(0, 1)])
     time.sleep(0.02)
@@ -138,13 +140,18 @@ def test_python_threads_run_during_a_slow_abort(ranks):
     aborts = variable("aborts_in_progress")
     until(lambda: aborts.value)
     time.sleep(0.1)  # many polling intervals
-    assert aborts.value, "this thread ran only after the abort"
+    is_aborting, variable("abort_delay_ms").value = aborts.value, 0
+    assert is_aborting, "this thread must run before the abort ends"
 
 
 @pytest.mark.parametrize("is_first", [False, True])
 def test_a_timeout_ends_the_quorum(ranks, is_first):
-    timeout = timedelta(seconds=1)
-    (group, _), values = ranks.connected(2, timeout=timeout) if is_first else ranks.warm(timeout), full(0, 1)
+    if is_first:
+        group, _ = ranks.connected(2, timeout=timedelta(seconds=1))
+    else:
+        group, _ = ranks.warm()
+        group._quorum._backend._timeout_s = 1.0  # only now, so that the warm-up cannot time out
+    values = full(0, 1)
     assert isinstance(group.allreduce([values]).get_future().exception(DEADLINE_S), CollectiveTimeout)
     assert values.tolist() == [1, 1]
 
@@ -181,7 +188,10 @@ def test_two_replicas_on_one_device_get_nccls_reason(ranks):
 
 
 @pytest.mark.skipif(torch.__version__ < "2.14", reason="older releases may report it in the first collective")
-def test_a_replica_that_joins_on_a_device_in_use_is_rejected():
+def test_a_replica_that_joins_on_a_device_in_use_is_rejected(monkeypatch):
+    # Both ranks must get NCCL's error before one of them closes the connection to the other.
+    monkeypatch.setattr("procguard.adapters.torch.group.ABORT_GRACE_S", 2.0)
+
     def step(rank, replica):
         replica.start_quorum()
         try:
@@ -285,7 +295,7 @@ def test_a_wait_for_its_own_device_is_computation(cuda, world):
     with ThreadPoolExecutor(2) as threads:
         commits = [threads.submit(replica.should_commit) for replica in world.replicas]
         world.memberships[0].wait_until_shown(Phase.COLLECTIVE)
-        time.sleep(1.3)
+        time.sleep(STALL_S + 0.3)
         phase = world.memberships[1].status["phase"]
         release.set()
         assert [each.result(DEADLINE_S) for each in commits] == [True, True]

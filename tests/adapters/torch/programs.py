@@ -90,6 +90,16 @@ def await_file(name):
         time.sleep(0.01)
 
 
+def die(*_):
+    Path("killed").touch()
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def is_alone_after_kill(manager):
+    """The step count cannot show this: the kill may also abort the survivor's previous step."""
+    return manager.num_participants() == 1 and Path("killed").exists()
+
+
 def await_turn(dies):
     """Start the victim after the first replica, and its successor after a step without it."""
     await_file("first joined" if dies else "trained alone")
@@ -122,7 +132,7 @@ def kill_and_rejoin(mode, asynchronous, order, accumulation, checkpointing, dies
 
     def arm(module, inputs, output):
         if dies and state["shared"] == 3 and rank == dist.get_world_size() - 1 and output.requires_grad:
-            output.register_hook(lambda _: os.kill(os.getpid(), signal.SIGKILL))
+            output.register_hook(die)
 
     net.blocks[0].register_forward_hook(arm)
     commits, samples = [], []
@@ -143,7 +153,7 @@ def kill_and_rejoin(mode, asynchronous, order, accumulation, checkpointing, dies
             if optimizer.step():
                 commits.append((manager.num_participants(), float(norm)))
                 state["shared"] += manager.num_participants() == 2
-                state["alone"] += manager.num_participants() == 1 and state["shared"] == 3
+                state["alone"] += is_alone_after_kill(manager)
             samples = []
             if order == "zero_grad last":
                 optimizer.zero_grad()
@@ -190,7 +200,7 @@ def fixed_batch(mode, shares, tokens, asynchronous, dies=False):
                 token_losses(model, batch).sum() / divisor if tokens else loss_of(model, batch) / len(batches)
             )
             if dies and state["shared"] == 3 and dist.get_rank() == dist.get_world_size() - 1:
-                os.kill(os.getpid(), signal.SIGKILL)
+                die()
             loss.backward()
             total += loss.detach()
         total = batches.average(total)
@@ -198,7 +208,7 @@ def fixed_batch(mode, shares, tokens, asynchronous, dies=False):
         if optimizer.step():
             losses.append(total)
             state["shared"] += manager.num_participants() == 2
-            if manager.num_participants() == 1 and state["shared"] == 3:
+            if is_alone_after_kill(manager):
                 Path("trained alone").touch()
                 await_file("victim rejoined")
         if manager.num_participants() == 1:
@@ -283,7 +293,7 @@ def parquet_stream(mode, dies=False):
         batches, samples = loader.micro_batches(), []
         for batch in batches:
             if dies and state["shared"] == 3 and dist.get_rank() == dist.get_world_size() - 1:
-                os.kill(os.getpid(), signal.SIGKILL)
+                die()
             (loss_of(model, batch["id"] % SAMPLES) / len(batches)).backward()
             samples += batch["id"].tolist()
         model.clip_grad_norm_(MAX_NORM)
@@ -291,7 +301,7 @@ def parquet_stream(mode, dies=False):
             name = f"samples-{manager.current_step() - 1}-{replica()}-{dist.get_rank()}"
             Path(name).write_text(json.dumps(samples))
             state["shared"] += manager.num_participants() == 2
-            if manager.num_participants() == 1 and state["shared"] == 3:
+            if is_alone_after_kill(manager):
                 Path("trained alone").touch()
                 await_file("victim rejoined")
         if manager.num_participants() == 1:
@@ -317,7 +327,7 @@ def short_run(waits_for=0, dies=False):
             if dies and manager.current_step() == 2:
                 manager.start_quorum()
                 time.sleep(1)  # lets a heartbeat report the step
-                os.kill(os.getpid(), signal.SIGKILL)
+                die()
     except JobFinished as error:
         return str(error)
     manager.shutdown()
@@ -510,9 +520,6 @@ def killed_peer(backend, moment):
     if device.type == "cuda":
         torch.cuda.set_device(device)
     group = ProcessGroupNCCL() if backend == "nccl" else ProcessGroupGloo()
-
-    def die(*_):
-        os.kill(os.getpid(), signal.SIGKILL)
 
     if replica() == 2 and moment == "connect":
         group._backend = die

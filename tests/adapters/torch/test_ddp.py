@@ -341,7 +341,7 @@ def test_grad_scaler_skips_overflows_but_commits_the_step(healing_first: World, 
 
         return loop
 
-    loops = {id(optimizer): None for optimizer in ()}
+    loops = {}
     wanted = train_alone(loop_with(scalers[2]), len(overflows))
 
     def loop(model: Any, optimizer: Any, batch: Any) -> None:
@@ -556,7 +556,7 @@ def test_buckets_of_an_interrupted_backward_are_not_reused() -> None:
     in_flight = {flat.data_ptr() for flat in manager.reduced}
     held, manager.reduced = manager.reduced, []
     parallel(images(0)).sum().backward()
-    assert "not finished" in str(manager.errors), "or a second try would join_ranks the peers' later buckets"
+    assert "not finished" in str(manager.errors), "a retry would be paired with the peers' later buckets"
     assert held and in_flight.isdisjoint(flat.data_ptr() for flat in manager.reduced)
 
 
@@ -664,29 +664,22 @@ def test_frozen_layers_removed_from_the_model_are_freed() -> None:
     parallel(images(0)).sum().backward()
 
 
-def test_unsupported_gradients_are_rejected() -> None:
+def test_sparse_gradients_are_rejected() -> None:
     embedding = torch.nn.Embedding(4, 2, sparse=True)
     sparse = DistributedDataParallel(Recorder(), embedding)
     with pytest.raises(UsageError, match="sparse=False"):
         sparse(torch.tensor([1])).sum().backward()
-    layer = torch.nn.Linear(2, 2)
+
+
+def test_a_layer_used_inside_and_after_a_reentrant_checkpoint_gets_both_gradients() -> None:
+    layer, x = torch.nn.Linear(2, 2), torch.ones(1, 2, requires_grad=True)
     parallel = DistributedDataParallel(Recorder(), layer)
-
-    def twice(x: Any) -> Any:
-        once = torch.utils.checkpoint.checkpoint(layer, x, use_reentrant=True)
-        return layer(once)
-
-    parallel.forward = twice
-    x = torch.ones(1, 2, requires_grad=True)
-    try:
-        parallel(x).sum().backward()
-    except UsageError as error:
-        assert "use_reentrant=False" in str(error)
-    else:
-        wanted = torch.nn.Linear(2, 2)
-        wanted.load_state_dict(layer.state_dict())
-        wanted(wanted(x)).sum().backward()
-        torch.testing.assert_close(layer.weight.grad, wanted.weight.grad)
+    parallel.forward = lambda x: layer(torch.utils.checkpoint.checkpoint(layer, x, use_reentrant=True))
+    parallel(x).sum().backward()
+    wanted = torch.nn.Linear(2, 2)
+    wanted.load_state_dict(layer.state_dict())
+    wanted(wanted(x)).sum().backward()
+    torch.testing.assert_close(layer.weight.grad, wanted.weight.grad)
 
 
 def test_a_layer_shared_by_reentrant_segments_costs_one_step_and_blames_no_batch(world):

@@ -93,12 +93,13 @@ def test_all_replicas_raise_if_their_final_weights_differ(job, fault):
 
 @pytest.mark.parametrize(
     ("fault", "reported"),
-    [("rounding", "rounding errors"), ("own state", "'default.seen'"), ("best weights", "")],
+    [("rounding", "rounding errors"), ("own state", "'default.seen'"), ("best weights", None)],
 )
 def test_harmless_differences_are_not_fatal(job, fault, reported):
     survivor, restarted = with_kill(job, "faulty", fault=fault)
     assert [each["error"] for each in job.results(survivor + restarted)] == [None, None]
-    assert reported in restarted[0].log.read_text()
+    if reported is not None:
+        assert reported in restarted[0].log.read_text()
 
 
 def test_a_plateau_scheduler_follows_one_metric_on_all_replicas(job):

@@ -103,11 +103,13 @@ def test_a_save_times_out_while_reading_is_disallowed() -> None:
 def test_allow_read_does_not_interrupt_a_save_in_progress() -> None:
     """``allow_read`` must not release the lock that the reader holds."""
     state = TrainState()
-    reading, go_on = threading.Event(), threading.Event()
+    reading, may_finish = threading.Event(), threading.Event()
+    events: list[str] = []
 
     def save() -> str:
         reading.set()
-        go_on.wait(30)
+        may_finish.wait(30)
+        events.append("read")
         return "value"
 
     state.register(DEFAULT_PART, lambda part: None, save)
@@ -116,13 +118,14 @@ def test_allow_read_does_not_interrupt_a_save_in_progress() -> None:
     reader.start()
     assert reading.wait(30)
     state.allow_read()
-    disallowed: list[object] = []
-    writer = threading.Thread(target=lambda: (state.disallow_read(), disallowed.extend(saved)))
+    writer = threading.Thread(target=lambda: (state.disallow_read(), events.append("disallowed")))
     writer.start()
-    go_on.set()
+    writer.join(0.05)  # it would finish now if the lock had been released
+    may_finish.set()
     writer.join(30)
     reader.join(30)
     assert saved == [{DEFAULT_PART: "value"}]
+    assert events == ["read", "disallowed"]
     state.allow_read()
 
 

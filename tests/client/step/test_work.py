@@ -235,9 +235,6 @@ def test_wrapped_future_supports_futures_with_a_value_method() -> None:
         def value(self) -> int:
             return 7
 
-    wrapped = WrappedFuture(Inner(), 0, timeout=MINUTE, on_error=_heartbeats_lost, waiting=nullcontext)
-    assert wrapped.get_future().result(0) == 7
-
-
-def _heartbeats_lost(error: Exception) -> None:
-    raise AssertionError(error)
+    errors: list[Exception] = []
+    wrapped = WrappedFuture(Inner(), 0, timeout=MINUTE, on_error=errors.append, waiting=nullcontext)
+    assert wrapped.get_future().result(0) == 7 and not errors

@@ -295,10 +295,10 @@ const char* ncclGetLastError(ncclComm_t) { return last_warning; }
 // src/init.cc: sets the abort flag, then waits for the background call and the kernels before it frees anything.
 ncclResult_t ncclCommAbort(ncclComm_t comm) {
   if (!comm) return ncclSuccess;
-  aborts_in_progress++;
   comm->aborted = true;
+  aborts_in_progress++;  // after the flag, so that a test that sees the count can rely on the flag
   while (comm->users) Mesh::pause();
-  if (!comm->blocking) sleep_ms(abort_delay_ms);
+  for (long ms = 0; !comm->blocking && ms < abort_delay_ms; ms++) sleep_ms(1);  // a test may end it early
   aborts_in_progress--;
   return ncclCommDestroy(comm);
 }
