@@ -102,7 +102,7 @@ def test_a_parsed_address_round_trips(text: str) -> None:
 
 
 @given(st.from_regex(r"[a-z0-9]{1,8}(\.[a-z]{1,8})?", fullmatch=True).filter(lambda host: not host.isdigit()))
-def test_every_plain_host_is_an_address(host: str) -> None:
+def test_a_host_name_with_a_port_is_accepted(host: str) -> None:
     assert str(parse_address(f"{host}:4000")) == f"{host}:4000"
 
 
@@ -198,7 +198,7 @@ def test_settings_are_read_from_os_environ_by_default(monkeypatch: pytest.Monkey
     assert TrainerSettings.read().job_id == "train"
 
 
-def test_blanks_around_a_value_are_dropped() -> None:
+def test_whitespace_around_a_value_is_stripped() -> None:
     assert TrainerSettings.read({"PROCGUARD_LIGHTHOUSE": " host:29510\n"}).lighthouse == Address(
         "host", 29510
     )

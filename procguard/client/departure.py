@@ -1,4 +1,4 @@
-"""Determines why a trainer leaves its job, and tells ``procguard-run --replicas`` through a file.
+"""Determines why a trainer leaves its job, and records that in a file for ``procguard-run --replicas``.
 
 The file lets the launcher complete the job's record if the lighthouse was unreachable at the time.
 """
@@ -49,7 +49,7 @@ class DepartureFile:
     """The file in which one trainer records why it left. Does nothing without a path.
 
     Attributes:
-        provenance: the argument, plus the previous attempt's exit marker, if there is one.
+        provenance: the given provenance, with ``exited_attempt`` set if an earlier attempt exited normally.
     """
 
     def __init__(self, path: Path | None, provenance: Provenance | None) -> None:

@@ -215,7 +215,7 @@ class Manager(Replica):
 
     @property
     def expected_replicas(self) -> int:
-        """The number of contributors when none is missing: ``NUM_REPLICA_GROUPS`` or ``min_replica_size``."""
+        """How many replicas contribute in a healthy job: ``NUM_REPLICA_GROUPS`` or ``min_replica_size``."""
         has_spares = self._options.world_size_mode is WorldSizeMode.FIXED_WITH_SPARES
         return max(self._options.min_replica_size, 0 if has_spares else self._expected_replicas)
 

@@ -67,7 +67,7 @@ class ManagerOptions:
 
     @property
     def progress_timeout_s(self) -> float:
-        """The value for ``Hello``: 0 if disabled, and ``timeout`` as the upper limit for "auto"."""
+        """The progress timeout in seconds: 0 if disabled, and ``timeout`` as the upper limit for "auto"."""
         limit = self.timeout if self.progress_timeout == "auto" else self.progress_timeout
         return 0.0 if limit is None else limit.total_seconds()
 
@@ -139,7 +139,7 @@ class ManagerOptions:
 
 
 def provenance_of(found: TrainerSettings) -> Provenance:
-    """Return what the launcher's environment variables say about this start of the trainer."""
+    """Return the launch, replica group and attempt of this trainer, from the launcher's environment."""
     attempt = f"{found.run_id}#{found.restart_count or 0} {found.master_port}" if found.run_id else ""
     return Provenance(found.launch_id or "", found.group, clipped(attempt), bool(found.restart_count))
 

@@ -1,7 +1,8 @@
 """Reports this process's progress to the lighthouse and to its local supervisor.
 
-Every public progress call goes through ``Reporter`` and resets every timer that is running. A timer only
-starts with a call that was made for its supervisor, because the program may call the others less often.
+Each supervisor has a hang timeout. Every public progress function goes through ``Reporter`` and resets all
+timeouts that are active. Only a function meant for a supervisor activates that supervisor's timeout, because
+the program may call the other functions too rarely to meet it.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ if TYPE_CHECKING:
     from procguard.client.step.train_state import Phases
 
 INTERVAL_S = 0.1
-"""Waits are sampled at this interval, and more frequent reports are not all sent."""
+"""The minimum time between reports of one kind, and the interval at which the phase is sampled."""
 REPEAT_S = 1.0
-"""A pause or a wait is repeated at this interval, for a supervisor that has missed it."""
+"""A paused or waiting state is resent at this interval, in case the supervisor missed it."""
 COMPILATION_S_MAX = 600.0
 
 _log = logging.getLogger(__name__)
@@ -53,7 +54,7 @@ def report_progress(step: int | None = None) -> None:
         ConfigError: ``PROCGUARD_GUARD`` or ``PROCGUARD_WORKER_ID`` is invalid.
     """
     reporter = _reporter(os.getpid())
-    # A guard that started procguard-run must not expect heartbeats while that restarts its workers.
+    # Under procguard-run, do not activate the guard's timeout: it would expire during worker restarts.
     reporter.report(step, starts_agent=True, starts_guard=not reporter.channel.has_agent)
 
 
@@ -83,21 +84,21 @@ def beat() -> bool:
 
 
 class Reporter:
-    """The progress of one process. It takes no lock, because signal handlers call it.
+    """Sends the progress reports of one process. It takes no lock, because signal handlers call it.
 
-    A guard's ``zmq`` adapter knows only heartbeats. Once the program has sent the first, a thread also sends
-    them for a Manager's steps and waits, and during pauses.
+    A guard's ``zmq`` adapter supports only heartbeats. Once the program has sent one, a background thread
+    also sends them while a Manager takes steps or waits for peers, and during pauses.
     """
 
     def __init__(self) -> None:
         self.channel = ProgressChannel()
         self.managers: set[weakref.ref[ManagerProgress]] = set()
         self.has_progressed = False
-        """Set by Managers, and cleared by the thread."""
+        """Whether a Manager has changed its phase since the last ``tick``."""
         self.is_done = False
         """The last Manager has shut down, and nothing has been reported since."""
         self.sent: Signal | None = Signal.RESUME
-        """The state that the supervisor knows. None after a report was lost."""
+        """The last state sent to the supervisor. None if sending failed."""
         try:
             self._has_guard = WorkerSettings.read().guard is not None
         except ConfigError:  # raised again by the first heartbeat, if the program sends any
@@ -140,7 +141,7 @@ class Reporter:
             yield
 
     def update(self) -> None:
-        """Send the state if the supervisor does not know it."""
+        """Send the current state if it differs from the last one sent."""
         if self.channel.is_present and self._state() is not self.sent:
             self.send(is_state=True)
 
@@ -166,7 +167,7 @@ class Reporter:
             _thread.start_new_thread(self._run, ())  # invisible to scripts that join all threads
 
     def tick(self) -> None:
-        """Report waits, which are too frequent to send each of them."""
+        """Sample and report the state. Waits for peers are too frequent to report each one as it starts."""
         has_progressed, self.has_progressed = self.has_progressed, False
         self.update()
         if is_held := self._state() is not Signal.RESUME:
@@ -198,7 +199,7 @@ class Reporter:
 
 
 class ManagerProgress:
-    """Connects a Manager to the reporter. In a forked child, the lighthouse is left out."""
+    """Connects a Manager to the reporter. A forked child reports only to its local supervisor."""
 
     def __init__(self, phases: Phases) -> None:
         self.phases, self.phase = phases, Phase.COMPUTE
@@ -221,13 +222,13 @@ class ManagerProgress:
         self._reporter.send(INTERVAL_S, step=number)
 
     def enter(self, phase: Phase) -> None:
-        """Record a phase. The end of a wait is sent immediately, because a hang may then hold the GIL."""
+        """Record a phase. Report the end of a wait immediately: a later hang may hold the GIL."""
         self.phase, self._reporter.has_progressed = phase, True
         if phase is Phase.PAUSED or self._reporter.sent is not Signal.RESUME:
             self._reporter.update()
 
     def close(self) -> None:
-        """After the last Manager, expect no progress until the next report."""
+        """Unregister the Manager. If it was the last, hang detection pauses until the next report."""
         self._reporter.managers.discard(self._key)
         self._reporter.is_done = not self._reporter.managers
         self._reporter.send(is_state=True, is_done=self._reporter.is_done)

@@ -16,7 +16,7 @@ from procguard.system.signal_relay import SignalRelay
 from procguard.system.signals import signal_name, signal_number
 
 HANDLER_GRACE_S = 0.2
-"""If the handler has not run by then, the main thread is blocked, and another thread reports the signal."""
+"""If the Python handler has not run within this time, a background thread reports the signal instead."""
 _NOT_CAUGHT = frozenset({signal.SIGKILL, signal.SIGSTOP})
 _ENDS_CHILDREN = frozenset({signal.SIGTERM, signal.SIGINT})
 """``multiprocessing.Process.terminate`` needs SIGTERM to end a child, and Ctrl-C needs SIGINT."""

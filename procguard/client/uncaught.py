@@ -24,18 +24,18 @@ from procguard.exit_codes import FAILED, code_for
 _log = logging.getLogger(__name__)
 
 REPORT_AFTER_S = 1.0
-"""If the process has not exited by then, its failure is reported without waiting for the exit."""
+"""If the process is still running this long after the exception, its failure is reported before it exits."""
 EXIT_AFTER_S = 30.0
 """How long other threads get to finish, such as one that uploads a checkpoint."""
 
 on_delayed_exit: list[Callable[[BaseException, int], None]] = []
-"""Called with the exception and the exit code."""
+"""Callbacks that receive the exception and the exit code after ``REPORT_AFTER_S``."""
 _hook_before: Callable[[type[BaseException], BaseException, TracebackType | None], Any] | None = None
 _crashed = threading.Event()
 
 
 def exit_by_error() -> None:
-    """Install the hook for the rest of this process."""
+    """Install the ``sys.excepthook`` that sets the exit code. It stays for the life of the process."""
     global _hook_before
     if _hook_before is None:
         _hook_before, sys.excepthook = sys.excepthook, _tell_and_exit
@@ -52,7 +52,8 @@ def _tell_and_exit(kind: type[BaseException], error: BaseException, traceback: T
     if hasattr(sys, "ps1"):  # an interactive session continues
         return
     code = code_for(error)
-    if getattr(sys, "last_value", None) is error and not sys.flags.inspect:  # else a program called the hook
+    # The interpreter sets last_value. A program that calls the hook directly does not, and keeps running.
+    if getattr(sys, "last_value", None) is error and not sys.flags.inspect:
         with suppress(RuntimeError):  # no thread can be started
             _watch_exit(error, code)
     if code != FAILED:

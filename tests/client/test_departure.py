@@ -25,7 +25,9 @@ from procguard.wire.messages import LeaveReason, Provenance, StopScope
         (False, StopScope.NONE, None, LeaveReason.STOPPED),
     ],
 )
-def test_the_reason_of_a_shutdown_in_a_finally_block(finished, stop, error, expected):
+def test_the_leave_reason_in_a_finally_block_reflects_the_exception_and_the_stop_request(
+    finished, stop, error, expected
+):
     with suppress(type(error) if error else OSError):
         try:
             if error is not None:

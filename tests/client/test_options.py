@@ -38,7 +38,7 @@ def resolve(environ: dict[str, str] | None = None, **arguments: Any) -> ManagerO
     return ManagerOptions.resolve(**(plain | arguments), environ=environ or {})
 
 
-def test_defaults() -> None:
+def test_options_have_defaults_without_arguments_or_environment_variables() -> None:
     options = resolve()
     assert options.lighthouse == Address("lighthouse", 1)
     assert options.where == "lighthouse:1 (given as lighthouse_addr)"
@@ -125,11 +125,11 @@ def test_the_address_description_names_its_environment_variable() -> None:
 
 
 @pytest.mark.parametrize("hostname", ["node-1.cluster", "10.0.0.1", "::1", "[::1]"])
-def test_a_hostname_is_a_name_or_an_address(hostname: str) -> None:
+def test_hostname_accepts_host_names_and_ip_addresses(hostname: str) -> None:
     assert resolve(hostname=hostname).hostname == hostname
 
 
-def test_a_replica_id_goes_before_a_group_id() -> None:
+def test_replica_id_takes_precedence_over_replica_group_id() -> None:
     assert resolve({"REPLICA_ID": "r", "REPLICA_GROUP_ID": "3"}).replica_id == "r"
 
 
@@ -161,7 +161,7 @@ def test_a_replica_id_goes_before_a_group_id() -> None:
         ({"group_world_size": 2, "replica_id": "a"}, "MASTER_ADDR"),
     ],
 )
-def test_what_cannot_work_is_named(arguments: dict[str, Any], said: str) -> None:
+def test_an_invalid_argument_is_named_in_the_error(arguments: dict[str, Any], said: str) -> None:
     with pytest.raises(UsageError) as caught:
         resolve(**arguments)
     assert said in str(caught.value)
@@ -185,7 +185,7 @@ def test_torchruns_environment_sets_the_rank_and_the_run() -> None:
     assert again.group_run != found.group_run
 
 
-def test_arguments_come_before_torchruns_variables() -> None:
+def test_rank_arguments_override_torchruns_environment_variables() -> None:
     alone = resolve(TORCHRUN, group_rank=0, group_world_size=1)
     assert (alone.group_rank, alone.group_world_size, alone.group_run) == (0, 1, "")
 

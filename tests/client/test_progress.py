@@ -1,4 +1,4 @@
-"""Every progress call reaches every supervisor."""
+"""Progress reports and pauses reach the lighthouse, procguard-run (the agent) and the guard."""
 
 from __future__ import annotations
 
@@ -157,7 +157,7 @@ def test_the_guard_gets_heartbeats_during_a_pause_and_none_during_a_hang(beats, 
     assert beats == []
 
 
-def test_a_managers_steps_and_waits_keep_the_guard_informed_only_after_a_report(beats):
+def test_a_manager_sends_heartbeats_to_the_guard_only_after_the_first_progress_report(beats):
     stage = Stage()
     with stage.replica.pause_progress("saving"):
         tick()
@@ -193,7 +193,7 @@ def test_under_procguard_run_only_beat_starts_the_guards_timer(agent, beats):
     assert beats
 
 
-def test_reports_use_the_programs_heart_and_leave_its_commands_to_it(guard):
+def test_report_progress_reuses_an_existing_heart_without_running_its_commands(guard):
     ran, answers = [], []
     heart = Heart(lambda name, arguments: ran.append(name))
     assert eventually(lambda: report_progress() or heart.connected)
@@ -206,14 +206,14 @@ def test_reports_use_the_programs_heart_and_leave_its_commands_to_it(guard):
     assert (ran, answers[0].ok, heartbeat._hearts) == (["save"], True, [heart])
 
 
-def test_a_managers_own_calls_leave_other_managers_alone():
+def test_a_managers_progress_calls_do_not_affect_other_managers():
     one, other = Stage(), Stage()
     one.replica.report_progress()
     with one.replica.pause_progress("saving"):
         assert "progress" not in other.membership.status
 
 
-def test_after_shutdown_the_agent_expects_nothing_until_the_next_report_for_it(agent):
+def test_shutdown_suspends_the_agents_timeout_until_the_next_report_progress(agent):
     now = 0.0
     watch = StepWatch(60.0, 0, lambda: now)
 
@@ -232,7 +232,7 @@ def test_after_shutdown_the_agent_expects_nothing_until_the_next_report_for_it(a
     assert restarts_after(lambda: report_progress(3))
 
 
-def test_the_end_of_a_reported_wait_is_sent_without_the_thread(agent):
+def test_the_end_of_a_reported_wait_is_sent_immediately(agent):
     manager = Stage().replica
     with manager._phases.during(Phase.QUORUM):
         tick()
@@ -249,7 +249,7 @@ def test_a_lost_report_is_sent_again(agent, tmp_path):
     assert [report.paused for report in agent()] == [1, 0]
 
 
-def test_compilation_is_a_pause(agent):
+def test_torch_compile_pauses_hang_detection(agent):
     torch = pytest.importorskip("torch")
     seen = []
     compiled = torch.compile(lambda x: x + 1, backend=lambda graph, inputs: seen.extend(agent()) or graph)

@@ -34,5 +34,5 @@ def test_an_unreachable_guard_returns_false_without_an_error(tmp_path: Path) -> 
         until(lambda: (tmp_path / "log").read_text() == "False\n")
 
 
-def test_without_a_guard_nothing_happens() -> None:
+def test_write_stacks_when_asked_returns_false_without_a_guard() -> None:
     assert not write_stacks_when_asked()

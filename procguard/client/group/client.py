@@ -4,8 +4,8 @@ The server can move to another address at any time (see ``GroupCore``), so after
 client looks up its address at the lighthouse. Any thread may call, one at a time, and ``lost`` interrupts a
 call from any thread.
 
-The lookup also rejoins the job after an eviction. If the other ranks never return, the call raises, which
-restarts the group. It raises early only if another replica can replace this one's state.
+The lookup also rejoins the job after an eviction. If the other ranks never rejoin, the call raises, which
+restarts the group. It raises before its timeout only if the group can then heal from another replica.
 """
 
 from __future__ import annotations
@@ -52,9 +52,9 @@ VERDICT_GRACE_S = 2.0
 REJOIN_WAIT_S = 60.0
 """How long the other ranks get to return after an eviction, while the job continues without this replica."""
 BLOCKED_S = 2.0
-"""After this rank's error, the others get this long plus one step to vote before the replica is evicted."""
+"""After an error on this rank, the replica is evicted unless all ranks vote within this time plus a step."""
 BLOCKED_RESTART_S, BLOCKED_RESTART_STEPS = 10.0, 3
-"""If they have not voted by then either, they wait for this rank in a collective that it has skipped."""
+"""After this time plus this many steps, the group restarts: its ranks are stuck in a skipped collective."""
 
 A = TypeVar("A", GroupFormed, Verdict)
 
@@ -67,7 +67,7 @@ class VoteWait(NamedTuple):
     """Determines how long a rank waits for the other ranks' votes."""
 
     limit_s: float = 0.0
-    """Replaces a shorter timeout while no other replica holds a newer state."""
+    """The minimum timeout while no other replica has a newer state from which to heal."""
     error: str = ""
     """The error that this rank's training loop has reported in the step."""
     step_s: float = 0.0
@@ -94,7 +94,7 @@ class _Eviction(NamedTuple):
 
 
 class _Wait:
-    """The running time of one call, without suspensions of this process."""
+    """Measures the duration of one call, excluding the time for which this process was suspended."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -115,7 +115,7 @@ class GroupClient:
         name: the group's name, for error messages.
         lookup: given a timeout in seconds, returns the server's address, or None if it is not known yet.
         connect: opens a connection to a host and port.
-        member: follows the replica's incarnations. Without it, the replica never rejoins.
+        member: provides the replica's current incarnation. Without it, the replica never rejoins.
     """
 
     def __init__(
@@ -130,7 +130,7 @@ class GroupClient:
     ) -> None:
         self._member = member
         self.left_behind_s = 0.0
-        """Replaces a shorter ``REJOIN_WAIT_S`` for a replica that was left behind, which may only be slow."""
+        """The minimum time to wait for a rejoin after an eviction for stalling: a rank may just be slow."""
         self._eviction: _Eviction | None = None
         """The last eviction, until the replica has a quorum again."""
         self._step = 0

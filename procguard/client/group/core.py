@@ -1,6 +1,6 @@
 """The server of a replica group, which combines its ranks' quorum requests and commit votes.
 
-It is pure, like ``membership/session``, and runs in rank 0's listener. If that listener is replaced, a new
+It is a state machine without I/O, and runs in rank 0's listener. If that listener is replaced, a new
 server starts at another address with no state. The ranks find it by retrying, and it recovers as follows:
 - *Quorum.* A rank that already has the quorum no longer requests it, so the server cannot wait for all ranks.
   It asks the lighthouse to resend its answer (``AnswerWanted``).
@@ -167,7 +167,7 @@ class GroupCore:
         return len(self._this_round()) == self._size
 
     def _request(self, now: float) -> None:
-        """Request a quorum once all ranks have. Until then, request any answer to a previous server."""
+        """Request a quorum if all ranks are waiting. Otherwise refetch one that a previous server got."""
         if not self._is_complete():
             self._withdraw_at = inf
         if not self._asked:
@@ -227,7 +227,7 @@ class GroupCore:
         if not asking:
             return
         this = self._round_of(asking)
-        # A rank that has not rejoined gets no answer, which makes it turn to the lighthouse.
+        # A rank that has not rejoined gets no answer, so it contacts the lighthouse and rejoins.
         newest = max([self._incarnation, *[asked.asks.participant.incarnation for asked in asking.values()]])
         asking = {rank: a for rank, a in asking.items() if a.asks.participant.incarnation == newest}
         missing = tuple([rank for rank in range(self._size) if rank not in asking])

@@ -26,7 +26,7 @@ def unreachable(addresses: Sequence[str]) -> tuple[str, ...]:
     """Return the ``host:port`` addresses that accept none of several TCP connections.
 
     The peer's kernel completes the handshake, so a peer that is busy or starved of CPU still passes. A delay
-    in this process only gives the attempts more time. Addresses that do not resolve are not judged.
+    in this process only gives the attempts more time. Addresses that do not resolve are skipped.
     """
     targets = {address: found for address in addresses if (found := _resolved(address))}
     with selectors.PollSelector() as selector:
@@ -89,7 +89,7 @@ def in_thread(work: Callable[[], None]) -> None:
 
 
 class Diagnostics:
-    """Runs each request once, outside the failure thread, and repeats the answer when asked again."""
+    """Runs diagnoses outside the failure thread. A repeated probe request gets the cached answer."""
 
     def __init__(
         self,
@@ -100,7 +100,7 @@ class Diagnostics:
     ) -> None:
         self._token, self._send, self._probe, self._run = token, send, probe, run
         self._answers: dict[int, list[Diagnosis]] = {}
-        """By request number. Empty while the probe is running."""
+        """The answer to each probe, by request number. The list is empty while the probe is running."""
 
     def receive(self, request: Diagnose, training_thread: int | None = None) -> None:
         if not request.addresses:

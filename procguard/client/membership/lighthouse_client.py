@@ -110,11 +110,11 @@ class LighthouseClient:
 
     @property
     def peer_step(self) -> int | None:
-        """``LookedUp.peer_step``, if the last ``lookup`` was answered."""
+        """The peers' step from the last ``lookup`` (``LookedUp.peer_step``), or None without a reply."""
         return self._requests.peer_step
 
     def begin_round(self, number: int) -> None:
-        """Record a quorum request that goes through the group's server."""
+        """Record the round of a quorum request sent through the group's server, for later ``Hello``s."""
         if self._requests.hello.rounds < ROUNDS_TOLD_APART:
             self._requests.hello = self._requests.hello._replace(rounds=number)
 
@@ -282,7 +282,7 @@ class LighthouseClient:
             raise QuorumForgone(text, stops, reason, all_wait=all_wait)
 
     def _note_end(self, over: Callable[[], IncarnationOver | None]) -> None:
-        """Apply the listener's report of an ended incarnation. Call before sending, to avoid claiming it."""
+        """Check whether the listener reported the incarnation's end, so that no request claims it."""
         end = over()
         if end is not None:
             self._perform(self._requests.incarnation_ended(end.incarnation, end.epoch))

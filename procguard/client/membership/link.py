@@ -107,7 +107,7 @@ class Link:
 
 
 class ListenerLink(Link):
-    """The listener's end, which never blocks: a trainer that holds the GIL does not read."""
+    """The listener's end. It queues messages instead of blocking, because a busy trainer may not read."""
 
     def __init__(self, end: socket.socket) -> None:
         super().__init__(end)

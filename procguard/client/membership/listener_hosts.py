@@ -44,7 +44,7 @@ class Listener(Protocol):
 
     @property
     def end_fd(self) -> int | None:
-        """A descriptor that is readable after the process exits, or None if only the link shows that."""
+        """A descriptor that becomes readable when the process exits. If None, watch the link instead."""
         ...
 
     def close(self) -> None:

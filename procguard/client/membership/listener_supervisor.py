@@ -145,7 +145,7 @@ class ListenerKeeper:
         self.lighthouse_is_away = False
         self.diagnose: Callable[[Diagnose], None] = lambda request: None
         self.abort: Callable[[Abort], None] = lambda abort: None
-        """Both are called on the failure thread, and only for a member that sends step reports."""
+        """``diagnose`` and ``abort`` run on the failure thread, only for members that send step reports."""
         self._closing = False
         self._settled = threading.Event()
         """Set once the listener process is ready or known to be unavailable."""
@@ -384,7 +384,7 @@ class ListenerKeeper:
         listener = self._release(slot)
         assert listener is not None
         self._back_off(slot)
-        self._fill_slots()  # first, because no heartbeats may be going out
+        self._fill_slots()  # start the replacement first, because heartbeats may have stopped
         self._worker.submit(partial(end, listener))
 
     def _back_off(self, slot: ListenerSlot) -> None:

@@ -65,7 +65,7 @@ ERROR_CHARACTERS_MAX = 300
 
 
 class Identity(NamedTuple):
-    """The names under which a trainer joins."""
+    """The IDs and settings with which a trainer joins the lighthouse."""
 
     job_id: str
     replica_id: str
@@ -230,7 +230,7 @@ class Membership:
 
     @property
     def can_observe(self) -> bool:
-        """Whether the lighthouse accepts requests for the job's state alone."""
+        """Whether the lighthouse supports observers, which fetch the job's state without training."""
         return self._client.welcome.settings.observer_wait_s > 0
 
     def may_go_on(self) -> bool:
@@ -274,17 +274,17 @@ class Membership:
             self.status.write(phase=phase, progress=progress, step=step, stops=stops)
 
     def update_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
-        """Set the ``Vitals`` fields of the same names."""
+        """Set the median compute time and the count of non-finite steps that the listener reports."""
         self.status.write_vitals(compute_us, nonfinite_steps)
 
     def report_uncaught(self, error: BaseException, exit_code: int | None = None) -> None:
-        """Name the exception that ends this process. With ``exit_code``, report the exit right away."""
+        """Send an uncaught exception to the listener. With ``exit_code``, it reports the exit now."""
         text = f"{type(error).__name__}: {error}".splitlines()[0].removesuffix(": ")
         text = text.encode(errors="replace").decode()  # file names may contain invalid UTF-8
         self._keeper.send(UncaughtError(text[:ERROR_CHARACTERS_MAX], exit_code))
 
     def announce(self, reason: LeaveReason, step: int) -> None:
-        """Tell the launcher why this replica is going to leave."""
+        """Record for the launcher why this replica is going to leave."""
         self._departure.state(reason, step)
 
     def leave(self, step: int, reason: LeaveReason = LeaveReason.UNSTATED) -> None:
@@ -336,7 +336,7 @@ class Membership:
         """Notify the observer that a standing quorum was invalidated."""
         self._observer.regroup(regroup)
 
-    # --- inside -------------------------------------------------------------------------------------
+    # --- helpers ------------------------------------------------------------------------------------
 
     def _wanted_stop(self) -> StopScope:
         return StopScope(self.status.read().stops)

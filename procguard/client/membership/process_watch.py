@@ -148,13 +148,13 @@ class SharedStatus:
         return Status(words[_PHASE], words[_PROGRESS], words[_STEP], words[_STOPS])
 
     def write_vitals(self, compute_us: int, nonfinite_steps: int) -> None:
-        """Store the ``Vitals`` fields of the same names."""
+        """Store the median compute time and the count of steps with non-finite gradients."""
         self._words[_COMPUTE_US], self._words[_NONFINITE_STEPS] = compute_us, nonfinite_steps
 
     def write_saved(
         self, snapshot_age_s: float | None, checkpoint_age_s: float | None, step: int | None, is_failing: bool
     ) -> None:
-        """Store the fields of a ``SavedState``, with times in place of ages."""
+        """Store the fields of a ``SavedState``, converting the ages to timestamps."""
         words, now = self._words, time.time()
         for index, age_s in (_SNAPSHOT_MS, snapshot_age_s), (_CHECKPOINT_MS, checkpoint_age_s):
             words[index] = 0 if age_s is None else int(1000 * (now - age_s))
@@ -212,8 +212,7 @@ class WatchedProcess:
         return tuple(fd for fd in (self.memfd, self.pidfd) if fd is not None)
 
     def close(self) -> None:
-        """Close the descriptors. The page stays mapped and the mutex held until the process ends; the
-        status can still be written."""
+        """Close the descriptors. The page stays mapped and writable, and the mutex stays held."""
         for fd in self.fds:
             os.close(fd)
         self.memfd = self.pidfd = None

@@ -1,4 +1,4 @@
-"""The trainer's requests to the lighthouse: join, request a quorum, leave. Pure, like ``session``.
+"""The trainer's requests to the lighthouse: join, request a quorum, leave. This module does no I/O.
 
 Every request is retried with backoff until it is answered, because a reply can be lost with its connection.
 Retries are safe, because a repeated round gets the same answer. If the lighthouse is silent, the request
@@ -98,7 +98,7 @@ class Requests:
         self.group_address = ""
         """The address of the group's server on rank 0, found by ``lookup``."""
         self.peer_step: int | None = None
-        """From the last ``lookup``, if it was answered."""
+        """The peers' step from the last ``lookup``, or None if it was not answered."""
         self.group_end: Cause | None = None
         """Why the replica group cannot rejoin: one of its ranks has exited or left."""
         self.refusal: Rejected | None = None
@@ -196,12 +196,12 @@ class Requests:
         return self._start(now)
 
     def extend(self, seconds: float) -> None:
-        """Prolong the quorum request by time in which this process did not run."""
+        """Extend the quorum request's deadline by the time for which this process was suspended."""
         if self.pending is RequestKind.QUORUM:
             self._expires_at += seconds
 
     def leave(self, step: int, now: float, reason: LeaveReason = LeaveReason.UNSTATED) -> tuple[Effect, ...]:
-        """Announce the departure until it is acknowledged. After an eviction, that needs a reason."""
+        """Send ``Leave`` until acknowledged. An evicted replica sends it only if there is a ``reason``."""
         if self.welcome is None or (self._over and not reason):
             self.give_up()
             return ()
@@ -217,8 +217,8 @@ class Requests:
     def incarnation_ended(self, incarnation: Incarnation, epoch: int) -> tuple[Effect, ...]:
         """Stop claiming an incarnation that, according to the listener, ended in ``epoch``.
 
-        That does not bind a later lighthouse that has since accepted the claim (see ``fence``). In that case
-        the listener must resume its heartbeats.
+        If a lighthouse of a later epoch has since accepted the claim, the incarnation stays valid (see
+        ``fence``), and the listener must resume its heartbeats.
         """
         welcome = self.welcome
         if welcome is not None and welcome.incarnation == incarnation:
@@ -301,7 +301,7 @@ class Requests:
         self._retry.schedule(now)
 
     def _send_hello(self, *, force_claim: bool = False) -> None:
-        """Send a Hello. It claims the current incarnation, for a restarted lighthouse, unless that ended."""
+        """Send a Hello that claims the current incarnation. An ended one needs ``force_claim``."""
         hello = self.hello._replace(epoch=self.epoch, topic=self._topic)
         self._topic = b""
         if self.welcome is not None and (force_claim or not self._over):
@@ -315,7 +315,7 @@ class Requests:
             return
         if known is not None and welcome.incarnation < known.incarnation:
             if welcome.epoch > max(known.epoch, self._over_since):
-                self._send_hello(force_claim=True)  # a delayed Hello made it adopt an earlier incarnation
+                self._send_hello(force_claim=True)  # a delayed Hello registered an earlier incarnation
             return
         returns = self._over and known is not None and welcome.incarnation == known.incarnation
         if returns and welcome.epoch <= self._over_since:
@@ -364,7 +364,7 @@ class Requests:
         if self.pending not in _ABOUT_QUORUM or self.welcome is None:
             return
         if formed.epoch < self.epoch:
-            self._send_hello()  # it knows this member from the listener, whose epoch is outdated
+            self._send_hello()  # raise the lighthouse's epoch, which came from the listener and is outdated
             return
         assert self._asks is not None
         me = (self.hello.replica_id, self.welcome.incarnation, self._asks.round)

@@ -1,10 +1,10 @@
-"""The listener's side of a member's protocol with the lighthouse. Pure.
+"""The listener's side of a member's protocol with the lighthouse, as a state machine without I/O.
 
 It sends heartbeats, forwards failure notifications, requests those that the PUB socket dropped, registers
 with a restarted lighthouse, and reports the trainer's exit. It runs in the listener process, or in a thread
 of the trainer while that process is unavailable.
 
-As in the client's other pure cores, the ``receive`` methods handle messages and ``time_passed`` handles
+As in the client's other state machines, the ``receive`` methods handle messages and ``time_passed`` handles
 timers. Both return the effects to perform, and ``next_deadline`` returns when ``time_passed`` is due.
 
 It never rejoins: after an incarnation has ended, only the trainer can start a new one.
@@ -72,20 +72,17 @@ SILENCE_LAST_S = 10.0
 BEACON_TIMEOUT_S = 1.0
 """Request a resync after this long without a beacon.
 
-The reply shows that the request connection works, so it is kept although broadcasts are being lost.
+A reply shows that the request connection works, which avoids a reconnect while only broadcasts are lost.
 """
 TOGETHER_INTERVAL_S_MAX = 0.25
-"""Half the beacon interval.
-
-Aligning longer heartbeat intervals with beacons would add too many heartbeats.
-"""
+"""Half the beacon interval. Aligning longer intervals with beacons would add too many heartbeats."""
 RENEWALS_PER_LEASE = 8
 """How many times a standing quorum's lease is renewed within its duration."""
 NOTICES_TIMEOUT_S = 10.0
 """Reopen both connections after this long without a broadcast, even if requests are answered."""
 VITALS_INTERVAL_S = 3.0
 VITALS_CHANGE, VITALS_CHANGE_US = 0.05, 500
-"""A compute time is reported early if it has changed by more than both."""
+"""A compute time is reported early if its relative and absolute changes both exceed these limits."""
 EVER_SINCE = Incarnation(0, 0)
 ASKED_TO_END = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
 """The signals with which operators, schedulers and terminals request an exit, which counts as a departure.
@@ -303,7 +300,7 @@ class Session:
     def __init__(self, *, threaded: bool, topic: bytes, pass_notices: bool = True) -> None:
         self.state = SessionState.NEW
         self.is_left_behind = False
-        """The others have continued without this replica, which made no progress and has not returned."""
+        """Whether the peers continued without this stalled replica, and it has not rejoined yet."""
         self._topic, self._pass_notices = topic, pass_notices
         self._hello: Hello | None = None
         """The trainer's Hello. The claim and the epoch are filled in when it is sent."""

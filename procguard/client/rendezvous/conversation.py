@@ -30,8 +30,7 @@ class Conversation:
     """Runs one session on a background thread.
 
     Attributes:
-        news: protects the session, and is notified of each change. Its holder must not block on anything
-            else.
+        news: a condition that protects the session and signals each change. Do not block while holding it.
         called_off: why the current round was canceled. Readable without the lock.
     """
 

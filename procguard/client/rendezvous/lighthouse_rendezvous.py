@@ -67,11 +67,11 @@ class NodeOptions(NamedTuple):
     """The workers' ``MASTER_PORT`` if this node is the first. 0 selects a free port."""
     join_timeout_s: float = 600.0
     connect_timeout_s: float = 60.0
-    """How long the lighthouse may be silent while this node waits for it."""
+    """How long this node waits for a response from the lighthouse."""
     needs_node_0: bool = False
     """The node that requested rank 0 must be the workers' master, so a round without it is not used."""
     keep_alive_s: float = 0.0
-    """See ``NodeOffer``."""
+    """Sent to the lighthouse as ``NodeOffer.keep_alive_s``."""
     replica: HostedReplica | None = None
 
 
@@ -283,11 +283,11 @@ class LighthouseRendezvous:
         if self._port is not None:
             self._port.close()
 
-    # --- inside
+    # --- helpers
 
     def _is_over(self, incarnation: Incarnation, cause: Cause) -> None:
         """Handle the listener's report that the lighthouse has evicted this node."""
-        if self._is_ready:  # otherwise the reply to the first report shows it
+        if self._is_ready:  # an eviction during __init__ arrives with the reply to the first report
             with self._news:
                 self._session.is_over(incarnation, cause)
             self._talk.wake()

@@ -1,4 +1,4 @@
-"""The rendezvous interface that agents use, and its data types. Pure.
+"""The rendezvous interface that agents use, and its data types.
 
 A node is one agent with its workers. A round is one formation of the worker group across all nodes, and its
 number is the group's incarnation.

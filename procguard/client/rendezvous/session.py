@@ -1,4 +1,4 @@
-"""One node's rendezvous protocol with the lighthouse. Pure, like ``membership.session``.
+"""One node's rendezvous protocol with the lighthouse, as a state machine without I/O.
 
 The node sends its complete state as one report whenever that changes. The report is retried until it is
 answered, and then repeated once per second, which recovers any lost report, round or cancellation. The same

@@ -209,7 +209,7 @@ class Heart:
                 _log.warning("A frame from the guard at %s was dropped: %s", self._address, error)
                 continue
             if isinstance(reply, HelloWanted) and not self._guard_has_replied:
-                # The guard answered the probe, but none of the Hellos before it.
+                # The guard answered the version probe but no Hello, so its protocol version differs.
                 _log.warning("Heartbeats to %s are ignored: %s", self._address, version_mismatch("the guard"))
             self._guard_has_replied = True
             if isinstance(reply, Command):

@@ -126,7 +126,7 @@ def test_the_last_commit_decision_is_sent_with_the_next_request(stage: Stage) ->
     assert stage.wires[-1].sent[-1].last == Verdict(LIFE, 1, True)
 
 
-def test_a_server_that_has_moved_is_found(stage: Stage) -> None:
+def test_the_client_finds_a_server_that_moved_to_another_port(stage: Stage) -> None:
     stage.rank_0 = rank_0_votes(True)
     stage.client.vote(LIFE, 1, True, 10.0)
     stage.silent.add(("node0", 1))
@@ -182,7 +182,7 @@ def test_the_lookup_is_retried_until_the_timeout(stage: Stage) -> None:
     assert not stage.connected
 
 
-def test_the_loss_of_the_group_ends_a_call_in_progress_and_all_later_ones(stage: Stage) -> None:
+def test_pending_and_later_calls_raise_after_the_group_is_lost(stage: Stage) -> None:
     lost = ReplicaGroupLost("rank 0 has died")
     caught: list[BaseException] = []
 
@@ -262,7 +262,7 @@ class Member:
         (0, False, "OOM", 600),
     ],
 )
-def test_a_rank_gives_up_its_group_early_only_if_a_peer_is_ahead(peer_step, is_evicted, error, gives_up_s):
+def test_a_vote_times_out_early_only_if_another_replica_is_ahead(peer_step, is_evicted, error, gives_up_s):
     stage, member = Stage(), Member(peer_step)
     client = GroupClient("g", 1, stage._lookup, stage._connect, stage.clock, stage.clock.advance, member)
     if is_evicted:

@@ -247,7 +247,7 @@ class TestCommit:
         ranks.ask(1, round=2)
         assert ranks.answers(0, Verdict) == [Verdict(LIFE, 1, False)]
 
-    def test_a_vote_on_an_older_round_is_too_late(self, ranks: Ranks) -> None:
+    def test_a_vote_on_an_older_round_is_ignored(self, ranks: Ranks) -> None:
         for round in (1, 2):
             ranks.vote(0, round=round)
             ranks.vote(1, round=round)
@@ -401,7 +401,7 @@ def test_time_waited_in_the_last_step_counts_toward_the_stop_deadline(trained):
 
 
 @pytest.mark.parametrize("is_drained", [False, True])
-def test_a_stopping_group_withdraws_its_request_and_all_ranks_forgo_the_quorum(trained, is_drained):
+def test_a_stopping_group_withdraws_its_request_and_notifies_all_ranks(trained, is_drained):
     waiting_to_stop(trained, is_drained)
     trained.advance(2.0)
     withdrawal = trained.requests[-1]
@@ -413,7 +413,7 @@ def test_a_stopping_group_withdraws_its_request_and_all_ranks_forgo_the_quorum(t
     assert trained.heard[0][-2:] == [forgoes] * 2, "the decision is final"
 
 
-def test_a_quorum_that_formed_before_the_withdrawal_counts(trained):
+def test_a_quorum_that_formed_before_the_withdrawal_is_still_delivered(trained):
     waiting_to_stop(trained)
     trained.advance(0.3)
     assert trained.requests[-1].ttl_s == 0.0

@@ -103,7 +103,7 @@ def stage() -> Iterator[Stage]:
     assert stage.wire.is_closed
 
 
-def test_joining_gives_an_incarnation(stage: Stage) -> None:
+def test_join_returns_the_welcome_and_reports_the_new_incarnation(stage: Stage) -> None:
     assert stage.client.join(5.0) == welcome()
     assert stage.births == [welcome()]
     assert stage.client.welcome == welcome()
@@ -149,7 +149,7 @@ def test_an_undecodable_frame_is_dropped(stage: Stage) -> None:
     assert stage.client.join(5.0) == welcome()
 
 
-def test_a_quorum_is_asked_for_until_it_comes(stage: Stage) -> None:
+def test_a_quorum_request_is_retried_until_a_quorum_forms(stage: Stage) -> None:
     stage.joined()
     stage.replies[QuorumRequest] = lambda message: (
         [formed(message)] if len(stage.sent(QuorumRequest)) == 3 else []
@@ -218,7 +218,7 @@ def test_the_timeout_message_includes_the_time_already_waited(stage: Stage) -> N
         stage.client.quorum(participant("a"), 3.75, waited_s=0.25)
 
 
-def test_an_answer_that_was_lost_with_its_connection_is_asked_for_again(stage: Stage) -> None:
+def test_a_quorum_request_is_retried_on_a_new_connection_after_silence(stage: Stage) -> None:
     """The connection is dead without an error, so only the silence reveals it."""
     stage.joined()
     stage.replies[QuorumRequest] = lambda message: [formed(message)] if stage.wire.reconnects else []
@@ -269,7 +269,7 @@ def test_an_incarnation_evicted_during_a_request_is_not_claimed_from_the_next_li
     assert {message.claim for message in stage.sent(Hello)} == {None}
 
 
-def test_a_lighthouse_that_was_restarted_is_told_of_the_quorum(stage: Stage) -> None:
+def test_the_hello_to_a_restarted_lighthouse_claims_the_last_quorum(stage: Stage) -> None:
     stage.joined()
     stage.ask()
     stage.replies[QuorumRequest] = lambda message: [HelloWanted(EPOCH + 1)]
@@ -284,7 +284,7 @@ def test_a_lighthouse_that_was_restarted_is_told_of_the_quorum(stage: Stage) -> 
 # --- leaving ------------------------------------------------------------------------------------------
 
 
-def test_leaving_waits_for_the_acknowledgement(stage: Stage) -> None:
+def test_leaving_waits_for_the_acknowledgment(stage: Stage) -> None:
     stage.joined()
     assert stage.client.leave(7, 2.0)
     assert stage.sent(Leave) == [Leave(TOKEN, life(1), 7)]
@@ -307,7 +307,7 @@ def test_a_quorum_request_after_leave_raises_without_rejoining(stage: Stage) -> 
     assert stage.sent(QuorumRequest) == []
 
 
-def test_leaving_ends_a_call_in_progress_in_another_thread(stage: Stage) -> None:
+def test_leave_interrupts_a_quorum_request_in_another_thread(stage: Stage) -> None:
     stage.joined()
     stage.silent(QuorumRequest)
     stage.wire.is_patient = True

@@ -58,7 +58,7 @@ def test_messages_arrive_in_order() -> None:
     far.close()
 
 
-def test_a_message_may_come_in_pieces(pair: Pair) -> None:
+def test_a_message_is_reassembled_from_partial_reads(pair: Pair) -> None:
     link, far = pair
     first, second = (framed(LINK.encode(message)) for message in (UncaughtError("in pieces"), Ready()))
     for piece in (first[:3], first[3:9]):
@@ -79,20 +79,20 @@ def test_a_partial_message_from_a_closed_peer_is_dropped(pair: Pair) -> None:
 @pytest.mark.parametrize(
     "garbage",
     [
-        b"\xc1",  # what msgpack never uses
+        b"\xc1",  # a byte that msgpack reserves
         msgpack.packb("a word"),
         msgpack.packb([LINK_VERSION + 1, 32]),
         msgpack.packb([LINK_VERSION, 99]),
         msgpack.packb([LINK_VERSION, 3, 7]),
     ],
 )
-def test_garbage_ends_the_link(pair: Pair, garbage: bytes) -> None:
+def test_an_invalid_frame_closes_the_link(pair: Pair, garbage: bytes) -> None:
     link, far = pair
     far.sendall(framed(garbage))
     assert link.receive() is None
 
 
-def test_a_message_that_is_too_long_ends_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_message_that_is_too_long_closes_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link_module, "FRAME_BYTES_MAX", 1_000)
     ours, theirs = link_pair()
     link = Link(ours)
@@ -141,7 +141,7 @@ def test_concurrent_sends_do_not_interleave() -> None:
     far.close()
 
 
-def test_neither_end_is_inherited_by_a_program_that_is_started() -> None:
+def test_link_sockets_are_not_inherited_by_child_programs() -> None:
     ends = link_pair()
     for end in ends:
         assert not os.get_inheritable(end.fileno())

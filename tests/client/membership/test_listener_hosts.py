@@ -110,7 +110,7 @@ def test_a_listener_starts_on_a_python_without_setsid_and_pidfd_support(
     assert host.ended_with() == "signal 9"
 
 
-def test_a_secret_is_handed_down_through_a_pipe() -> None:
+def test_a_secret_is_passed_through_a_pipe_and_not_in_arguments_or_the_environment() -> None:
     line = WatchedProcess()
     before = set(os.listdir("/proc/self/fd"))
     program = """
@@ -232,7 +232,7 @@ def test_the_listeners_environment_identifies_it_to_the_guard(monkeypatch: pytes
 
 
 @pytest.mark.parametrize("pass_notices", [True, False])
-def test_a_listener_thread_runs_the_same_session(pass_notices: bool) -> None:
+def test_a_listener_thread_registers_and_sends_threaded_heartbeats(pass_notices: bool) -> None:
     clock = Clock()
     wire = FakeWire(clock, codec.decode, codec.encode)
     wire.is_patient = True

@@ -140,7 +140,7 @@ def test_the_loop_wakes_at_the_sessions_deadlines(stage: Stage) -> None:
     assert round(stage.clock.now - 100.0, 3) == 1.0
 
 
-def test_notices_and_answers_reach_the_session(stage: Stage) -> None:
+def test_broadcast_and_direct_failure_notifications_reach_the_trainer(stage: Stage) -> None:
     stage.beating()
     stage.wire.published.append(notice_topic(JOB) + codec.encode(NoticeBatch(EPOCH, 1, (notice("b"),))))
     stage.turn()

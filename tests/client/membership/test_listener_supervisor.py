@@ -113,7 +113,7 @@ class Hearing:
 
 
 class Stage:
-    """A keeper that the test steps manually. ``threads`` and ``processes`` list the started listeners."""
+    """A ``ListenerKeeper`` that the test steps manually. ``threads`` and ``processes`` list the started listeners."""
 
     def __init__(self, *, proactive: bool = True) -> None:
         self.clock = Clock()
@@ -245,7 +245,7 @@ def test_a_process_that_sends_no_heartbeats_is_replaced(
     assert "listener process (pid 1000) sent no heartbeats" in caplog.text
 
 
-def test_without_a_process_there_is_none_to_replace(threaded: Stage) -> None:
+def test_replace_listener_does_nothing_without_a_listener_process(threaded: Stage) -> None:
     threaded.begin()
     threaded.keeper.replace_listener()
     threaded.turns()
@@ -253,7 +253,7 @@ def test_without_a_process_there_is_none_to_replace(threaded: Stage) -> None:
     assert not threaded.threads[0].is_closed
 
 
-def test_a_process_that_ends_before_it_was_ready_leaves_the_thread_alone(stage: Stage) -> None:
+def test_the_listener_thread_keeps_running_if_the_process_exits_before_it_is_ready(stage: Stage) -> None:
     stage.begin()
     stage.processes[0].end()
     stage.turns()
@@ -261,7 +261,7 @@ def test_a_process_that_ends_before_it_was_ready_leaves_the_thread_alone(stage: 
     assert not stage.threads[0].is_closed
 
 
-def test_a_thread_that_ends_is_replaced(stage: Stage) -> None:
+def test_a_listener_thread_that_exits_is_replaced(stage: Stage) -> None:
     stage.begin()
     stage.threads[0].end()
     stage.turns()
@@ -309,7 +309,7 @@ def test_failing_processes_are_restarted_with_backoff(stage: Stage) -> None:
     assert len(stage.processes) == count + 1, "it had been stable"
 
 
-def test_a_host_that_cannot_be_started_is_tried_again_later(
+def test_a_failed_listener_start_is_logged_and_retried_with_backoff(
     stage: Stage, caplog: pytest.LogCaptureFixture
 ) -> None:
     stage.failures = [OSError("too many processes"), RuntimeError("can't start new thread")]
@@ -463,7 +463,7 @@ def test_listener_messages_are_forwarded_to_the_manager(
     assert stage.keeper.incarnation_over == IncarnationOver(EPOCH, life(1), STOPPED)
 
 
-def test_calls_are_made_when_they_are_due_and_in_order(stage: Stage) -> None:
+def test_call_later_runs_callbacks_in_deadline_order(stage: Stage) -> None:
     stage.begin()
     called: list[str] = []
     stage.keeper.call_later(0.3, lambda: called.append("late"))
@@ -494,7 +494,7 @@ def test_the_failure_thread_forwards_messages_until_it_is_closed() -> None:
         listener.forget()
 
 
-def test_the_failure_thread_may_close_its_own_keeper() -> None:
+def test_the_failure_thread_can_call_close_without_a_deadlock() -> None:
     """This happens when an ``on_failure`` callback shuts down the Manager."""
     stage = Stage(proactive=False)
     closed = threading.Event()

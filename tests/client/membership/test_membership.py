@@ -171,7 +171,7 @@ def test_a_listener_is_subscribed_to_the_topic_of_the_first_hello(stage: Stage) 
     assert stage.sent(Hello)[0].topic in listening[1]
 
 
-def test_the_quorum_is_known_to_the_listener_before_it_is_used(stage: Stage) -> None:
+def test_a_new_quorum_is_sent_to_the_listener(stage: Stage) -> None:
     stage.membership.quorum(participant("a", 1), 5.0)
     claim = QuorumClaim(QuorumId(EPOCH, 1), (("a", life(1)), ("b", life(2))))
     assert stage.listener.hear(InQuorum) == InQuorum(EPOCH, claim)
@@ -219,7 +219,9 @@ def test_a_forked_child_does_not_write_its_parents_status(stage: Stage) -> None:
 
 
 @pytest.mark.parametrize(("rank", "serves_at"), [(0, "127.0.0.1"), (1, "")])
-def test_rank_0_of_several_serves_its_group_and_a_lost_group_stays_lost(rank: int, serves_at: str) -> None:
+def test_only_rank_0_serves_the_group_and_all_calls_raise_after_a_rank_exits(
+    rank: int, serves_at: str
+) -> None:
     stage = Stage(identity=IDENTITY._replace(group_rank=rank, group_world_size=2, group_run="run"))
     enrolled: Joined = stage.listener.hear(Joined)
     assert enrolled.serve_at == serves_at
@@ -239,7 +241,7 @@ def test_rank_0_of_several_serves_its_group_and_a_lost_group_stays_lost(rank: in
     stage.listeners[0].session.close()
 
 
-def test_after_another_rank_has_left_there_is_no_quorum_and_the_last_step_may_be_saved() -> None:
+def test_after_another_rank_leaves_gracefully_quorum_raises_but_check_group_passes() -> None:
     stage = Stage(identity=IDENTITY._replace(group_rank=1, group_world_size=2, group_run="run"))
     stage.membership.incarnation_over(EPOCH, life(1), LEFT)
     stage.membership.check_group()
@@ -249,7 +251,7 @@ def test_after_another_rank_has_left_there_is_no_quorum_and_the_last_step_may_be
     stage.listeners[0].session.close()
 
 
-def test_the_only_rank_of_a_replica_has_no_group_to_lose(stage: Stage) -> None:
+def test_a_single_rank_replica_can_still_vote_after_an_eviction(stage: Stage) -> None:
     stage.membership.incarnation_over(EPOCH, life(1), STOPPED)
     stage.membership.check_group()
     assert stage.membership.vote(1, True, 5.0)

@@ -63,7 +63,7 @@ def test_a_membership_that_left_or_was_collected_reports_nothing(told: Told) -> 
     assert len(told) == 1
 
 
-def test_an_announcement_that_fails_does_not_hide_the_exception(
+def test_the_previous_hook_runs_even_if_reporting_the_exception_fails(
     told: Told, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(error: BaseException) -> None:

@@ -214,7 +214,7 @@ def test_a_core_dump_is_reported(start_trainer: StartTrainer, tmp_path: Path) ->
     assert list(tmp_path.iterdir())
 
 
-def test_a_forked_data_loader_delays_nothing(start_trainer: StartTrainer) -> None:
+def test_a_surviving_forked_child_does_not_delay_exit_detection(start_trainer: StartTrainer) -> None:
     body = "child = os.fork()\nif child: link.send(str(child).encode())\nsignal.pause()"
     trainer = start_trainer(MAIN_THREAD + body)
     child = int(trainer.link.recv(16))
@@ -316,7 +316,7 @@ def test_every_watched_process_object_of_a_trainer_reports_its_exit(start_traine
 # --- a shared page made outside the main thread ------------------------------------------------------
 
 
-def test_the_end_of_the_creating_thread_is_not_a_death(
+def test_the_exit_of_the_thread_that_holds_the_mutex_is_not_a_trainer_exit(
     start_trainer: StartTrainer, caplog: pytest.LogCaptureFixture
 ) -> None:
     body = "thread = threading.Thread(target=lambda: (hand_over(WatchedProcess()), go())); thread.start(); "
@@ -343,7 +343,9 @@ def test_the_mutex_also_works_when_held_by_a_running_thread(start_trainer: Start
 # --- process state ---------------------------------------------------------------------------------
 
 
-def test_a_stopped_trainer_is_seen_and_is_not_dead(start_trainer: StartTrainer) -> None:
+def test_a_trainer_stopped_by_sigstop_is_reported_as_stopped_and_not_as_exited(
+    start_trainer: StartTrainer,
+) -> None:
     trainer = start_trainer(MAIN_THREAD + "go()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.process.send_signal(signal.SIGSTOP)
@@ -410,14 +412,14 @@ def test_a_core_dump_counts_as_an_exit_before_it_is_written(
 def test_an_exit_status_that_the_kernel_hides_is_unknown(
     monkeypatch: pytest.MonkeyPatch, own_pidfd: int
 ) -> None:
-    """A status that was hidden once is not trusted: without its memory, a process no longer looks hidden."""
+    """An exiting process no longer shows that its status is hidden, so the watcher must remember that."""
     monkeypatch.setattr(watch_module, "ProcEntry", lambda pidfd: ScriptedEntry(HIDDEN, ENDED))
     watcher = ProcessWatcher(None, own_pidfd)
     assert watcher.look() == ProcessState("S")
     assert watcher.look().death == Death()
 
 
-def test_without_proc_the_pidfd_alone_decides(
+def test_without_proc_the_exit_is_detected_by_the_pidfd(
     start_trainer: StartTrainer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def no_proc(pidfd: int) -> ProcEntry:
@@ -494,7 +496,7 @@ def test_a_process_that_cannot_be_watched_logs_one_message(
     line.close()
 
 
-def test_closing_a_watched_process_twice() -> None:
+def test_watched_process_close_is_idempotent_and_keeps_the_status_writable() -> None:
     line = WatchedProcess()
     fds = line.fds
     line.close()

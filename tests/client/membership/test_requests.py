@@ -51,7 +51,7 @@ WAITING = QuorumWaiting(Reason.MEMBERS_MISSING, 1, 2, ("b",))
 
 
 class Conversation:
-    """One trainer's requests, with the clock."""
+    """Drives a ``Requests`` state machine with a virtual clock."""
 
     def __init__(self) -> None:
         self.requests = Requests(hello())
@@ -102,7 +102,7 @@ def only(effects: object, kind: type) -> Message:
 # --- join ---------------------------------------------------------------------------------------------
 
 
-def test_joining_is_a_hello_without_a_claim() -> None:
+def test_join_sends_a_hello_without_a_claim() -> None:
     talk = Conversation()
     assert talk.join() == (ToLighthouse(hello()),)
     assert talk.got(welcome()) == (NewIncarnation(welcome()),)
@@ -111,7 +111,7 @@ def test_joining_is_a_hello_without_a_claim() -> None:
     assert talk.requests.next_deadline() == inf
 
 
-def test_hello_is_repeated_with_a_growing_pause() -> None:
+def test_hello_is_retried_with_backoff() -> None:
     talk = Conversation()
     talk.join()
     assert len(sent(talk.advance(1.0), Hello)) == 4, "after 0.1, 0.3, 0.55 and 0.8 s"
@@ -152,7 +152,7 @@ def test_all_rejections_except_id_in_use_are_permanent(reason: Rejection) -> Non
     assert talk.requests.refused
 
 
-def test_nothing_is_sent_after_give_up() -> None:
+def test_nothing_is_sent_after_the_pending_request_is_cleared() -> None:
     talk = Conversation()
     talk.join()
     talk.requests.give_up()
@@ -162,20 +162,20 @@ def test_nothing_is_sent_after_give_up() -> None:
 # --- quorum -------------------------------------------------------------------------------------------
 
 
-def test_a_quorum_is_asked_for_under_the_present_incarnation() -> None:
+def test_a_quorum_request_carries_the_current_incarnation() -> None:
     talk = Conversation().member(3)
     request = only(talk.ask(), QuorumRequest)
     assert request == QuorumRequest(TOKEN, 60.0, participant("a", 3))
 
 
-def test_the_request_is_repeated_with_the_time_that_is_left() -> None:
+def test_a_retried_quorum_request_carries_the_remaining_timeout() -> None:
     talk = Conversation().member()
     talk.ask(ttl_s=0.5)
     ttls = [round(m.ttl_s, 2) for m in sent(talk.advance(1.0), QuorumRequest)]  # type: ignore[union-attr]
     assert ttls == [0.4, 0.2, 0.0, 0.0]
 
 
-def test_the_answer_to_this_round_is_the_quorum() -> None:
+def test_a_quorum_for_the_requested_round_completes_the_request() -> None:
     talk = Conversation().member()
     talk.ask(asked=2)
     formed = quorum(1, participant("a", round=2), participant("b", 2))
@@ -230,7 +230,7 @@ def test_an_evicted_replica_rejoins_while_requesting_a_quorum() -> None:
     assert request == QuorumRequest(TOKEN, 60.0, participant("a", 4))
 
 
-def test_a_heartbeat_timeout_that_the_listener_did_not_report_marks_it_as_faulty() -> None:
+def test_a_heartbeat_timeout_that_the_listener_did_not_report_emits_heartbeats_lost() -> None:
     talk = Conversation().member(1)
     talk.ask()
     effects = talk.got(Rejoin(TOKEN, life(1), Cause(CauseKind.HEARTBEAT_TIMEOUT)))
@@ -240,7 +240,7 @@ def test_a_heartbeat_timeout_that_the_listener_did_not_report_marks_it_as_faulty
     assert HeartbeatsLost() not in talk.got(Rejoin(TOKEN, life(4), Cause(CauseKind.HEARTBEAT_TIMEOUT)))
 
 
-def test_a_new_incarnation_keeps_the_notice_sequence_of_the_first() -> None:
+def test_a_rejoin_resumes_notifications_from_the_sequence_number_of_the_first_join() -> None:
     talk = Conversation()
     talk.join()
     talk.got(welcome(1, seq=5))
@@ -375,7 +375,7 @@ def test_a_quorum_with_a_lower_epoch_triggers_a_hello() -> None:
 # --- silence ------------------------------------------------------------------------------------------
 
 
-def test_a_silent_lighthouse_is_asked_on_a_new_connection() -> None:
+def test_a_request_is_resent_on_a_new_connection_if_the_lighthouse_is_silent() -> None:
     talk = Conversation().member()
     talk.ask()
     effects = talk.advance(SILENCE_FIRST_S)
@@ -417,7 +417,7 @@ def test_waiting_messages_prevent_a_reconnect() -> None:
         assert not any(isinstance(effect, Reconnect) for effect in talk.advance(0.5))
 
 
-def test_between_requests_nothing_is_due() -> None:
+def test_no_timer_runs_between_requests() -> None:
     talk = Conversation().member().in_quorum(quorum(1, participant("a")))
     talk.got(WAITING)
     assert talk.requests.next_deadline() == inf

@@ -178,7 +178,7 @@ def test_a_welcome_for_another_incarnation_or_a_lower_epoch_is_ignored() -> None
     assert talk.session.state is SessionState.GREETING
 
 
-def test_hello_is_repeated_with_a_growing_pause_until_it_is_answered() -> None:
+def test_hello_is_retried_with_backoff_until_it_is_answered() -> None:
     talk = Conversation()
     talk.told(joined())
     assert len(sent(talk.advance(1.0), Hello)) == 4, "after 0.1, 0.3, 0.55 and 0.8 s"
@@ -247,7 +247,7 @@ def test_heartbeats_report_a_stopped_trainer() -> None:
 # --- failure notifications ----------------------------------------------------------------------------
 
 
-def test_notices_are_forwarded_with_their_lighthouses_epoch() -> None:
+def test_notifications_are_forwarded_with_their_lighthouses_epoch() -> None:
     talk = Conversation().beating()
     effects = talk.heard(batch(1, notice("b"), notice("c")))
     assert effects == [ToTrainer(PeerNotices(EPOCH, (notice("b"), notice("c"))))]
@@ -287,7 +287,7 @@ def test_a_sequence_gap_in_the_welcome_triggers_a_resync() -> None:
     assert sent(talk.got(welcome(seq=5)), Resync) == [Resync(TOKEN, EPOCH, 2)]
 
 
-def test_a_new_epoch_restarts_the_notice_sequence() -> None:
+def test_a_new_epoch_restarts_the_notification_sequence() -> None:
     talk = Conversation().beating(seq=9)
     assert sent(talk.heard(Beacon(EPOCH + 1, 0)), Resync) == []
     effects = talk.heard(batch(1, notice("b"), epoch=EPOCH + 1))
@@ -330,7 +330,7 @@ def test_a_rejoin_does_not_skip_missed_notices() -> None:
     assert sent(talk.got(welcome(2, seq=5)), Resync) == [Resync(TOKEN, EPOCH, 3)]
 
 
-def test_notices_about_the_replicas_earlier_incarnations_are_not_forwarded() -> None:
+def test_notifications_about_the_replicas_earlier_incarnations_are_not_forwarded() -> None:
     talk = Conversation().beating(3)
     assert talk.heard(batch(1, notice("a", 2), notice("a", 1, LEFT))) == []
 
@@ -350,7 +350,7 @@ def test_an_eviction_is_reported_once_and_stops_heartbeats(how: str) -> None:
     assert talk.session.state is SessionState.SILENT
 
 
-def test_peer_notices_are_still_forwarded_after_an_eviction() -> None:
+def test_peer_notifications_are_still_forwarded_after_an_eviction() -> None:
     talk = Conversation().beating()
     talk.got(Rejoin(TOKEN, life(1), STOPPED))
     assert told(talk.heard(batch(1, notice("b"))), PeerNotices) == [PeerNotices(EPOCH, (notice("b"),))]
@@ -658,7 +658,7 @@ def advance_with_beacons(talk: Conversation, seconds: int) -> list[Effect]:
     return effects
 
 
-def test_a_standing_lease_is_renewed_while_it_lasts() -> None:
+def test_a_standing_quorums_lease_is_renewed_before_it_expires() -> None:
     talk = in_standing_quorum()
     began_at = talk.now
     (asks, *_) = sent(advance_with_beacons(talk, 10), Resync)
@@ -675,7 +675,7 @@ def test_a_batch_without_a_request_time_does_not_renew_the_lease() -> None:
     assert in_standing_quorum().got(NoticeBatch(EPOCH, 0, ())) == []
 
 
-def test_missed_notices_reach_the_trainer_before_the_lease_renewal() -> None:
+def test_missed_notifications_reach_the_trainer_before_the_lease_renewal() -> None:
     over = Regroup(QuorumId(EPOCH, 1), 3, 7, is_over=False)
     effects = in_standing_quorum().got(NoticeBatch(EPOCH, 1, (notice("b"),), over, 101.0))
     assert [type(e.message) for e in effects if isinstance(e, ToTrainer)] == [

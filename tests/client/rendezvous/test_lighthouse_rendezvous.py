@@ -105,7 +105,7 @@ def test_a_round_serves_its_store_and_is_canceled_when_a_node_is_killed(address:
         ours.close("the test is over")
 
 
-def test_failures_count_for_the_run(address: str) -> None:
+def test_worker_failures_count_toward_the_runs_restart_limit(address: str) -> None:
     ours = node(address, "failures", RunLimits(1, 1, 0.0, 1))
     ours.join()
     assert ours.workers_failed("exit code 1")

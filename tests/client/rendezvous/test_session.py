@@ -121,7 +121,7 @@ def test_a_round_is_canceled_by_the_lighthouse_or_by_a_later_round(talk: Talk) -
     assert talk.session.called_off == ""
 
 
-def test_a_lighthouse_that_has_restarted_is_told_of_the_round(talk: Talk) -> None:
+def test_the_report_to_a_restarted_lighthouse_claims_the_current_round(talk: Talk) -> None:
     formed = talk.get_place(3)
     talk.said(RETRY_LAST_S)
     talk.hear(HelloWanted(8))
@@ -150,7 +150,7 @@ def test_a_rejection_is_cleared_by_a_later_response(talk: Talk) -> None:
     assert talk.session.refusal is None
 
 
-def test_a_store_request_is_repeated_until_its_own_answer_comes(talk: Talk) -> None:
+def test_a_store_request_is_retried_until_the_matching_answer_arrives(talk: Talk) -> None:
     talk.get_place(2)
     talk.session.ask_store(StoreOperation.GET, ("x",), (), 0, talk.now)
     requests = [said for said in talk.said(2.0) if isinstance(said, StoreRequest)]

@@ -182,7 +182,7 @@ def test_a_rejection_is_logged_once_and_the_hello_is_repeated(place, caplog):
     assert caplog.text.count("no worker a") == 1
 
 
-def test_garbage_is_dropped(place: Place, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_invalid_frame_from_the_guard_is_dropped(place: Place, caplog: pytest.LogCaptureFixture) -> None:
     place.line.incoming += [b"", b"\xc1", GUARD.encode(WELCOME)]
     place.beat()
     assert place.heart.connected
@@ -252,7 +252,7 @@ def test_a_forked_child_does_not_use_its_parents_connection(place: Place) -> Non
 # --- with a real guard
 
 
-def test_a_long_command_does_not_stop_the_thread_from_beating() -> None:
+def test_the_heartbeat_thread_keeps_sending_during_a_long_command() -> None:
     released, heard = threading.Event(), []
     with ZMQCommunicationAdapter(port_base=0, heartbeat_interval_s=0.01) as adapter:
         adapter.set_heartbeat_callback(heard.append)
@@ -287,7 +287,7 @@ def test_the_worker_reconnects_to_a_guard_restarted_on_the_same_port() -> None:
         second.close()
 
 
-def test_calling_beat_is_all_that_a_program_needs() -> None:
+def test_beat_works_without_setup_both_with_and_without_a_guard() -> None:
     program = (
         "import sys\nfrom procguard.client import beat\nwhile beat() and sys.stdin.readable():\n    pass\n"
     )
@@ -308,7 +308,7 @@ def test_calling_beat_is_all_that_a_program_needs() -> None:
     assert alone.returncode == 0
 
 
-def test_a_forked_child_beats_for_itself() -> None:
+def test_a_forked_child_sends_heartbeats_on_its_own_connection() -> None:
     program = (
         "import os, time\nfrom procguard.client import beat\n"
         "beat()\nos.fork()\n"
