@@ -23,7 +23,7 @@ from procguard.env import (
 from procguard.errors import ConfigError, UsageError
 
 
-def problem_of(**environ: str) -> str:
+def error_for(**environ: str) -> str:
     with pytest.raises(ConfigError) as caught:
         TrainerSettings.read(environ)
     return str(caught.value)
@@ -117,7 +117,7 @@ def test_false_flag_values_are_parsed(text: str) -> None:
 
 
 def test_an_invalid_boolean_is_rejected() -> None:
-    assert problem_of(PROCGUARD_PROACTIVE_RECOVERY="maybe") == (
+    assert error_for(PROCGUARD_PROACTIVE_RECOVERY="maybe") == (
         "PROCGUARD_PROACTIVE_RECOVERY: 'maybe' is not a boolean; "
         "expected 1, true, yes, on, 0, false, no, or off"
     )
@@ -204,14 +204,16 @@ def test_whitespace_around_a_value_is_stripped() -> None:
     )
 
 
-@pytest.mark.parametrize("ours", [{}, {"PROCGUARD_LIGHTHOUSE": ""}, {"PROCGUARD_LIGHTHOUSE": "  "}])
-def test_the_torchft_alias_is_read_when_the_variable_is_unset(ours: dict[str, str]) -> None:
-    settings = TrainerSettings.read({**ours, "TORCHFT_LIGHTHOUSE": "http://old:29510"})
+@pytest.mark.parametrize(
+    "procguard_variables", [{}, {"PROCGUARD_LIGHTHOUSE": ""}, {"PROCGUARD_LIGHTHOUSE": "  "}]
+)
+def test_the_torchft_alias_is_read_when_the_variable_is_unset(procguard_variables: dict[str, str]) -> None:
+    settings = TrainerSettings.read({**procguard_variables, "TORCHFT_LIGHTHOUSE": "http://old:29510"})
     assert settings.lighthouse == Address("old", 29510)
 
 
 @pytest.mark.parametrize(
-    ("twin", "text", "setting", "value"),
+    ("alias", "text", "setting", "value"),
     [
         ("TORCHFT_LIGHTHOUSE", "http://lighthouse:29510", "lighthouse", Address("lighthouse", 29510)),
         ("TORCHFT_JOB_ID", "train", "job_id", "train"),
@@ -226,16 +228,20 @@ def test_the_torchft_alias_is_read_when_the_variable_is_unset(ours: dict[str, st
         ("TORCHFT_KEYS", "keys", "keys", Path("keys")),
     ],
 )
-def test_every_torchft_alias_is_read(twin: str, text: str, setting: str, value: object) -> None:
-    settings = TrainerSettings.read({twin: text})
+def test_every_torchft_alias_is_read(alias: str, text: str, setting: str, value: object) -> None:
+    settings = TrainerSettings.read({alias: text})
     assert getattr(settings, setting) == value
     assert settings == replace(TrainerSettings(), **{setting: value})  # type: ignore[arg-type]
 
 
 def test_every_procguard_variable_has_a_torchft_alias() -> None:
-    ours = [entry.metadata["variable"].name for entry in fields(TrainerSettings)]
-    twins = {name.replace("PROCGUARD_", "TORCHFT_"): "?" for name in ours if name.startswith("PROCGUARD_")}
-    assert {line.split(":")[0] for line in problem_of(**twins).splitlines()} == set(twins) - {
+    procguard_variables = [entry.metadata["variable"].name for entry in fields(TrainerSettings)]
+    aliases = {
+        name.replace("PROCGUARD_", "TORCHFT_"): "?"
+        for name in procguard_variables
+        if name.startswith("PROCGUARD_")
+    }
+    assert {line.split(":")[0] for line in error_for(**aliases).splitlines()} == set(aliases) - {
         "TORCHFT_JOB_ID",  # "?" is a valid ID
         "TORCHFT_KEYS",  # "?" is a valid path
         "TORCHFT_LAUNCH_ID",
@@ -249,19 +255,17 @@ def test_a_procguard_variable_overrides_its_torchft_alias() -> None:
 
 
 def test_an_error_names_the_variable_that_held_the_value() -> None:
-    assert problem_of(TORCHFT_TIMEOUT_SEC="soon").startswith("TORCHFT_TIMEOUT_SEC: 'soon' ")
+    assert error_for(TORCHFT_TIMEOUT_SEC="soon").startswith("TORCHFT_TIMEOUT_SEC: 'soon' ")
 
 
 def test_all_invalid_variables_are_reported_together() -> None:
-    problem = problem_of(PROCGUARD_LIGHTHOUSE="host:0", RANK="-1", PROCGUARD_TIMEOUT_SEC="60")
+    problem = error_for(PROCGUARD_LIGHTHOUSE="host:0", RANK="-1", PROCGUARD_TIMEOUT_SEC="60")
     assert [line.split(":")[0] for line in problem.splitlines()] == ["PROCGUARD_LIGHTHOUSE", "RANK"]
 
 
 @pytest.mark.parametrize("text", ["0", "-1", "0.0001", "nan", "inf", "-inf", "1e10", "1e999", "60s", "1 2"])
 def test_an_invalid_duration_is_rejected(text: str) -> None:
-    assert f"PROCGUARD_TIMEOUT_SEC: {text!r} is not a valid duration" in problem_of(
-        PROCGUARD_TIMEOUT_SEC=text
-    )
+    assert f"PROCGUARD_TIMEOUT_SEC: {text!r} is not a valid duration" in error_for(PROCGUARD_TIMEOUT_SEC=text)
 
 
 @pytest.mark.parametrize(
@@ -276,11 +280,11 @@ def test_an_invalid_duration_is_rejected(text: str) -> None:
     ],
 )
 def test_an_invalid_integer_is_rejected(name: str, text: str, accepted: str) -> None:
-    assert problem_of(**{name: text}) == f"{name}: {text!r} is not an integer {accepted}"
+    assert error_for(**{name: text}) == f"{name}: {text!r} is not an integer {accepted}"
 
 
 def test_a_long_value_is_truncated_in_the_error() -> None:
-    problem = problem_of(PROCGUARD_QUORUM_RETRIES="9" * 5000)  # more digits than Python converts
+    problem = error_for(PROCGUARD_QUORUM_RETRIES="9" * 5000)  # more digits than Python converts
     assert problem == f"PROCGUARD_QUORUM_RETRIES: '{'9' * 80}...' is not an integer of 0 or more"
 
 

@@ -14,9 +14,9 @@ from tests.lighthouse.running import REPOSITORY
 def test_the_docs_list_exactly_the_defined_exit_codes() -> None:
     page = (REPOSITORY / "docs" / "reference" / "exit-codes.md").read_text(encoding="utf-8")
     _, _, table = page.partition("| Code |")
-    told = re.findall(r"^\| (\d+)(?: \+ N)? \|", table.partition("\n\n")[0], re.MULTILINE)
+    documented = re.findall(r"^\| (\d+)(?: \+ N)? \|", table.partition("\n\n")[0], re.MULTILINE)
     known = [value for value in vars(exit_codes).values() if type(value) is int]
-    assert list(map(int, told)) == sorted(known)
+    assert list(map(int, documented)) == sorted(known)
 
 
 @pytest.mark.parametrize(

@@ -86,7 +86,7 @@ class DepartureFile:
         self._write(self._path, msgspec.json.encode(departure))
         return reason
 
-    def state_peer_finished(self, step: int) -> None:
+    def record_peer_finished(self, step: int) -> None:
         """Record that the job has finished, because an older lighthouse does not notify the launcher."""
         if self._path is not None:
             self._write(self._path, msgspec.json.encode(Departure("peer", LeaveReason.FINISHED, step, "", 0)))

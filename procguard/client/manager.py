@@ -27,7 +27,7 @@ from procguard.client.membership.connect import Endpoint, become_member
 from procguard.client.membership.lighthouse_client import local_address_toward
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Identity, Membership
-from procguard.client.options import QUORUM_TIMEOUT, ManagerOptions, heals_divergence, names_of_keys
+from procguard.client.options import QUORUM_TIMEOUT, ManagerOptions, heals_divergence, parse_may_differ
 from procguard.client.step.process_group import ProcessGroup
 from procguard.client.step.replica import Replica, StepOptions, WorldSizeMode
 from procguard.client.step.state_check import StateCheck
@@ -168,7 +168,7 @@ class Manager(Replica):
         state_check = StateCheck(
             options.check_state_every,
             heals=heals_divergence(on_divergence),
-            left_out=names_of_keys(may_differ),
+            left_out=parse_may_differ(may_differ),
             device_sums=device_sums,
         )
         self._stop_signals, scope = StopSignals(stop_signals), scope_of(stop_scope)
@@ -182,7 +182,7 @@ class Manager(Replica):
             options.quorum_retries,
             options.max_retries,
             learns_progress=options.progress_timeout == "auto",
-            may_differ=names_of_keys(may_differ),
+            may_differ=parse_may_differ(may_differ),
             authenticates=options.keys is not None,
             on_nonfinite=options.on_nonfinite,
         )
@@ -237,9 +237,9 @@ class Manager(Replica):
 
 def device_sums(tensors: Sequence[Any], row_bytes: int) -> Sequence[bytes]:
     """Checksum tensors on their device. Only called for torch tensors, so torch is installed."""
-    from procguard.client.checkpoint.tensor_sums import device_sums as of_torch  # imports torch
+    from procguard.client.checkpoint.tensor_sums import device_sums as torch_device_sums  # imports torch
 
-    return of_torch(tensors, row_bytes)
+    return torch_device_sums(tensors, row_bytes)
 
 
 def join(options: ManagerOptions, advertised: str, observer: FailureObserver) -> Membership:

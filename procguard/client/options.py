@@ -94,20 +94,20 @@ class ManagerOptions:
         environ: Mapping[str, str] = os.environ,
     ) -> ManagerOptions:
         """Combine the arguments with the environment. Raises ``UsageError`` for an invalid value."""
-        found = TrainerSettings.read(environ)
-        lighthouse, where = _lighthouse(lighthouse_addr, found, environ)
-        rank, world_size = _group(group_rank, group_world_size, found)
-        proactive = proactive_recovery if proactive_recovery is not None else found.proactive_recovery
+        settings = TrainerSettings.read(environ)
+        lighthouse, where = _lighthouse(lighthouse_addr, settings, environ)
+        rank, world_size = _group(group_rank, group_world_size, settings)
+        proactive = proactive_recovery if proactive_recovery is not None else settings.proactive_recovery
         if proactive not in (True, False, None):
             raise UsageError(f"proactive_recovery is {proactive!r}; use True, False or None")
-        progress = found.progress_timeout if found.progress_timeout is not None else progress_timeout
+        progress = settings.progress_timeout if settings.progress_timeout is not None else progress_timeout
         if progress is None or progress == "off":
             progress = None
         elif progress != "auto":
             progress = positive("progress_timeout", progress)
-        name = _name("replica_id", replica_id) or _replica_id(found, world_size)
-        retries = found.quorum_retries if found.quorum_retries is not None else quorum_retries
-        every = found.check_state_every if found.check_state_every is not None else check_state_every
+        name = _name("replica_id", replica_id) or _replica_id(settings, world_size)
+        retries = settings.quorum_retries if settings.quorum_retries is not None else quorum_retries
+        every = settings.check_state_every if settings.check_state_every is not None else check_state_every
         try:
             policy = parse_on_nonfinite("ignore" if on_nonfinite is None else on_nonfinite)
         except UsageError as error:
@@ -115,37 +115,41 @@ class ManagerOptions:
         return cls(
             lighthouse=lighthouse,
             where=where,
-            job_id=_name("job_id", job_id) or found.job_id or DEFAULT_JOB,
+            job_id=_name("job_id", job_id) or settings.job_id or DEFAULT_JOB,
             replica_id=name,
             group_rank=rank,
             group_world_size=world_size,
-            group_run=_group_run(found) if world_size > 1 else "",
-            min_replica_size=_count("min_replica_size", min_replica_size, least=1),
-            timeout=positive("timeout", found.timeout or timeout),
-            quorum_timeout=positive("quorum_timeout", found.quorum_timeout or quorum_timeout),
-            connect_timeout=positive("connect_timeout", found.connect_timeout or connect_timeout),
+            group_run=_group_run(settings) if world_size > 1 else "",
+            min_replica_size=_count("min_replica_size", min_replica_size, minimum=1),
+            timeout=positive("timeout", settings.timeout or timeout),
+            quorum_timeout=positive("quorum_timeout", settings.quorum_timeout or quorum_timeout),
+            connect_timeout=positive("connect_timeout", settings.connect_timeout or connect_timeout),
             quorum_retries=_count("quorum_retries", retries),
             max_retries=None if max_retries is None else _count("max_retries", max_retries),
             progress_timeout=progress,
             check_state_every=_count("check_state_every", every),
-            stop_at=found.stop_at,
-            on_nonfinite=found.on_nonfinite or policy,
+            stop_at=settings.stop_at,
+            on_nonfinite=settings.on_nonfinite or policy,
             proactive=True if proactive is None else proactive,
             hostname=None if hostname is None else _host(hostname),
-            keys=member_keys(found.keys, name),
-            provenance=provenance_of(found),
-            departure_file=found.departure_file,
+            keys=member_keys(settings.keys, name),
+            provenance=provenance_of(settings),
+            departure_file=settings.departure_file,
         )
 
 
-def provenance_of(found: TrainerSettings) -> Provenance:
+def provenance_of(settings: TrainerSettings) -> Provenance:
     """Return the launch, replica group and attempt of this trainer, from the launcher's environment."""
-    attempt = f"{found.run_id}#{found.restart_count or 0} {found.master_port}" if found.run_id else ""
-    return Provenance(found.launch_id or "", found.group, clipped(attempt), bool(found.restart_count))
+    attempt = (
+        f"{settings.run_id}#{settings.restart_count or 0} {settings.master_port}" if settings.run_id else ""
+    )
+    return Provenance(
+        settings.launch_id or "", settings.group, clipped(attempt), bool(settings.restart_count)
+    )
 
 
 def _lighthouse(
-    argument: str | None, found: TrainerSettings, environ: Mapping[str, str]
+    argument: str | None, settings: TrainerSettings, environ: Mapping[str, str]
 ) -> tuple[Address, str]:
     if argument is not None:
         try:
@@ -153,19 +157,22 @@ def _lighthouse(
         except UsageError as error:
             raise UsageError(f"lighthouse_addr: {error}") from None
         return address, f"{address} (given as lighthouse_addr)"
-    if found.lighthouse is not None:
-        return found.lighthouse, f"{found.lighthouse} (from {found_in('PROCGUARD_LIGHTHOUSE', environ)})"
+    if settings.lighthouse is not None:
+        return (
+            settings.lighthouse,
+            f"{settings.lighthouse} (from {found_in('PROCGUARD_LIGHTHOUSE', environ)})",
+        )
     raise UsageError(
         "no lighthouse address: start one with `procguard-lighthouse --port 29510` and set "
         "PROCGUARD_LIGHTHOUSE=localhost:29510, or pass lighthouse_addr"
     )
 
 
-def _group(rank: int | None, world_size: int | None, found: TrainerSettings) -> tuple[int, int]:
+def _group(rank: int | None, world_size: int | None, settings: TrainerSettings) -> tuple[int, int]:
     """Return this process's rank in its replica group, and the group's size."""
-    rank = rank if rank is not None else found.group_rank or 0
-    world_size = world_size if world_size is not None else found.group_world_size or 1
-    if _count("rank", rank) >= _count("world_size", world_size, least=1):
+    rank = rank if rank is not None else settings.group_rank or 0
+    world_size = world_size if world_size is not None else settings.group_world_size or 1
+    if _count("rank", rank) >= _count("world_size", world_size, minimum=1):
         raise UsageError(
             f"rank {rank} of world_size {world_size}: the ranks of a replica group count from 0 and are less "
             "than its world_size; see RANK and WORLD_SIZE, which torchrun sets"
@@ -173,13 +180,13 @@ def _group(rank: int | None, world_size: int | None, found: TrainerSettings) -> 
     return rank, world_size
 
 
-def _group_run(found: TrainerSettings) -> str:
+def _group_run(settings: TrainerSettings) -> str:
     """Return an ID that all ranks of this run share and that, where possible, differs for later runs."""
     parts = []
-    if found.run_id is not None:
-        parts.append(f"{found.run_id}#{found.restart_count or 0}")
-    if found.master_addr is not None and found.master_port is not None:
-        parts.append(f"{found.master_addr}:{found.master_port}")
+    if settings.run_id is not None:
+        parts.append(f"{settings.run_id}#{settings.restart_count or 0}")
+    if settings.master_addr is not None and settings.master_port is not None:
+        parts.append(f"{settings.master_addr}:{settings.master_port}")
     if not parts:
         raise UsageError(
             "a replica group of several ranks needs a run ID that all ranks share; launch it with "
@@ -188,11 +195,11 @@ def _group_run(found: TrainerSettings) -> str:
     return " ".join(parts)
 
 
-def _replica_id(found: TrainerSettings, world_size: int) -> str:
-    if found.replica_id is not None:
-        return found.replica_id
-    if found.replica_group_id is not None:
-        return str(found.replica_group_id)
+def _replica_id(settings: TrainerSettings, world_size: int) -> str:
+    if settings.replica_id is not None:
+        return settings.replica_id
+    if settings.replica_group_id is not None:
+        return str(settings.replica_group_id)
     if world_size > 1:
         raise UsageError(
             f"this process is one of {world_size} ranks of a replica group without a name; set "
@@ -202,13 +209,13 @@ def _replica_id(found: TrainerSettings, world_size: int) -> str:
     return process_name(os.getpid())
 
 
-def _name(what: str, value: str | None) -> str | None:
+def _name(option: str, value: str | None) -> str | None:
     if value is None:
         return None
     try:
-        return parse_name(_text(what, value))
+        return parse_name(_text(option, value))
     except UsageError as error:
-        raise UsageError(f"{what}: {error}") from None
+        raise UsageError(f"{option}: {error}") from None
 
 
 def heals_divergence(value: object) -> bool:
@@ -221,7 +228,7 @@ def heals_divergence(value: object) -> bool:
     return value == "heal"
 
 
-def names_of_keys(value: Collection[str]) -> tuple[str, ...]:
+def parse_may_differ(value: Collection[str]) -> tuple[str, ...]:
     """Return ``may_differ`` as a tuple. Raises ``UsageError`` for an invalid value."""
     if isinstance(value, str) or not all(isinstance(name, str) and name for name in value):
         raise UsageError(
@@ -240,13 +247,13 @@ def _host(value: str) -> str:
     return text
 
 
-def _text(what: str, value: object) -> str:
+def _text(option: str, value: object) -> str:
     if not isinstance(value, str):
-        raise UsageError(f"{what} is {value!r}; use a string, such as {str(value)!r}")
+        raise UsageError(f"{option} is {value!r}; use a string, such as {str(value)!r}")
     return value
 
 
-def _count(what: str, value: object, least: int = 0) -> int:
-    if type(value) is not int or value < least:
-        raise UsageError(f"{what} is {value!r}; use an integer, {least} or more")
+def _count(option: str, value: object, minimum: int = 0) -> int:
+    if type(value) is not int or value < minimum:
+        raise UsageError(f"{option} is {value!r}; use an integer, {minimum} or more")
     return value

@@ -170,9 +170,9 @@ class Reporter:
         """Sample and report the state. Waits for peers are too frequent to report each one as it starts."""
         has_progressed, self.has_progressed = self.has_progressed, False
         self.update()
-        if is_held := self._state() is not Signal.RESUME:
+        if is_paused_or_waiting := self._state() is not Signal.RESUME:
             self.send(REPEAT_S, is_state=True)
-        if self._has_guard and (has_progressed or is_held):
+        if self._has_guard and (has_progressed or is_paused_or_waiting):
             _heartbeat().keep_alive(may_begin=False)
 
     def watch_compiler(self) -> None:

@@ -17,8 +17,8 @@ from procguard.system.signals import signal_name, signal_number
 
 HANDLER_GRACE_S = 0.2
 """If the Python handler has not run within this time, a background thread reports the signal instead."""
-_NOT_CAUGHT = frozenset({signal.SIGKILL, signal.SIGSTOP})
-_ENDS_CHILDREN = frozenset({signal.SIGTERM, signal.SIGINT})
+_UNCATCHABLE = frozenset({signal.SIGKILL, signal.SIGSTOP})
+_FATAL_IN_CHILDREN = frozenset({signal.SIGTERM, signal.SIGINT})
 """``multiprocessing.Process.terminate`` needs SIGTERM to end a child, and Ctrl-C needs SIGINT."""
 
 
@@ -38,7 +38,7 @@ class StopSignals:
             raise UsageError(f"stop_signals is {names!r}; pass a list, such as [{names!r}]")
         self._numbers = {signal_number(name, "stop_signals") for name in names}
         self._stop: Callable[[str], object] = lambda name: None
-        for number in self._numbers & _NOT_CAUGHT:
+        for number in self._numbers & _UNCATCHABLE:
             raise UsageError(f"stop_signals: {signal_name(number)} cannot be caught; remove it from the list")
         if self._numbers and threading.current_thread() is not threading.main_thread():
             raise UsageError(
@@ -53,8 +53,8 @@ class StopSignals:
         self._stop = stop
         _handled.difference_update(self._numbers)
         for number in self._numbers:
-            if number not in _before:
-                _before[number] = signal.signal(number, _received)
+            if number not in _previous_handlers:
+                _previous_handlers[number] = signal.signal(number, _received)
         if self._numbers:
             _close_relay()  # another wakeup descriptor may have replaced it
             _relays.append(SignalRelay(_relayed))
@@ -67,18 +67,18 @@ class StopSignals:
             with suppress(ValueError):  # not the main thread; the next signal restores its handler
                 for number in self._numbers:
                     _restore(number)
-                if not _before:
+                if not _previous_handlers:
                     _close_relay()
 
     def wants(self, number: int) -> bool:
         return number in self._numbers
 
-    def tell(self, number: int) -> None:
+    def notify(self, number: int) -> None:
         self._stop(signal_name(number))
 
 
 _installed: list[StopSignals] = []
-_before: dict[int, Any] = {}
+_previous_handlers: dict[int, Any] = {}
 """The handler that each signal had before the first ``install``."""
 _relays: list[SignalRelay] = []
 _handled: set[int] = set()
@@ -102,7 +102,7 @@ def _relayed(number: int) -> None:
 def _notify(number: int, installed: Sequence[StopSignals]) -> None:
     for each in installed:
         if each.wants(number):
-            each.tell(number)
+            each.notify(number)
 
 
 def _close_relay() -> None:
@@ -113,20 +113,20 @@ def _close_relay() -> None:
 
 def _restore(number: int) -> bool:
     """Restore a signal's previous handler if no Manager needs it, and return whether it was restored."""
-    if number not in _before or any(each.wants(number) for each in _installed):
+    if number not in _previous_handlers or any(each.wants(number) for each in _installed):
         return False
-    handler = _before[number]
+    handler = _previous_handlers[number]
     signal.signal(number, signal.SIG_DFL if handler is None else handler)
-    del _before[number]
+    del _previous_handlers[number]
     return True
 
 
 def _in_child() -> None:
     _installed.clear()  # makes close() a no-op in the child
     _close_relay()
-    while _before:
-        number, _ = _before.popitem()
-        signal.signal(number, signal.SIG_DFL if number in _ENDS_CHILDREN else signal.SIG_IGN)
+    while _previous_handlers:
+        number, _ = _previous_handlers.popitem()
+        signal.signal(number, signal.SIG_DFL if number in _FATAL_IN_CHILDREN else signal.SIG_IGN)
 
 
 os.register_at_fork(after_in_child=_in_child)

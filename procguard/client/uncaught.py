@@ -30,15 +30,15 @@ EXIT_AFTER_S = 30.0
 
 on_delayed_exit: list[Callable[[BaseException, int], None]] = []
 """Callbacks that receive the exception and the exit code after ``REPORT_AFTER_S``."""
-_hook_before: Callable[[type[BaseException], BaseException, TracebackType | None], Any] | None = None
+_previous_hook: Callable[[type[BaseException], BaseException, TracebackType | None], Any] | None = None
 _crashed = threading.Event()
 
 
 def exit_by_error() -> None:
     """Install the ``sys.excepthook`` that sets the exit code. It stays for the life of the process."""
-    global _hook_before
-    if _hook_before is None:
-        _hook_before, sys.excepthook = sys.excepthook, _tell_and_exit
+    global _previous_hook
+    if _previous_hook is None:
+        _previous_hook, sys.excepthook = sys.excepthook, _print_and_exit
 
 
 def has_crashed() -> bool:
@@ -46,9 +46,9 @@ def has_crashed() -> bool:
     return _crashed.is_set()
 
 
-def _tell_and_exit(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
-    assert _hook_before is not None
-    _hook_before(kind, error, traceback)
+def _print_and_exit(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+    assert _previous_hook is not None
+    _previous_hook(kind, error, traceback)
     if hasattr(sys, "ps1"):  # an interactive session continues
         return
     code = code_for(error)

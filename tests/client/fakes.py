@@ -72,11 +72,11 @@ def joined(number: int = 1, epoch: int = EPOCH, seq: int = 0, replica_id: str = 
 
 
 def no_server(host: str) -> RankServer:
-    raise AssertionError("a group of one rank is served by nobody")
+    raise AssertionError("a single-rank replica must not open a group server")
 
 
 def no_rank(host: str, port: int) -> MemberTransport:
-    raise AssertionError("a group of one rank asks nobody")
+    raise AssertionError("a single-rank replica must not connect to a group server")
 
 
 def participant(replica_id: str, number: int = 1, **fields: Any) -> Participant:
@@ -137,7 +137,7 @@ class FakeWork:
             self.future.result(limit_s)
         except TimeoutError:
             if not self.future.done():
-                raise CollectiveTimeout("the peers did not come", self.quorum_id) from None
+                raise CollectiveTimeout("the peers did not join", self.quorum_id) from None
         self.future.result()
         return True
 
@@ -282,7 +282,7 @@ class FakeMembership:
         self.incarnation = life(1)
         self.listening_pids: list[int] = []
         self.asked: list[Participant] = []
-        self.went_on: list[bool] = []
+        self.reuse_allowed: list[bool] = []
         """For each request, whether the previous quorum could be reused."""
         self.timeouts_s: list[float] = []
         self.later: list[tuple[float, Callable[[], None]]] = []
@@ -306,7 +306,7 @@ class FakeMembership:
     def quorum(self, asks: Participant, timeout_s: float, *, goes_on: bool = False) -> Quorum:
         with self._changed:
             self.asked.append(asks)
-            self.went_on.append(goes_on)
+            self.reuse_allowed.append(goes_on)
             self.timeouts_s.append(timeout_s)
             self._changed.notify_all()
             assert self._changed.wait_for(lambda: self._answers or self.left_at is not None, DEADLINE_S)
@@ -369,12 +369,12 @@ class FakeMembership:
         self.is_detached = True
 
 
-class FakeWire:
+class FakeTransport:
     """A member transport that uses virtual time and a function in place of the lighthouse.
 
     Attributes:
         answers: Called with each sent message. Returns the messages to deliver in response.
-        is_patient: Whether to wait for ``fds`` in real time, without advancing the virtual clock. Set it when
+        waits_in_real_time: Whether ``wait`` blocks on ``fds`` instead of advancing the clock. Set it when
             another thread is involved.
     """
 
@@ -387,7 +387,7 @@ class FakeWire:
         self.published: deque[bytes] = deque()
         self.listening: tuple[int, tuple[bytes, ...]] | None = None
         self.answers: Callable[[Any], Iterable[Any]] = lambda message: ()
-        self.is_patient = False
+        self.waits_in_real_time = False
         self.is_waiting = threading.Event()
         self.ready: list[int] = []
         self.reconnects = 0
@@ -418,7 +418,7 @@ class FakeWire:
 
     def wait(self, timeout_s: float, fds: Iterable[int] = ()) -> list[int]:
         assert not self.closed.is_set()
-        if self.is_patient:
+        if self.waits_in_real_time:
             self.is_waiting.set()
             return select.select(list(fds), [], [], DEADLINE_S)[0]
         ready, self.ready = self.ready, []

@@ -47,13 +47,13 @@ def test_the_leave_reason_in_a_finally_block_reflects_the_exception_and_the_stop
     ],
 )
 def test_the_reason_for_an_agents_signal_takes_precedence(tmp_path, signaled, stated, expected):
-    statement = DepartureFile(path := tmp_path / "0.departure", Provenance("launch", "0"))
+    departure_file = DepartureFile(path := tmp_path / "0.departure", Provenance("launch", "0"))
     SupervisorLink(tmp_path / "0.json").interrupt(signaled)
-    assert statement.state(stated, 5) is read_departure(path).reason is expected
+    assert departure_file.state(stated, 5) is read_departure(path).reason is expected
 
 
 def test_a_stop_recorded_before_the_agents_signal_keeps_its_reason(tmp_path):
-    statement = DepartureFile(tmp_path / "0.departure", Provenance("launch", "0"))
-    statement.state(LeaveReason.STOPPED, 5)
+    departure_file = DepartureFile(tmp_path / "0.departure", Provenance("launch", "0"))
+    departure_file.state(LeaveReason.STOPPED, 5)
     SupervisorLink(tmp_path / "0.json").interrupt(LeaveReason.FAILED)
-    assert statement.state(LeaveReason.STOPPED, 5) is LeaveReason.STOPPED
+    assert departure_file.state(LeaveReason.STOPPED, 5) is LeaveReason.STOPPED

@@ -71,7 +71,7 @@ manager.start_quorum()
 committed_again = manager.should_commit()
 for thread in threading.enumerate():
     if thread.name == "procguard-session":
-        thread.join(30)  # until the listener process is ready: only that one can tell of our end
+        thread.join(30)  # wait for the listener process, because a thread cannot report the crash
 print(json.dumps([committed, committed_again, manager.current_step(), str(manager.errored())]), flush=True)
 sys.stdin.readline()
 raise ValueError("no such shape")
@@ -98,7 +98,7 @@ def test_an_unsupported_process_group_is_rejected() -> None:
 def test_positional_arguments_match_torchft_and_additions_are_keyword_only() -> None:
     parameters = list(inspect.signature(Manager).parameters.values())
     positional = {p.name: p.default for p in parameters if p.kind is p.POSITIONAL_OR_KEYWORD}
-    assert positional.pop("quorum_timeout") > TORCHFT["quorum_timeout"], "others may evaluate meanwhile"
+    assert positional.pop("quorum_timeout") > TORCHFT["quorum_timeout"], "peers may be running an evaluation"
     assert list(positional.items()) == [each for each in TORCHFT.items() if each[0] != "quorum_timeout"]
     named = {p.name: p.default for p in parameters if p.kind is p.KEYWORD_ONLY}
     assert named == {
@@ -120,16 +120,16 @@ def test_an_unknown_attribute_of_the_client_package_raises() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "text"),
     [
         ({"state_dict": dict}, "load_state_dict"),
         ({"min_replica_size": 0}, "min_replica_size is 0"),
         ({"lighthouse_addr": None}, "no lighthouse address"),
     ],
 )
-def test_invalid_arguments_are_rejected_before_any_setup(arguments: dict[str, Any], said: str) -> None:
+def test_invalid_arguments_are_rejected_before_any_setup(arguments: dict[str, Any], text: str) -> None:
     group = FakeGroup()
-    with pytest.raises(UsageError, match=said):
+    with pytest.raises(UsageError, match=text):
         manager(pg=group, **arguments)
     assert group.host == ""
 
@@ -142,11 +142,11 @@ def test_an_unreachable_lighthouse_raises_and_shuts_down_the_transport() -> None
             connect_timeout=timedelta(seconds=0.1),
             checkpoint_transport=transport,
         )
-    said = str(caught.value)
-    assert said.startswith(
+    text = str(caught.value)
+    assert text.startswith(
         f"no lighthouse answered at 127.0.0.1:{port} (given as lighthouse_addr) within 0.1 s"
     )
-    assert f"start one with `procguard-lighthouse --port {port}`" in said
+    assert f"start one with `procguard-lighthouse --port {port}`" in text
     assert transport.is_shut_down
 
 

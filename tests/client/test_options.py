@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from procguard.client.options import DEFAULT_JOB, ManagerOptions, heals_divergence, names_of_keys
+from procguard.client.options import DEFAULT_JOB, ManagerOptions, heals_divergence, parse_may_differ
 from procguard.env import Address
 from procguard.errors import UsageError
 from procguard.system.proc import process_name
@@ -82,9 +82,9 @@ def test_on_divergence_and_may_differ_are_validated() -> None:
     assert (heals_divergence("heal"), heals_divergence("report")) == (True, False)
     with pytest.raises(UsageError, match=r"manager\.on_divergence"):
         heals_divergence(print)
-    assert names_of_keys(["rng"]) == ("rng",)
+    assert parse_may_differ(["rng"]) == ("rng",)
     with pytest.raises(UsageError, match=r"may_differ is 'rng';"):
-        names_of_keys("rng")
+        parse_may_differ("rng")
 
 
 @pytest.mark.parametrize(
@@ -134,7 +134,7 @@ def test_replica_id_takes_precedence_over_replica_group_id() -> None:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "text"),
     [
         ({"lighthouse_addr": None}, "start one with `procguard-lighthouse --port 29510`"),
         ({"lighthouse_addr": "lighthouse:http"}, "lighthouse_addr: 'lighthouse:http' is not an address"),
@@ -161,10 +161,10 @@ def test_replica_id_takes_precedence_over_replica_group_id() -> None:
         ({"group_world_size": 2, "replica_id": "a"}, "MASTER_ADDR"),
     ],
 )
-def test_an_invalid_argument_is_named_in_the_error(arguments: dict[str, Any], said: str) -> None:
+def test_an_invalid_argument_is_named_in_the_error(arguments: dict[str, Any], text: str) -> None:
     with pytest.raises(UsageError) as caught:
         resolve(**arguments)
-    assert said in str(caught.value)
+    assert text in str(caught.value)
 
 
 TORCHRUN = {
@@ -191,8 +191,8 @@ def test_rank_arguments_override_torchruns_environment_variables() -> None:
 
 
 def test_without_torchrun_the_master_address_identifies_the_run() -> None:
-    by_hand = {name: value for name, value in TORCHRUN.items() if "ELASTIC" not in name}
-    assert resolve(by_hand, replica_id="a").group_run == "node1:29600"
+    without_torchrun = {name: value for name, value in TORCHRUN.items() if "ELASTIC" not in name}
+    assert resolve(without_torchrun, replica_id="a").group_run == "node1:29600"
 
 
 def test_a_group_of_several_ranks_needs_a_name() -> None:

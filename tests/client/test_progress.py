@@ -163,7 +163,7 @@ def test_a_manager_sends_heartbeats_to_the_guard_only_after_the_first_progress_r
         tick()
     assert stage.start(of(1)).should_commit()
     tick()
-    assert beats == [], "the guard would expect more"
+    assert beats == [], "a first heartbeat would activate the guard's timeout"
     report_progress()
     tick()
     beats.clear()

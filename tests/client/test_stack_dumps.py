@@ -21,9 +21,9 @@ def test_the_stack_signal_is_handled_and_announced_to_the_guard(tmp_path: Path) 
     environment = {"NOTIFY_SOCKET": str(notify.path), "PYTHONPATH": REPOSITORY}
     with process(ONE_LINE, env=environment, output=tmp_path / "log") as worker:
         until(lambda: (tmp_path / "log").read_text() == "True\n")
-        (told,) = notify.receive()
-        assert (told.pid, told.stack_signal) == (worker.pid, STACK_SIGNAL)
-        assert isinstance(told, Datagram)
+        (datagram,) = notify.receive()
+        assert (datagram.pid, datagram.stack_signal) == (worker.pid, STACK_SIGNAL)
+        assert isinstance(datagram, Datagram)
         assert catches(worker.pid, STACK_SIGNAL)
     notify.close()
 

@@ -26,7 +26,7 @@ def join():
 
 
 @pytest.mark.parametrize(
-    ("program", "status", "said"),
+    ("program", "status", "text"),
     [
         ("join()", LOST_PEERS, "LighthouseUnreachable"),
         ("del os.environ['PROCGUARD_LIGHTHOUSE']; join()", USAGE, "PROCGUARD_LIGHTHOUSE"),
@@ -43,7 +43,7 @@ def join():
         ),
     ],
 )
-def test_the_exit_status_reflects_the_kind_of_error(program: str, status: int, said: str) -> None:
+def test_the_exit_status_reflects_the_kind_of_error(program: str, status: int, text: str) -> None:
     ended = subprocess.run(
         [sys.executable, "-c", f"import os{PROGRAM}{program}"],
         cwd=REPOSITORY,
@@ -54,5 +54,5 @@ def test_the_exit_status_reflects_the_kind_of_error(program: str, status: int, s
         check=False,
     )
     assert ended.returncode == status, ended.stderr
-    assert said in ended.stderr
+    assert text in ended.stderr
     assert "Traceback" in ended.stderr

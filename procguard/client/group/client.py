@@ -47,7 +47,7 @@ LOOKUP_AGAIN_TIMEOUT_S = 0.2
 """The lookup timeout while connected. It is short because the server's replies are not read meanwhile."""
 RECEIVE_MAX = 100
 
-VERDICT_GRACE_S = 2.0
+DECISION_GRACE_S = 2.0
 """How long a vote may still wait for the commit decision after a rank has left."""
 REJOIN_WAIT_S = 60.0
 """How long the other ranks get to return after an eviction, while the job continues without this replica."""
@@ -93,7 +93,7 @@ class _Eviction(NamedTuple):
     cause: Cause
 
 
-class _Wait:
+class _Stopwatch:
     """Measures the duration of one call, excluding the time for which this process was suspended."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -141,7 +141,7 @@ class GroupClient:
         self._clock = clock
         self._pause = pause
         self._lock = threading.Lock()
-        self._where: tuple[str, int] | None = None
+        self._address: tuple[str, int] | None = None
         self._transport: MemberTransport | None = None
         self._last: Verdict | None = None
         self._formed: GroupFormed | None = None
@@ -153,7 +153,13 @@ class GroupClient:
         self._wakeup = Wakeup()
 
     def quorum(
-        self, asks: Participant, epoch: int, timeout_s: float, waited_s: float = 0.0, *, goes_on: bool = False
+        self,
+        participant: Participant,
+        epoch: int,
+        timeout_s: float,
+        waited_s: float = 0.0,
+        *,
+        goes_on: bool = False,
     ) -> GroupFormed:
         """Request the next quorum, or the reuse of the last one, together with the other ranks.
 
@@ -166,19 +172,19 @@ class GroupClient:
             QuorumForgone: the group is stopping, and has withdrawn its request.
             ReplicaGroupLost: another rank has exited.
         """
-        wait = _Wait(self._clock)
+        wait = _Stopwatch(self._clock)
         with self._lock:
-            self._waiting, self._step = None, asks.step
+            self._waiting, self._step = None, participant.step
             if self._member is not None:
-                self._member.begin_round(asks.round)
+                self._member.begin_round(participant.round)
             known = self._formed if goes_on else None
             stands = Stands(known.quorum.quorum_id, known.quorum.formation) if known else None
 
             def request() -> RankAsks:
                 ttl_s = max(0.0, timeout_s - wait.elapsed_s())
-                if self._member is None or self._member.incarnation == asks.incarnation:
-                    return RankAsks(self._group_rank, ttl_s, epoch, asks, self._last, stands)
-                rejoined = asks._replace(incarnation=self._member.incarnation)
+                if self._member is None or self._member.incarnation == participant.incarnation:
+                    return RankAsks(self._group_rank, ttl_s, epoch, participant, self._last, stands)
+                rejoined = participant._replace(incarnation=self._member.incarnation)
                 return RankAsks(self._group_rank, ttl_s, epoch, rejoined, self._last, None)
 
             def left_s() -> float:
@@ -188,17 +194,17 @@ class GroupClient:
                     self._check_rejoin(wait)
                 return timeout_s - wait.elapsed_s()
 
-            def answers(message: GroupMessage) -> GroupFormed | None:
-                if isinstance(message, GroupForgoes) and message.round == asks.round:
+            def match_reply(message: GroupMessage) -> GroupFormed | None:
+                if isinstance(message, GroupForgoes) and message.round == participant.round:
                     text = f"stop requested while waiting for a quorum: {self._describe_wait()}"
                     raise QuorumForgone(text, message.stops, message.reason)
-                if not isinstance(message, GroupFormed | GroupGoesOn) or message.round != asks.round:
+                if not isinstance(message, GroupFormed | GroupGoesOn) or message.round != participant.round:
                     return None
                 if isinstance(message, GroupGoesOn):
                     return known
                 return message if message.epoch >= epoch else None
 
-            formed = self._formed = self._talk(request, answers, left_s)
+            formed = self._formed = self._run_request(request, match_reply, left_s)
         if formed is None:
             raise QuorumTimeout(f"no quorum within {timeout_s + waited_s:g} s: {self._describe_wait()}")
         if self._eviction is not None and self._member is not None:
@@ -214,7 +220,7 @@ class GroupClient:
         round: int,
         commits: bool,
         timeout_s: float,
-        terms: VoteWait | None = None,
+        limits: VoteWait | None = None,
     ) -> bool:
         """Submit this rank's vote on a round, and return the group's commit decision.
 
@@ -222,7 +228,7 @@ class GroupClient:
             ReplicaGroupLost: another rank has exited.
             VotesMissing: there was no decision in time.
         """
-        wait, (limit_s, error, step_s) = _Wait(self._clock), terms or VoteWait()
+        wait, (limit_s, error, step_s) = _Stopwatch(self._clock), limits or VoteWait()
         blocked = f"failed with {error}, and the other ranks of the replica did not end the step"
         is_blocked = False
 
@@ -239,11 +245,11 @@ class GroupClient:
                 self._group_rank, self._member.incarnation if self._member else incarnation, round, commits
             )
 
-        def answers(message: GroupMessage) -> Verdict | None:
+        def match_reply(message: GroupMessage) -> Verdict | None:
             return message if isinstance(message, Verdict) and message.round == round else None
 
         def left_s() -> float:
-            if self._departure is not None and self._clock() > self._departed_at + VERDICT_GRACE_S:
+            if self._departure is not None and self._clock() > self._departed_at + DECISION_GRACE_S:
                 raise self._departure
             self._check_rejoin(wait)
             if not self._is_replaceable():
@@ -259,7 +265,7 @@ class GroupClient:
             return timeout_s - wait.elapsed_s()
 
         with self._lock:
-            verdict = self._talk(request, answers, left_s)
+            verdict = self._run_request(request, match_reply, left_s)
             if verdict is None:
                 raise VotesMissing(
                     f"the ranks of replica {self._name} did not all vote on a step within "
@@ -298,7 +304,7 @@ class GroupClient:
         """Return whether a restart loses nothing, because another replica can replace its state."""
         return self._member is not None and (self._member.peer_step or 0) > self._step
 
-    def _check_rejoin(self, wait: _Wait) -> None:
+    def _check_rejoin(self, wait: _Stopwatch) -> None:
         """Raise if other ranks have not returned after an eviction, and a restart is safe."""
         if (eviction := self._eviction) is None:
             return
@@ -310,28 +316,28 @@ class GroupClient:
                 f"within {limit_s:g} s; restart all of its ranks"
             )
 
-    def _talk(
+    def _run_request(
         self,
         request: Callable[[], GroupMessage],
-        answers: Callable[[GroupMessage], A | None],
+        match_reply: Callable[[GroupMessage], A | None],
         left_s: Callable[[], float],
     ) -> A | None:
-        """Retry a request until ``answers`` accepts a reply. Return None on a timeout."""
+        """Retry a request until ``match_reply`` accepts a reply. Return None on a timeout."""
         retry, unanswered = RetryTimer(RETRY_LAST_S), 0
         retry.due_at = self._clock()
         while True:
             if self._loss is not None:
                 raise self._loss
             now = self._clock()
-            give_up_at = now + left_s()
-            if now >= give_up_at:
+            deadline = now + left_s()
+            if now >= deadline:
                 return None
             if self._transport is None or unanswered >= LOOKUP_AFTER:
                 limit_s = LOOKUP_TIMEOUT_S if self._transport is None else LOOKUP_AGAIN_TIMEOUT_S
-                self._find(min(limit_s, give_up_at - now))
+                self._find(min(limit_s, deadline - now))
                 unanswered = 0
             elif self._eviction is not None and now >= retry.due_at:
-                self._find(min(LOOKUP_AGAIN_TIMEOUT_S, give_up_at - now), reconnect=False)
+                self._find(min(LOOKUP_AGAIN_TIMEOUT_S, deadline - now), reconnect=False)
             if self._transport is None:
                 self._pause(RETRY_FIRST_S)
                 continue
@@ -339,25 +345,25 @@ class GroupClient:
                 self._transport.send(GROUP.encode(request()))
                 unanswered += 1
                 retry.schedule(self._clock())
-            for message in self._receive(self._transport, min(retry.due_at, give_up_at) - self._clock()):
+            for message in self._receive(self._transport, min(retry.due_at, deadline) - self._clock()):
                 unanswered = 0
                 if isinstance(message, GroupWaiting):
                     self._waiting = message
-                answer = answers(message)
+                answer = match_reply(message)
                 if answer is not None:
                     return answer
 
     def _find(self, timeout_s: float, *, reconnect: bool = True) -> None:
         """Look up the server's address and, if it is known, connect or reconnect to it."""
-        where = self._lookup(timeout_s)
-        if where is None or (where == self._where and not reconnect):
+        address = self._lookup(timeout_s)
+        if address is None or (address == self._address and not reconnect):
             return
         if self._transport is not None:
             self._transport.reconnect()  # drops undelivered requests, for which close() would wait
-            if where == self._where:
+            if address == self._address:
                 return
             self._transport.close()
-        self._where, self._transport = where, self._connect(*where)
+        self._address, self._transport = address, self._connect(*address)
 
     def _receive(self, transport: MemberTransport, timeout_s: float) -> list[GroupMessage]:
         if transport.wait(max(0.0, timeout_s), (self._wakeup.fileno(),)):

@@ -71,9 +71,9 @@ Effect = Answer | Request
 _Decision = GroupFormed | GroupGoesOn | GroupForgoes
 
 
-class _Asked(NamedTuple):
+class _PendingRequest(NamedTuple):
     peer: bytes
-    asks: RankAsks
+    request: RankAsks
     expires_at: float
 
 
@@ -87,9 +87,9 @@ class GroupCore:
 
     def __init__(self, token: bytes, incarnation: Incarnation, size: int) -> None:
         self._token = token
-        self._first = self._incarnation = incarnation
+        self._first_incarnation = self._incarnation = incarnation
         self._size = size
-        self._asked: dict[int, _Asked] = {}
+        self._pending: dict[int, _PendingRequest] = {}
         self._formed: _Decision | None = None
         """The last answer."""
         self._votes: dict[int, tuple[bytes, bool]] = {}
@@ -111,10 +111,13 @@ class GroupCore:
         """Handle a message from a rank. Ignore it if it predates this server's first incarnation."""
         if message.group_rank < self._size:
             if isinstance(message, Vote):
-                if message.incarnation >= self._first:
+                if message.incarnation >= self._first_incarnation:
                     self._vote(peer, message)
-            elif message.participant.incarnation >= self._first and len(message.participant.ranks) == 1:
-                self._asks(peer, message, now)
+            elif (
+                message.participant.incarnation >= self._first_incarnation
+                and len(message.participant.ranks) == 1
+            ):
+                self._handle_request(peer, message, now)
         return self._flush()
 
     def receive(self, message: Message, now: float) -> tuple[Effect, ...]:
@@ -131,7 +134,7 @@ class GroupCore:
     def time_passed(self, now: float) -> tuple[Effect, ...]:
         """Retry unanswered requests to the lighthouse, and send the ranks the reason for their wait."""
         if now >= self._retry.due_at:
-            self._asked = {rank: asked for rank, asked in self._asked.items() if asked.expires_at > now}
+            self._pending = {rank: entry for rank, entry in self._pending.items() if entry.expires_at > now}
             self._request(now)
             self._send_reason()
         return self._flush()
@@ -142,97 +145,111 @@ class GroupCore:
 
     # --- quorum
 
-    def _asks(self, peer: bytes, asks: RankAsks, now: float) -> None:
-        this = asks.participant.round
-        self._learn(asks.last)
-        self._give_up_votes_before(this)
+    def _handle_request(self, peer: bytes, request: RankAsks, now: float) -> None:
+        round_number = request.participant.round
+        self._adopt_decision(request.last)
+        self._fail_undecided_round(round_number)
         formed = self._formed
-        if formed is not None and this <= formed.round:
-            if this == formed.round and (not isinstance(formed, GroupFormed) or formed.epoch >= asks.epoch):
+        if formed is not None and round_number <= formed.round:
+            if round_number == formed.round and (
+                not isinstance(formed, GroupFormed) or formed.epoch >= request.epoch
+            ):
                 self._effects.append(Answer((peer,), formed))
             return
-        known = self._asked.get(asks.group_rank)
-        repeated = known is not None and known.asks.participant == asks.participant
-        self._asked[asks.group_rank] = _Asked(peer, asks, now + asks.ttl_s)
+        known = self._pending.get(request.group_rank)
+        repeated = known is not None and known.request.participant == request.participant
+        self._pending[request.group_rank] = _PendingRequest(peer, request, now + request.ttl_s)
         if not repeated:
             self._retry.reset_delay()
             self._request(now)
 
-    def _this_round(self) -> dict[int, _Asked]:
+    def _newest_requests(self) -> dict[int, _PendingRequest]:
         """Return the requests for the newest round, by rank."""
-        newest = max([asked.asks.participant.round for asked in self._asked.values()], default=0)
-        return {rank: a for rank, a in self._asked.items() if a.asks.participant.round == newest}
+        newest = max([entry.request.participant.round for entry in self._pending.values()], default=0)
+        return {
+            rank: entry for rank, entry in self._pending.items() if entry.request.participant.round == newest
+        }
 
     def _is_complete(self) -> bool:
-        return len(self._this_round()) == self._size
+        return len(self._newest_requests()) == self._size
 
     def _request(self, now: float) -> None:
         """Request a quorum if all ranks are waiting. Otherwise refetch one that a previous server got."""
         if not self._is_complete():
             self._withdraw_at = inf
-        if not self._asked:
+        if not self._pending:
             self._retry.due_at = inf
             return
-        asking = self._this_round()
+        waiting = self._newest_requests()
         if self._is_complete():
-            last_quorums = {asked.asks.goes_on for asked in asking.values()}
+            last_quorums = {entry.request.goes_on for entry in waiting.values()}
             if len(last_quorums) == 1 and None not in last_quorums:
-                self._answer(GroupGoesOn(self._round_of(asking)), asking)
+                self._answer(GroupGoesOn(self._round_of(waiting)), waiting)
                 return
-            ttl_s = max(asked.expires_at for asked in asking.values()) - now
-            ranks = [asking[rank].asks.participant for rank in sorted(asking)]
-            whole = together(ranks)
-            stops, reason = max((whole.stops, whole.stop_reason), self._drain)
+            ttl_s = max(entry.expires_at for entry in waiting.values()) - now
+            ranks = [waiting[rank].request.participant for rank in sorted(waiting)]
+            merged = merge_requests(ranks)
+            stops, reason = max((merged.stops, merged.stop_reason), self._drain)
             # Ranks at different steps have no consistent state to save, and must heal first.
             if stops and len({(rank.step, rank.committed_in) for rank in ranks}) == 1:
-                self._withdraw_at = min(self._withdraw_at, whole.stop_deadline(now))
+                self._withdraw_at = min(self._withdraw_at, merged.stop_deadline(now))
             if now >= self._withdraw_at + WITHDRAWAL_TIMEOUT_S:
-                self._answer(GroupForgoes(whole.round, stops, reason), asking)
+                self._answer(GroupForgoes(merged.round, stops, reason), waiting)
                 return
             if now >= self._withdraw_at:  # a quorum that has already formed still counts
-                ttl_s, whole = 0.0, whole._replace(stops=stops, stop_reason=reason)
+                ttl_s, merged = 0.0, merged._replace(stops=stops, stop_reason=reason)
             if all(rank.incarnation == self._incarnation for rank in ranks):
-                self._effects.append(Request(QuorumRequest(self._token, max(0.0, ttl_s), whole)))
+                self._effects.append(Request(QuorumRequest(self._token, max(0.0, ttl_s), merged)))
         elif self._formed is None:
-            rounds = {asked.asks.participant.round for asked in self._asked.values()}
-            for this in sorted(rounds):  # the ranks may be in different rounds
-                self._effects.append(Request(AnswerWanted(self._token, self._incarnation, this)))
+            rounds = {entry.request.participant.round for entry in self._pending.values()}
+            for round_number in sorted(rounds):  # the ranks may be in different rounds
+                self._effects.append(Request(AnswerWanted(self._token, self._incarnation, round_number)))
         self._retry.schedule(now)
 
     def _form(self, formed: QuorumFormed) -> None:
         """Pass a quorum to the ranks that are waiting for its round, which may not be the newest."""
         participants = formed.quorum.participants
         rounds = {p.round for p in participants if p.incarnation == self._incarnation}
-        answered = {r: asked for r, asked in self._asked.items() if asked.asks.participant.round in rounds}
-        if not answered or formed.epoch < max(asked.asks.epoch for asked in answered.values()):
+        answered = {
+            rank: entry for rank, entry in self._pending.items() if entry.request.participant.round in rounds
+        }
+        if not answered or formed.epoch < max(entry.request.epoch for entry in answered.values()):
             return
         self._answer(GroupFormed(formed.epoch, self._round_of(answered), formed.quorum), answered)
 
-    def _round_of(self, asking: dict[int, _Asked]) -> int:
+    def _round_of(self, waiting: dict[int, _PendingRequest]) -> int:
         """Return the round that these ranks are requesting."""
-        return next(iter(asking.values())).asks.participant.round
+        return next(iter(waiting.values())).request.participant.round
 
-    def _answer(self, formed: _Decision, answered: dict[int, _Asked]) -> None:
+    def _answer(self, formed: _Decision, answered: dict[int, _PendingRequest]) -> None:
         """Send a decision to the ranks that requested its round."""
-        this = formed.round
+        round_number = formed.round
         self._formed = formed
-        self._effects.append(Answer(tuple([asked.peer for asked in answered.values()]), formed))
-        self._asked = {r: asked for r, asked in self._asked.items() if asked.asks.participant.round > this}
+        self._effects.append(Answer(tuple([entry.peer for entry in answered.values()]), formed))
+        self._pending = {
+            rank: entry
+            for rank, entry in self._pending.items()
+            if entry.request.participant.round > round_number
+        }
         self._waiting, self._drain, self._withdraw_at = None, (StopScope.NONE, ""), inf
-        if not self._asked:
+        if not self._pending:
             self._retry.due_at = inf
 
     def _send_reason(self) -> None:
-        asking = self._this_round()
-        if not asking:
+        waiting = self._newest_requests()
+        if not waiting:
             return
-        this = self._round_of(asking)
+        round_number = self._round_of(waiting)
         # A rank that has not rejoined gets no answer, so it contacts the lighthouse and rejoins.
-        newest = max([self._incarnation, *[asked.asks.participant.incarnation for asked in asking.values()]])
-        asking = {rank: a for rank, a in asking.items() if a.asks.participant.incarnation == newest}
-        missing = tuple([rank for rank in range(self._size) if rank not in asking])
-        why = GroupWaiting(this, missing, None if missing else self._waiting)
-        self._effects.append(Answer(tuple([asked.peer for asked in asking.values()]), why))
+        newest = max(
+            [self._incarnation, *[entry.request.participant.incarnation for entry in waiting.values()]]
+        )
+        waiting = {
+            rank: entry for rank, entry in waiting.items() if entry.request.participant.incarnation == newest
+        }
+        missing = tuple([rank for rank in range(self._size) if rank not in waiting])
+        why = GroupWaiting(round_number, missing, None if missing else self._waiting)
+        self._effects.append(Answer(tuple([entry.peer for entry in waiting.values()]), why))
 
     # --- commit
 
@@ -248,24 +265,24 @@ class GroupCore:
             self._votes.clear()
         self._votes[vote.group_rank] = (peer, vote.commits)
         if len(self._votes) == self._size:
-            self._judge(all(commits for _, commits in self._votes.values()))
+            self._decide(all(commits for _, commits in self._votes.values()))
 
-    def _learn(self, known: Verdict | None) -> None:
+    def _adopt_decision(self, known: Verdict | None) -> None:
         """Adopt a previous server's commit decision, as reported by a rank."""
         if known is None:
             return
         if self._verdict is None or known.round > self._verdict.round:
             if known.round == self._vote_round:
-                self._judge(known.commits)
+                self._decide(known.commits)
             self._verdict = known
 
-    def _give_up_votes_before(self, this: int) -> None:
-        """Fail an undecided earlier round. A rank that has moved on to ``this`` will never vote in it."""
-        judged = self._verdict.round if self._verdict else 0
-        if judged < self._vote_round < this:
-            self._judge(False)
+    def _fail_undecided_round(self, round_number: int) -> None:
+        """Fail an undecided earlier round. A rank that has started a later round will never vote in it."""
+        decided = self._verdict.round if self._verdict else 0
+        if decided < self._vote_round < round_number:
+            self._decide(False)
 
-    def _judge(self, commits: bool) -> None:
+    def _decide(self, commits: bool) -> None:
         self._verdict = Verdict(self._incarnation, self._vote_round, commits)
         self._effects.append(Answer(tuple([peer for peer, _ in self._votes.values()]), self._verdict))
         self._votes.clear()
@@ -276,7 +293,7 @@ class GroupCore:
         return effects
 
 
-def together(ranks: list[Participant]) -> Participant:
+def merge_requests(ranks: list[Participant]) -> Participant:
     """Combine the requests of a group's ranks, given in rank order, into one."""
     first = ranks[0]
     step, committed_in = min((rank.step, rank.committed_in) for rank in ranks)
@@ -292,11 +309,11 @@ def together(ranks: list[Participant]) -> Participant:
         can_stand=all(rank.can_stand for rank in ranks),
         stops=stops,
         stop_reason=stop_reason,
-        report=_combined([rank.report for rank in ranks]),
+        report=_merge_reports([rank.report for rank in ranks]),
     )
 
 
-def _combined(ranks: list[StepReport | None]) -> StepReport | None:
+def _merge_reports(ranks: list[StepReport | None]) -> StepReport | None:
     """Return the most specific failure of any rank, with the compute time of the slowest."""
     reports = [report for report in ranks if report is not None]
     if len(reports) < len(ranks):

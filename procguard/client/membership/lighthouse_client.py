@@ -23,7 +23,7 @@ from procguard.client.membership.requests import (
     NewIncarnation,
     RequestKind,
     Requests,
-    describe_refusal,
+    describe_rejection,
     describe_wait,
 )
 from procguard.client.membership.session import Reconnect, ToLighthouse
@@ -58,9 +58,9 @@ _log = logging.getLogger(__name__)
 RECEIVE_MAX = 1
 """Frames per read. The first is usually the reply, and polling for more adds latency."""
 PROBE_TIMEOUT_S = 1.0
-ROUNDS_TOLD_APART = 2
+HELLO_ROUNDS_MAX = 2
 """The lighthouse treats all higher values of ``Hello.rounds`` equally."""
-WAIT_TOLD_S = 10.0
+WAIT_LOG_AFTER_S = 10.0
 """Log the reason for a quorum wait after this time, and again whenever the waiting time has doubled."""
 
 
@@ -115,7 +115,7 @@ class LighthouseClient:
 
     def begin_round(self, number: int) -> None:
         """Record the round of a quorum request sent through the group's server, for later ``Hello``s."""
-        if self._requests.hello.rounds < ROUNDS_TOLD_APART:
+        if self._requests.hello.rounds < HELLO_ROUNDS_MAX:
             self._requests.hello = self._requests.hello._replace(rounds=number)
 
     def report_blocked(self, incarnation: Incarnation, text: str) -> None:
@@ -134,8 +134,8 @@ class LighthouseClient:
             LighthouseRejected: the lighthouse rejected the request, or another process holds the ID.
         """
         with self._lock:
-            if not self._talk(self._requests.join(self._clock(), topic), timeout_s):
-                self._raise_if_refused()
+            if not self._run_request(self._requests.join(self._clock(), topic), timeout_s):
+                self._raise_if_rejected()
                 self._transport.reconnect()  # drops unsent messages, which would delay close()
                 keys = self._transport.explain()
                 raise LighthouseUnreachable(explain_unreachable(self._where, timeout_s, keys))
@@ -143,16 +143,16 @@ class LighthouseClient:
 
     def quorum(
         self,
-        asks: Participant,
+        participant: Participant,
         timeout_s: float,
-        over: Callable[[], IncarnationOver | None] = lambda: None,
+        get_end: Callable[[], IncarnationOver | None] = lambda: None,
         waited_s: float = 0.0,
         stops: Callable[[], StopScope] = lambda: StopScope.NONE,
     ) -> Quorum:
         """Request the next quorum and wait for it.
 
         Args:
-            over: returns the end of this incarnation, if the listener has reported one. Polled during the
+            get_end: returns the end of this incarnation, if the listener has reported one. Polled during the
                 wait.
             waited_s: the time that the caller has already waited, for the error message.
             stops: returns the scope of this process's stop request. Polled during the wait.
@@ -170,10 +170,12 @@ class LighthouseClient:
 
         with self._lock:
             if self._leaving:
-                self._refuse()
-            self._note_end(over)
-            if not self._talk(requests.ask(asks, timeout_s, self._clock()), timeout_s, over, wanted):
-                self._raise_if_refused()
+                self._raise_shut_down()
+            self._check_incarnation_end(get_end)
+            if not self._run_request(
+                requests.ask(participant, timeout_s, self._clock()), timeout_s, get_end, wanted
+            ):
+                self._raise_if_rejected()
                 why = (requests.is_silent and self._transport.explain()) or describe_wait(requests.waiting)
                 raise QuorumTimeout(
                     f"no quorum within {timeout_s + waited_s:g} s at {self._where}: {why}; to wait longer, "
@@ -182,7 +184,7 @@ class LighthouseClient:
             assert requests.quorum is not None
             return requests.quorum
 
-    def lookup(self, timeout_s: float, over: Callable[[], IncarnationOver | None] = lambda: None) -> str:
+    def lookup(self, timeout_s: float, get_end: Callable[[], IncarnationOver | None] = lambda: None) -> str:
         """Return the address of the group's server, or "" on a timeout. Rejoins first after an eviction.
 
         Raises:
@@ -191,16 +193,16 @@ class LighthouseClient:
         requests = self._requests
 
         def eviction() -> IncarnationOver | None:
-            end = over()
+            end = get_end()
             return end if end is not None and end.cause.is_suspicion else None
 
         with self._lock:
             if self._leaving:
-                self._refuse()
+                self._raise_shut_down()
             if requests.group_end is not None:
                 return ""
-            self._note_end(eviction)
-            self._talk(requests.lookup(self._clock()), timeout_s, eviction)
+            self._check_incarnation_end(eviction)
+            self._run_request(requests.lookup(self._clock()), timeout_s, eviction)
             if requests.refusal is not None:
                 raise ReplicaGroupLost(
                     f"replica group {requests.hello.replica_id} cannot rejoin ({requests.refusal.text}); "
@@ -216,7 +218,7 @@ class LighthouseClient:
         self._leaving = True
         self._wakeup.wake()
         with self._lock:
-            return self._talk(self._requests.leave(step, self._clock(), reason), timeout_s)
+            return self._run_request(self._requests.leave(step, self._clock(), reason), timeout_s)
 
     def close(self) -> None:
         """Close the connection."""
@@ -224,44 +226,44 @@ class LighthouseClient:
             self._transport.close()
             self._wakeup.close()
 
-    def _talk(
+    def _run_request(
         self,
         effects: tuple[Effect, ...],
         timeout_s: float,
-        over: Callable[[], IncarnationOver | None] = lambda: None,
+        get_end: Callable[[], IncarnationOver | None] = lambda: None,
         stops: Callable[[], StopScope] = lambda: StopScope.NONE,
     ) -> bool:
         """Run a request to completion. Return False on a timeout or a permanent rejection."""
         requests = self._requests
         began_at = self._clock()
-        give_up_at = began_at + timeout_s
+        deadline = began_at + timeout_s
         stop_at = inf
-        tell_at = began_at + WAIT_TOLD_S if requests.pending is RequestKind.QUORUM else inf
+        log_at = began_at + WAIT_LOG_AFTER_S if requests.pending is RequestKind.QUORUM else inf
         suspensions = Suspensions(began_at)
         self._perform(effects)
         while not requests.done:
             if self._leaving and requests.pending is not RequestKind.LEAVE:
-                self._refuse()
+                self._raise_shut_down()
             now = self._clock()
             if wanted := stops():
                 stop_at = min(stop_at, requests.stop_deadline(now))
-                if requests.is_in_vain or now >= stop_at:
-                    self._forgo(wanted, now)
+                if requests.quorum_may_never_form or now >= stop_at:
+                    self._withdraw_request(wanted, now)
                     return True
-            if now >= give_up_at or requests.refused:
-                requests.give_up()
+            if now >= deadline or requests.refused:
+                requests.clear_pending()
                 return False
-            if now >= tell_at:
-                tell_at += now - began_at
+            if now >= log_at:
+                log_at += now - began_at
                 why = describe_wait(requests.waiting)
                 _log.warning("No quorum for %.0f s, still waiting: %s", now - began_at, why)
-            wait_s = min(requests.next_deadline(), give_up_at, tell_at) - now
+            wait_s = min(requests.next_deadline(), deadline, log_at) - now
             if self._transport.wait(max(0.0, wait_s), (self._wakeup.fileno(),)):
                 self._wakeup.clear()
             if suspended_s := suspensions.since_last(self._clock()):
-                give_up_at += suspended_s
+                deadline += suspended_s
                 requests.extend(suspended_s)
-            self._note_end(over)
+            self._check_incarnation_end(get_end)
             for frame in self._transport.receive(RECEIVE_MAX):
                 self._receive(frame)
             if requests.done:
@@ -269,21 +271,21 @@ class LighthouseClient:
             self._perform(requests.time_passed(self._clock()))
         return True
 
-    def _forgo(self, stops: StopScope, now: float) -> None:
+    def _withdraw_request(self, stops: StopScope, now: float) -> None:
         """Withdraw the quorum request and raise ``QuorumForgone``, unless a quorum has formed meanwhile."""
         requests = self._requests
-        all_wait = requests.is_in_vain and not requests.is_silent
-        is_answered = self._talk(requests.withdraw(stops, now), WITHDRAWAL_TIMEOUT_S)
+        all_wait = requests.quorum_may_never_form and not requests.is_silent
+        is_answered = self._run_request(requests.withdraw(stops, now), WITHDRAWAL_TIMEOUT_S)
         if requests.quorum is None:
             why = describe_wait(requests.waiting)
-            all_wait = all_wait and is_answered and not requests.incarnation_over
+            all_wait = all_wait and is_answered and not requests.has_incarnation_ended
             text = f"stop requested while waiting for a quorum: {why}"
             reason = requests.drain.reason if requests.drain else ""
             raise QuorumForgone(text, stops, reason, all_wait=all_wait)
 
-    def _note_end(self, over: Callable[[], IncarnationOver | None]) -> None:
+    def _check_incarnation_end(self, get_end: Callable[[], IncarnationOver | None]) -> None:
         """Check whether the listener reported the incarnation's end, so that no request claims it."""
-        end = over()
+        end = get_end()
         if end is not None:
             self._perform(self._requests.incarnation_ended(end.incarnation, end.epoch))
 
@@ -296,7 +298,7 @@ class LighthouseClient:
         self._perform(self._requests.receive(message, self._clock()))
         refusal = self._requests.refusal
         if refusal is not None and earlier is None and not self._requests.refused:
-            text = describe_refusal(refusal, self._requests.hello.replica_id)
+            text = describe_rejection(refusal, self._requests.hello.replica_id)
             _log.warning("The lighthouse at %s rejected the request, retrying: %s", self._where, text)
 
     def _perform(self, effects: tuple[Effect, ...]) -> None:
@@ -309,27 +311,27 @@ class LighthouseClient:
                 self._on_heartbeats_lost()
             elif isinstance(effect, Reconnect):
                 if self._requests.welcome is None:
-                    why = _why_silent(self._where, self._transport.explain())
+                    why = _diagnose_silence(self._where, self._transport.explain())
                     _log.warning("No response from the lighthouse at %s, retrying: %s", self._where, why)
                 self._transport.reconnect()
 
-    def _refuse(self) -> NoReturn:
-        self._requests.give_up()
+    def _raise_shut_down(self) -> NoReturn:
+        self._requests.clear_pending()
         raise UsageError("this Manager is shut down")
 
-    def _raise_if_refused(self) -> None:
+    def _raise_if_rejected(self) -> None:
         refusal = self._requests.refusal
         if refusal is not None:
-            text = describe_refusal(refusal, self._requests.hello.replica_id)
+            text = describe_rejection(refusal, self._requests.hello.replica_id)
             raise LighthouseRejected(f"the lighthouse at {self._where} rejected the request: {text}")
 
 
 def explain_unreachable(where: str, timeout_s: float, keys: str = "") -> str:
     """Probe the address and describe the likely cause. ``keys`` describes a key problem, if any."""
-    return f"no lighthouse answered at {where} within {timeout_s:g} s: {_why_silent(where, keys)}"
+    return f"no lighthouse answered at {where} within {timeout_s:g} s: {_diagnose_silence(where, keys)}"
 
 
-def _why_silent(where: str, keys: str) -> str:
+def _diagnose_silence(where: str, keys: str) -> str:
     host, _, port = where.split(" ", 1)[0].rpartition(":")
     return keys or _probe(host.strip("[]"), int(port))
 

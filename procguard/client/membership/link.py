@@ -144,5 +144,5 @@ class ListenerLink(Link):
 
 def link_pair() -> tuple[socket.socket, socket.socket]:
     """Return two connected sockets, which child processes inherit only if they are passed explicitly."""
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
-    return own(ours), own(theirs)
+    local, remote = socket.socketpair(socket.AF_UNIX, socket.SOCK_STREAM)
+    return own(local), own(remote)

@@ -27,8 +27,8 @@ from procguard.wire.listener_messages import LINK, PeerNotices, Stop
 from procguard.wire.messages import Cause, Phase, StopScope, listener_topic
 
 NONCE_BYTES = 16
-END_TIMEOUT_S = 2.0
-VERDICT_TIMEOUT_S = 0.1
+EXIT_TIMEOUT_S = 2.0
+EXIT_STATUS_TIMEOUT_S = 0.1
 
 
 class Listener(Protocol):
@@ -76,23 +76,23 @@ class ListenerProcess:
             raise OSError(
                 f"{sys.executable} is a frozen program; run the trainer with a regular Python interpreter"
             )
-        with ExitStack() as on_failure, ExitStack() as after_all:
-            ours, theirs = link_pair()
-            on_failure.callback(ours.close)
-            after_all.callback(theirs.close)
+        with ExitStack() as on_failure, ExitStack() as cleanup:
+            local, remote = link_pair()
+            on_failure.callback(local.close)
+            cleanup.callback(remote.close)
             secret_fd = None
             if secret:
                 secret_fd = _pipe_with(secret)
-                after_all.callback(os.close, secret_fd)
+                cleanup.callback(os.close, secret_fd)
             self._process = spawn_python(
                 program,
                 [*arguments, new_topic().hex()],
-                (theirs.fileno(), watched.memfd, watched.pidfd, secret_fd),
+                (remote.fileno(), watched.memfd, watched.pidfd, secret_fd),
                 _environ(),
             )
             on_failure.pop_all()
         self.pid: int | None = self._process.pid
-        self.link = Link(ours)
+        self.link = Link(local)
         LINK.prepare(PeerNotices)  # overlaps with the listener's startup
 
     @property
@@ -103,11 +103,11 @@ class ListenerProcess:
         self.link.send(Stop())
         self.link.close()
         threading.Thread(
-            target=self._end, args=(END_TIMEOUT_S,), name="procguard-reaper", daemon=True
+            target=self._end, args=(EXIT_TIMEOUT_S,), name="procguard-reaper", daemon=True
         ).start()
 
     def ended_with(self) -> str:
-        if not self._end(VERDICT_TIMEOUT_S):
+        if not self._end(EXIT_STATUS_TIMEOUT_S):
             return "it stopped reading from its connection"
         status = self._process.status
         if status is None:
@@ -115,14 +115,14 @@ class ListenerProcess:
         code = os.waitstatus_to_exitcode(status)
         return f"signal {-code}" if code < 0 else f"exit code {code}"
 
-    def _end(self, patience_s: float) -> bool:
-        """Reap the process, killing it after ``patience_s``. Return False if it had to be killed."""
-        went = self._process.wait(patience_s)
-        if not went:
+    def _end(self, timeout_s: float) -> bool:
+        """Reap the process, killing it after ``timeout_s``. Return False if it had to be killed."""
+        has_exited = self._process.wait(timeout_s)
+        if not has_exited:
             self._process.kill()
-            self._process.wait(END_TIMEOUT_S)  # bounded, because it may be stuck in the kernel
+            self._process.wait(EXIT_TIMEOUT_S)  # bounded, because it may be stuck in the kernel
         self._process.close()
-        return went
+        return has_exited
 
 
 class ListenerThread:
@@ -140,10 +140,10 @@ class ListenerThread:
         *,
         pass_notices: bool,
     ) -> None:
-        ours, theirs = link_pair()
-        self.link = Link(ours)
+        local, remote = link_pair()
+        self.link = Link(local)
         session = Session(threaded=True, topic=topic, pass_notices=pass_notices)
-        self._inner = Link(theirs)
+        self._inner = Link(remote)
         self._transport = transport
         self._group_service = GroupService(open_server)
         self._loop = ListenerLoop(session, transport, self._inner, ThreadWatch(status), self._group_service)
@@ -188,10 +188,10 @@ def new_topic() -> bytes:
 def _pipe_with(content: bytes) -> int:
     """Return a pipe with ``content``. Use a single ``read``, because a forked child may delay the EOF."""
     assert len(content) <= select.PIPE_BUF  # so that the write cannot block
-    ours, theirs = os.pipe()
-    os.write(theirs, content)
-    os.close(theirs)
-    return ours
+    read_end, write_end = os.pipe()
+    os.write(write_end, content)
+    os.close(write_end)
+    return read_end
 
 
 def _environ() -> dict[str, str]:

@@ -38,9 +38,9 @@ _log = logging.getLogger(__name__)
 
 FRAMES_MAX = 1
 """Frames per read and connection. Polling for more would delay a notification by 0.05 ms."""
-REST_S = 0.005
+YIELD_CPU_S = 0.005
 """The pause after reporting the trainer's exit. It leaves the CPU to the survivors, which must react."""
-PROOF_WAIT_S = 0.2
+EXIT_CONFIRMATION_TIMEOUT_S = 0.2
 """How long the process watcher may take to confirm the trainer's exit after the link has closed."""
 
 
@@ -112,7 +112,7 @@ class ListenerLoop:
         if self._link_open and self._link.fileno() in ready:
             self._receive_from_trainer(now)
         if any(fd in ready for fd in watched):
-            self._look(now)
+            self._poll_trainer(now)
         self._send(self._group_service.run_once(now))
         for frame in self._transport.receive(FRAMES_MAX):
             self._receive(frame, now)
@@ -120,11 +120,11 @@ class ListenerLoop:
             if (message := self._decode(frame[frame.find(b"\0") + 1 :])) is not None:
                 self._perform(self._session.receive_published(message, now))
         if now >= self._session.next_deadline():
-            self._perform(self._session.time_passed(self._look(now), now))
+            self._perform(self._session.time_passed(self._poll_trainer(now), now))
         if self._session.is_left_behind:  # the trainer may be unable to report that itself
             ProgressChannel().send(Report(os.getpid(), is_left_behind=True))
 
-    def _look(self, now: float) -> TrainerStatus:
+    def _poll_trainer(self, now: float) -> TrainerStatus:
         """Return the trainer's status, and pass its exit to the session immediately."""
         if self._watch is None:
             return TrainerStatus()
@@ -133,7 +133,7 @@ class ListenerLoop:
             self._watch = None
             self._quit_at = inf
             self._perform(self._session.trainer_died(cause, trainer.step, now))
-            self._pause(REST_S)
+            self._pause(YIELD_CPU_S)
         return trainer
 
     def _receive_from_trainer(self, now: float) -> None:
@@ -154,9 +154,9 @@ class ListenerLoop:
         if self._watch is None:
             self._perform(self._session.trainer_died(Cause(CauseKind.PROCESS_EXIT), 0, now))
             return
-        self._look(now)
+        self._poll_trainer(now)
         if self._watch is not None:
-            self._quit_at = now + PROOF_WAIT_S
+            self._quit_at = now + EXIT_CONFIRMATION_TIMEOUT_S
 
     def _receive(self, frame: bytes, now: float) -> None:
         if (message := self._decode(frame)) is not None:

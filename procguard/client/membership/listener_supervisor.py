@@ -69,8 +69,8 @@ class FailureObserver(Protocol):
 class ListenerSlot:
     """The listener of one kind (process or thread), and when the next may be started."""
 
-    def __init__(self, what: str, start: Callable[[], Listener]) -> None:
-        self.what = what
+    def __init__(self, description: str, start: Callable[[], Listener]) -> None:
+        self.description = description
         self.start = start
         self.listener: Listener | None = None
         self.watched: tuple[int, ...] = ()
@@ -103,7 +103,7 @@ class WatchedFd(NamedTuple):
     is_end: bool
 
 
-def _ends_first(ready: tuple[selectors.SelectorKey, int]) -> bool:
+def _exits_last(ready: tuple[selectors.SelectorKey, int]) -> bool:
     return ready[0].data is not None and ready[0].data.is_end
 
 
@@ -136,7 +136,7 @@ class ListenerKeeper:
         self._worker = worker
         self._clock = clock
         self._lock = threading.Lock()
-        self._introduction: Joining | Joined | None = None
+        self._first_message: Joining | Joined | None = None
         """The first message to a new listener."""
         self._in_quorum: InQuorum | None = None
         self._incarnation_over: IncarnationOver | None = None
@@ -158,7 +158,7 @@ class ListenerKeeper:
 
     def start_listeners(self, joining: Joining) -> None:
         """Start the initial listeners, whose startup overlaps with the trainer's join."""
-        self._introduction = joining
+        self._first_message = joining
         for slot in self._slots:
             slot.starting(self._clock())
             self._start(slot)
@@ -166,7 +166,7 @@ class ListenerKeeper:
     def joined(self, joined: Joined) -> None:
         """Make the listeners send heartbeats for a new incarnation."""
         with self._lock:
-            self._introduction, self._in_quorum, self._incarnation_over = joined, None, None
+            self._first_message, self._in_quorum, self._incarnation_over = joined, None, None
         self.send(joined)
 
     def start(self) -> None:
@@ -264,7 +264,7 @@ class ListenerKeeper:
         """Wait for the next event and handle it."""
         self._fill_slots()
         ready = self._selector.select(self._timeout_s())
-        for key, _ in sorted(ready, key=_ends_first):
+        for key, _ in sorted(ready, key=_exits_last):
             if key.data is None:
                 self._wakeup.clear()
             elif key.data.slot.listener is key.data.listener:  # otherwise it was just stopped
@@ -274,7 +274,7 @@ class ListenerKeeper:
     def _read(self, watched: WatchedFd) -> None:
         messages = None if watched.is_end else watched.listener.link.receive()
         if messages is None:
-            self._restart(watched.slot, partial(_report_end, watched.slot.what))
+            self._restart(watched.slot, partial(_report_end, watched.slot.description))
             return
         for message in messages:
             self._receive(watched.slot, message)
@@ -311,7 +311,7 @@ class ListenerKeeper:
             slot.is_starting = False
             if str(error) != slot.problem:  # do not repeat the warning on every retry
                 slot.problem = str(error)
-                _log.warning("The %s could not be started, retrying: %s", slot.what, error)
+                _log.warning("The %s could not be started, retrying: %s", slot.description, error)
         else:
             self._started(slot, listener)
         self._wake()
@@ -319,7 +319,7 @@ class ListenerKeeper:
     def _started(self, slot: ListenerSlot, listener: Listener) -> None:
         slot.problem = ""
         with self._lock:
-            for message in (self._introduction, self._in_quorum):
+            for message in (self._first_message, self._in_quorum):
                 if message is not None:
                     listener.link.send(message)
             too_late = self._closing
@@ -409,6 +409,6 @@ class ListenerKeeper:
         return listener
 
 
-def _report_end(what: str, listener: Listener) -> None:
+def _report_end(description: str, listener: Listener) -> None:
     listener.link.close()
-    _log.warning("The %s exited (%s); restarting it", what, listener.ended_with())
+    _log.warning("The %s exited (%s); restarting it", description, listener.ended_with())

@@ -193,7 +193,7 @@ class Membership:
         """Wait until the listener process is ready. From then on, a crash is reported immediately."""
         self._keeper.await_listener(timeout_s)
 
-    def quorum(self, asks: Participant, timeout_s: float, *, goes_on: bool = False) -> Quorum:
+    def quorum(self, participant: Participant, timeout_s: float, *, goes_on: bool = False) -> Quorum:
         """Join the next quorum with all ranks of the group, or reuse the last one if all of them can.
 
         It first waits for the listener process. Otherwise early crashes, which are the most likely, would be
@@ -205,20 +205,20 @@ class Membership:
             ReplicaGroupLost: another rank of the group has exited.
         """
         asked_at = time.monotonic()
-        observes = self._group is None and asks.report is not None and asks.report.observes
+        observes = self._group is None and participant.report is not None and participant.report.observes
         waited_s = 0.0 if observes else self._keeper.await_listener(min(LISTENER_PATIENCE_S, timeout_s / 2))
         timeout_s -= waited_s
         if self._group is not None:
-            formed = self._group.quorum(asks, self._client.epoch, timeout_s, waited_s, goes_on=goes_on)
+            formed = self._group.quorum(participant, self._client.epoch, timeout_s, waited_s, goes_on=goes_on)
             quorum, epoch = formed.quorum, formed.epoch
         else:
             keeper = self._keeper
             quorum = self._client.quorum(
-                asks, timeout_s, lambda: keeper.incarnation_over, waited_s, self._wanted_stop
+                participant, timeout_s, lambda: keeper.incarnation_over, waited_s, self._wanted_stop
             )
             epoch = self._client.epoch
         if quorum.directive is not None and quorum.directive.is_late and not quorum.directive.loss:
-            self._departure.state_peer_finished(quorum.directive.lost_step)
+            self._departure.record_peer_finished(quorum.directive.lost_step)
         if not quorum.is_trial:
             self._keeper.in_quorum(InQuorum(epoch, quorum.claim), asked_at)
         return quorum

@@ -47,8 +47,8 @@ from procguard.system.proc import ProcEntry, ProcStat, reaped_exit_status
 _log = logging.getLogger(__name__)
 
 PAGE_BYTES = mmap.PAGESIZE
-PROOF_ATTEMPTS_MAX = 20
-PROOF_INTERVAL_S = 0.001
+LEADER_POLLS_MAX = 20
+LEADER_POLL_INTERVAL_S = 0.001
 HANDOVER_PAUSE_S = 0.01
 
 # Page layout: the mutex, then 64-bit words that start on a separate cache line.
@@ -275,7 +275,7 @@ class ProcessWatcher:
 
     def _examine(self, released: bool) -> ProcessState:
         if self._entry is None:
-            return self._ask_pidfd()
+            return self._poll_pidfd()
         try:
             stat = self._entry.stat()
             self._exit_status_hidden |= stat.exit_status is None
@@ -286,7 +286,7 @@ class ProcessWatcher:
                 status = self._exit_status_of(self._entry.stat())
                 return ProcessState(stat.letter, True, _death_of_dump(status, self._entry.may_leave_core()))
         except ProcessLookupError:
-            return self._gone()
+            return self._reaped_state()
         if released and self._owner == _OWNED_BY_LEADER:
             return ProcessState(stat.letter, death=Death(exec=True))
         if released:
@@ -296,12 +296,12 @@ class ProcessWatcher:
     def _exit_status_of(self, stat: ProcStat) -> int | None:
         return None if self._exit_status_hidden else stat.exit_status
 
-    def _ask_pidfd(self) -> ProcessState:
+    def _poll_pidfd(self) -> ProcessState:
         poller = select.poll()
         poller.register(self._pidfd, select.POLLIN)
-        return self._gone() if poller.poll(0) else ProcessState(_LETTER_UNKNOWN)
+        return self._reaped_state() if poller.poll(0) else ProcessState(_LETTER_UNKNOWN)
 
-    def _gone(self) -> ProcessState:
+    def _reaped_state(self) -> ProcessState:
         return ProcessState(_LETTER_GONE, death=Death.of_exit_status(reaped_exit_status(self._pidfd)))
 
     def _forget_mutex(self) -> None:
@@ -362,10 +362,10 @@ def _open_entry(pidfd: int) -> ProcEntry | None:
 def _await_leader(entry: ProcEntry) -> None:
     """Wait briefly for the main thread to exit, because a killed process's threads exit in any order."""
     try:
-        for _ in range(PROOF_ATTEMPTS_MAX):
+        for _ in range(LEADER_POLLS_MAX):
             if entry.stat().exiting:
                 return
-            time.sleep(PROOF_INTERVAL_S)
+            time.sleep(LEADER_POLL_INTERVAL_S)
     except ProcessLookupError:  # already reaped
         return
 

@@ -59,7 +59,7 @@ class RequestKind(Enum):
     LEAVE = auto()
 
 
-_ABOUT_QUORUM = RequestKind.QUORUM, RequestKind.WITHDRAWAL
+_QUORUM_KINDS = RequestKind.QUORUM, RequestKind.WITHDRAWAL
 _ACKNOWLEDGED = {RequestKind.WITHDRAWAL: KIND_OF[QuorumRequest], RequestKind.LEAVE: KIND_OF[Leave]}
 
 
@@ -103,13 +103,13 @@ class Requests:
         """Why the replica group cannot rejoin: one of its ranks has exited or left."""
         self.refusal: Rejected | None = None
         """The last rejection. It is permanent unless its reason is ``ID_IN_USE``."""
-        self._first = 0, 0
+        self._first_welcome = 0, 0
         """The epoch and sequence number of the first Welcome. Earlier notifications are irrelevant."""
-        self._over = False
-        self._over_since = 0
+        self._has_ended = False
+        self._ended_in_epoch = 0
         """The epoch of the lighthouse that ended the current incarnation."""
         self._topic = b""
-        self._asks: Participant | None = None
+        self._participant: Participant | None = None
         self._expires_at = inf
         self._leave: Leave | None = None
         self._retry = RetryTimer(RETRY_LAST_S)
@@ -128,9 +128,9 @@ class Requests:
         return self.refusal is not None and self.refusal.reason is not Rejection.ID_IN_USE
 
     @property
-    def incarnation_over(self) -> bool:
+    def has_incarnation_ended(self) -> bool:
         """Whether the current incarnation has ended, so that the next request would rejoin."""
-        return self._over
+        return self._has_ended
 
     @property
     def is_silent(self) -> bool:
@@ -138,7 +138,7 @@ class Requests:
         return self._silence_s > SILENCE_FIRST_S
 
     @property
-    def is_in_vain(self) -> bool:
+    def quorum_may_never_form(self) -> bool:
         """Whether a quorum may never form: the lighthouse is silent, or too few replicas are alive."""
         if self.is_silent:
             return True
@@ -147,8 +147,8 @@ class Requests:
 
     def stop_deadline(self, now: float) -> float:
         """Return when to withdraw the quorum request, for a stop that is requested now."""
-        assert self._asks is not None
-        return self._asks.stop_deadline(now)
+        assert self._participant is not None
+        return self._participant.stop_deadline(now)
 
     def join(self, now: float, topic: bytes = b"") -> tuple[Effect, ...]:
         """Send Hello until a Welcome arrives. For an existing member, this renews the lease.
@@ -162,11 +162,11 @@ class Requests:
         self._topic = topic
         return self._start(now)
 
-    def ask(self, asks: Participant, ttl_s: float, now: float) -> tuple[Effect, ...]:
+    def ask(self, participant: Participant, ttl_s: float, now: float) -> tuple[Effect, ...]:
         """Request a quorum, which is in ``self.quorum`` once ``done``. The incarnation is filled in here."""
         self.pending = RequestKind.QUORUM
         self.quorum = self.waiting = self.drain = None
-        self._asks = asks
+        self._participant = participant
         self._expires_at = now + ttl_s
         return self._start(now)
 
@@ -178,14 +178,14 @@ class Requests:
         Args:
             stops: the scope of the stop. Peers do not wait for a replica that is leaving.
         """
-        assert self._asks is not None
-        if self._over:
-            self.give_up()
+        assert self._participant is not None
+        if self._has_ended:
+            self.clear_pending()
             return ()
         if self.is_silent:
             self._effects.append(Reconnect())  # drops queued requests, which would be delivered first
         self.pending = RequestKind.WITHDRAWAL
-        self._asks = self._asks._replace(stops=stops)
+        self._participant = self._participant._replace(stops=stops)
         self._expires_at = now
         return self._start(now)
 
@@ -202,14 +202,14 @@ class Requests:
 
     def leave(self, step: int, now: float, reason: LeaveReason = LeaveReason.UNSTATED) -> tuple[Effect, ...]:
         """Send ``Leave`` until acknowledged. An evicted replica sends it only if there is a ``reason``."""
-        if self.welcome is None or (self._over and not reason):
-            self.give_up()
+        if self.welcome is None or (self._has_ended and not reason):
+            self.clear_pending()
             return ()
         self.pending = RequestKind.LEAVE
         self._leave = Leave(self.hello.token, self.welcome.incarnation, step, reason)
         return self._start(now)
 
-    def give_up(self) -> None:
+    def clear_pending(self) -> None:
         """Clear the pending request and stop retrying."""
         self.pending = RequestKind.NONE
         self._retry.due_at = self._silent_at = inf
@@ -224,9 +224,9 @@ class Requests:
         if welcome is not None and welcome.incarnation == incarnation:
             if welcome.epoch > epoch:
                 self._effects.append(NewIncarnation(welcome))
-            elif not self._over:
-                self._over = True
-                self._over_since = epoch
+            elif not self._has_ended:
+                self._has_ended = True
+                self._ended_in_epoch = epoch
         return self._flush()
 
     def receive(self, message: Message, now: float) -> tuple[Effect, ...]:
@@ -243,14 +243,14 @@ class Requests:
             self._looked_up(message)
         elif isinstance(message, Rejoin):
             self._rejoin(message, now)
-        elif isinstance(message, HelloWanted) and self._over and self.pending is RequestKind.LEAVE:
-            self.give_up()
+        elif isinstance(message, HelloWanted) and self._has_ended and self.pending is RequestKind.LEAVE:
+            self.clear_pending()
         elif isinstance(message, HelloWanted):
             self._send_hello()
         elif isinstance(message, Rejected):
             self.refusal = message
         elif isinstance(message, Ack) and message.kind == _ACKNOWLEDGED.get(self.pending):
-            self.give_up()
+            self.clear_pending()
         if self.pending is not RequestKind.NONE:
             self._reset_silence(now)
         return self._flush()
@@ -283,16 +283,16 @@ class Requests:
 
     def _request(self, now: float) -> None:
         """Send the message that the request needs next, and schedule a retry."""
-        rejoins = self._over and self.pending is not RequestKind.LEAVE
+        rejoins = self._has_ended and self.pending is not RequestKind.LEAVE
         if self.welcome is None or rejoins or self.pending is RequestKind.JOIN:
             self._send_hello()
-        elif self.pending in _ABOUT_QUORUM:
-            assert self._asks is not None
-            asks = self._asks
-            if asks.incarnation != self.welcome.incarnation:
-                asks = asks._replace(incarnation=self.welcome.incarnation)
+        elif self.pending in _QUORUM_KINDS:
+            assert self._participant is not None
+            participant = self._participant
+            if participant.incarnation != self.welcome.incarnation:
+                participant = participant._replace(incarnation=self.welcome.incarnation)
             ttl_s = max(0.0, self._expires_at - now)
-            self._effects.append(ToLighthouse(QuorumRequest(self.hello.token, ttl_s, asks)))
+            self._effects.append(ToLighthouse(QuorumRequest(self.hello.token, ttl_s, participant)))
         elif self.pending is RequestKind.LOOKUP:
             self._effects.append(ToLighthouse(Lookup(self.hello.token)))
         elif self.pending is RequestKind.LEAVE:
@@ -304,7 +304,7 @@ class Requests:
         """Send a Hello that claims the current incarnation. An ended one needs ``force_claim``."""
         hello = self.hello._replace(epoch=self.epoch, topic=self._topic)
         self._topic = b""
-        if self.welcome is not None and (force_claim or not self._over):
+        if self.welcome is not None and (force_claim or not self._has_ended):
             claim = self._last_quorum.claim if self._last_quorum else None
             hello = hello._replace(claim=Claim(self.welcome.incarnation, claim))
         self._effects.append(ToLighthouse(hello))
@@ -314,33 +314,35 @@ class Requests:
         if welcome.epoch < self.epoch:
             return
         if known is not None and welcome.incarnation < known.incarnation:
-            if welcome.epoch > max(known.epoch, self._over_since):
+            if welcome.epoch > max(known.epoch, self._ended_in_epoch):
                 self._send_hello(force_claim=True)  # a delayed Hello registered an earlier incarnation
             return
-        returns = self._over and known is not None and welcome.incarnation == known.incarnation
-        if returns and welcome.epoch <= self._over_since:
+        is_revived = self._has_ended and known is not None and welcome.incarnation == known.incarnation
+        if is_revived and welcome.epoch <= self._ended_in_epoch:
             return  # a reply to a Hello from before the incarnation ended
         self.epoch = welcome.epoch
         if known is not None:  # a rejoining process still needs the notifications published meanwhile
-            welcome = welcome._replace(seq=self._first[1] if welcome.epoch == self._first[0] else 0)
+            welcome = welcome._replace(
+                seq=self._first_welcome[1] if welcome.epoch == self._first_welcome[0] else 0
+            )
         else:
-            self._first = welcome.epoch, welcome.seq
+            self._first_welcome = welcome.epoch, welcome.seq
         self.welcome = welcome
         self.refusal = None
-        self._over = False
-        if known is None or welcome.incarnation != known.incarnation or returns:
+        self._has_ended = False
+        if known is None or welcome.incarnation != known.incarnation or is_revived:
             self._last_quorum = None
             self._effects.append(NewIncarnation(welcome))
         if self.pending is RequestKind.JOIN:
-            self.give_up()
+            self.clear_pending()
         elif self.pending is not RequestKind.NONE:
             self._request(now)
 
     def _rejoin(self, rejoin: Rejoin, now: float) -> None:
-        if self.welcome is None or rejoin.incarnation != self.welcome.incarnation or self._over:
+        if self.welcome is None or rejoin.incarnation != self.welcome.incarnation or self._has_ended:
             return
-        self._over = True
-        self._over_since = self.epoch
+        self._has_ended = True
+        self._ended_in_epoch = self.epoch
         if rejoin.cause.kind is CauseKind.HEARTBEAT_TIMEOUT:
             self._effects.append(HeartbeatsLost())
         if self.hello.group_world_size > 1 and not rejoin.cause.is_suspicion:
@@ -348,33 +350,33 @@ class Requests:
         if self.pending is RequestKind.LEAVE and self._leave is not None and self._leave.reason:
             return
         if self.pending in _ACKNOWLEDGED or self.group_end is not None:
-            self.give_up()
+            self.clear_pending()
         elif self.pending is not RequestKind.NONE:
             self._request(now)
 
     def _looked_up(self, found: LookedUp) -> None:
-        mine = self.welcome is not None and found.incarnation == self.welcome.incarnation
-        if self.pending is RequestKind.LOOKUP and mine:
+        is_current = self.welcome is not None and found.incarnation == self.welcome.incarnation
+        if self.pending is RequestKind.LOOKUP and is_current:
             self.peer_step = found.peer_step
-        if self.pending is RequestKind.LOOKUP and mine and found.group_address:
+        if self.pending is RequestKind.LOOKUP and is_current and found.group_address:
             self.group_address = found.group_address
-            self.give_up()
+            self.clear_pending()
 
     def _formed(self, formed: QuorumFormed) -> None:
-        if self.pending not in _ABOUT_QUORUM or self.welcome is None:
+        if self.pending not in _QUORUM_KINDS or self.welcome is None:
             return
         if formed.epoch < self.epoch:
             self._send_hello()  # raise the lighthouse's epoch, which came from the listener and is outdated
             return
-        assert self._asks is not None
-        me = (self.hello.replica_id, self.welcome.incarnation, self._asks.round)
+        assert self._participant is not None
+        own_entry = (self.hello.replica_id, self.welcome.incarnation, self._participant.round)
         members = formed.quorum.participants
-        if me in [(p.replica_id, p.incarnation, p.round) for p in members]:
+        if own_entry in [(p.replica_id, p.incarnation, p.round) for p in members]:
             self.quorum = formed.quorum
             self.epoch = formed.epoch
             if not formed.quorum.is_trial:
                 self._last_quorum = formed.quorum
-            self.give_up()
+            self.clear_pending()
 
     def _flush(self) -> tuple[Effect, ...]:
         effects, self._effects = self._effects, []
@@ -386,13 +388,13 @@ def describe_wait(waiting: QuorumWaiting | None) -> str:
     return str(waiting) if waiting else "the lighthouse did not answer"
 
 
-def describe_refusal(refused: Rejected, replica_id: str) -> str:
+def describe_rejection(refused: Rejected, replica_id: str) -> str:
     """Describe a rejection and how to fix it."""
-    remedies: dict[Any, str] = {
+    hints: dict[Any, str] = {
         Rejection.ID_IN_USE: (
             f" (pid {refused.pid} on {refused.host}); stop that process or use a replica_id other than "
             f"{replica_id!r}"
         ),
         Rejection.BURIED: "; restart the trainer",
     }
-    return refused.text + remedies.get(refused.reason, "")
+    return refused.text + hints.get(refused.reason, "")

@@ -64,7 +64,7 @@ from procguard.wire.messages import (
 from procguard.wire.protocol import KIND_OF, Message
 
 RETRY_FIRST_S = 0.1
-DEATH_REPORT_S = 10.0
+EXIT_REPORT_TIMEOUT_S = 10.0
 """How long the listener retries an unacknowledged exit report before it exits."""
 SILENCE_FIRST_S = 2.0
 """Reconnect after this much silence from the lighthouse, which sends a beacon every 0.5 s."""
@@ -74,7 +74,7 @@ BEACON_TIMEOUT_S = 1.0
 
 A reply shows that the request connection works, which avoids a reconnect while only broadcasts are lost.
 """
-TOGETHER_INTERVAL_S_MAX = 0.25
+ALIGNED_INTERVAL_S_MAX = 0.25
 """Half the beacon interval. Aligning longer intervals with beacons would add too many heartbeats."""
 RENEWALS_PER_LEASE = 8
 """How many times a standing quorum's lease is renewed within its duration."""
@@ -83,8 +83,8 @@ NOTICES_TIMEOUT_S = 10.0
 VITALS_INTERVAL_S = 3.0
 VITALS_CHANGE, VITALS_CHANGE_US = 0.05, 500
 """A compute time is reported early if its relative and absolute changes both exceed these limits."""
-EVER_SINCE = Incarnation(0, 0)
-ASKED_TO_END = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
+UNKNOWN_INCARNATION = Incarnation(0, 0)
+TERMINATION_SIGNALS = frozenset({signal.SIGTERM, signal.SIGINT, signal.SIGHUP})
 """The signals with which operators, schedulers and terminals request an exit, which counts as a departure.
 
 If SIGKILL follows, the earlier signal is not visible in the exit status, so the exit counts as a failure.
@@ -132,12 +132,12 @@ P = ParamSpec("P")
 
 class SessionState(Enum):
     NEW = auto()
-    GREETING = auto()
+    REGISTERING = auto()
     """A Hello was sent and is not answered yet."""
-    BEATING = auto()
-    SILENT = auto()
+    ACTIVE = auto()
+    INACTIVE = auto()
     """The incarnation has ended. The trainer may rejoin."""
-    REPORTING_DEATH = auto()
+    REPORTING_EXIT = auto()
     DONE = auto()
 
 
@@ -188,7 +188,7 @@ class HeartbeatSender:
         This never delays a heartbeat, or repeats one that was just sent.
         """
         was_just_sent = now - self._sent_at < self.interval_s / 10
-        if self.due_at < inf and not was_just_sent and self.interval_s <= TOGETHER_INTERVAL_S_MAX:
+        if self.due_at < inf and not was_just_sent and self.interval_s <= ALIGNED_INTERVAL_S_MAX:
             self.due_at = now
 
     def _has_changed(self, vitals: Vitals) -> bool:
@@ -304,7 +304,7 @@ class Session:
         self._topic, self._pass_notices = topic, pass_notices
         self._hello: Hello | None = None
         """The trainer's Hello. The claim and the epoch are filled in when it is sent."""
-        self._claim = Claim(EVER_SINCE, None)
+        self._claim = Claim(UNKNOWN_INCARNATION, None)
         self._heartbeats = HeartbeatSender(threaded)
         self._connection = ConnectionMonitor()
         self._notices = NoticeTracker()
@@ -327,15 +327,15 @@ class Session:
                 if message.asked_at:
                     yield ToTrainer(LighthouseHeard(message.asked_at))
             case Welcome() if message.incarnation == self._claim.incarnation:
-                if self.state is SessionState.GREETING and message.epoch >= notices.epoch:
-                    self.state, self._retry.due_at = SessionState.BEATING, inf
+                if self.state is SessionState.REGISTERING and message.epoch >= notices.epoch:
+                    self.state, self._retry.due_at = SessionState.ACTIVE, inf
                     yield ToTrainer(Ready())
                     yield from notices.check_for_gap(self._hello, message.epoch, message.seq)
-            case HelloWanted() if self.state is SessionState.BEATING:
+            case HelloWanted() if self.state is SessionState.ACTIVE:
                 text = f"The lighthouse restarted (epoch {message.epoch}); registering again"
                 yield _log(logging.INFO, text)
                 yield self._register(now)
-            case HelloWanted() if self.state is SessionState.REPORTING_DEATH and report is not None:
+            case HelloWanted() if self.state is SessionState.REPORTING_EXIT and report is not None:
                 yield ToLighthouse(self._hello_with_claim())  # reports of unknown members are not accepted
                 yield ToLighthouse(report)
             case Rejoin() if message.incarnation == self._claim.incarnation:
@@ -347,7 +347,7 @@ class Session:
                 self.is_left_behind = True
                 yield ToTrainer(ExcludedFromQuorum(message.quorum_id))
             case Ack() if report is not None and message.kind == KIND_OF[type(report)]:
-                self.state = SessionState.DONE if self._report_until < inf else SessionState.SILENT
+                self.state = SessionState.DONE if self._report_until < inf else SessionState.INACTIVE
                 self._exit_report, self._retry.due_at = None, inf
             case Diagnose() | Abort():
                 yield ToTrainer(message)
@@ -362,7 +362,7 @@ class Session:
             return
         if message.epoch < notices.epoch:
             # The trainer registered this member with an outdated epoch. A Hello raises the lighthouse's.
-            if self.state is SessionState.BEATING:
+            if self.state is SessionState.ACTIVE:
                 yield self._register(now)
             return
         notices.raise_epoch(message.epoch)
@@ -380,7 +380,7 @@ class Session:
         match message:
             case Joining() if self.state is SessionState.NEW:
                 self._hello = message.hello  # the trainer may crash as soon as the lighthouse has its Hello
-            case Joined() if self.state is not SessionState.REPORTING_DEATH:
+            case Joined() if self.state is not SessionState.REPORTING_EXIT:
                 yield from self._start_incarnation(message, now)
             case InQuorum():
                 self._claim, self.is_left_behind = self._claim._replace(quorum=message.quorum), False
@@ -388,7 +388,7 @@ class Session:
                 self._notices.raise_epoch(message.epoch)
             case UncaughtError():
                 self._uncaught = message.text
-                if message.exit_code is not None and self.state is not SessionState.REPORTING_DEATH:
+                if message.exit_code is not None and self.state is not SessionState.REPORTING_EXIT:
                     cause = Cause(CauseKind.PROCESS_EXIT, message.exit_code)
                     yield from self.trainer_died(cause, self._step, now)
                     self._report_until = inf  # the trainer would replace a listener that exits before it
@@ -405,13 +405,13 @@ class Session:
         """
         if self._hello is None:
             self.state = SessionState.DONE
-        elif self.state is SessionState.REPORTING_DEATH:
-            self._report_until = min(self._report_until, now + DEATH_REPORT_S)
+        elif self.state is SessionState.REPORTING_EXIT:
+            self._report_until = min(self._report_until, now + EXIT_REPORT_TIMEOUT_S)
         else:
             if self.state is SessionState.NEW:
                 self._connection.start(now)
             self._exit_report = _exit_report(self._hello, self._claim, cause, step, self._uncaught)
-            self.state, self._report_until = SessionState.REPORTING_DEATH, now + DEATH_REPORT_S
+            self.state, self._report_until = SessionState.REPORTING_EXIT, now + EXIT_REPORT_TIMEOUT_S
             self._heartbeats.due_at = inf
             self._retry.reset_delay()
             yield self._send_request(now)
@@ -428,10 +428,10 @@ class Session:
         if now >= self._connection.reconnect_at:
             yield from self._connection.reconnect(self._standing_lease_s, now)
             self._notices.expect_beacon(now)
-            if self.state in (SessionState.BEATING, SessionState.GREETING):
+            if self.state in (SessionState.ACTIVE, SessionState.REGISTERING):
                 yield self._register(now)
         if now >= min(self._notices.resync_at, self._notices.renew_at):
-            hello = self._hello if self.state is SessionState.BEATING else None
+            hello = self._hello if self.state is SessionState.ACTIVE else None
             yield from self._notices.resync(hello, self._standing_lease_s, now)
         if now >= self._retry.due_at:
             yield self._send_request(now)
@@ -442,7 +442,7 @@ class Session:
         """Return when ``time_passed`` is due. All times are monotonic seconds."""
         if self.state in (SessionState.NEW, SessionState.DONE):
             return inf
-        renew_at = self._notices.renew_at if self.state is SessionState.BEATING else inf
+        renew_at = self._notices.renew_at if self.state is SessionState.ACTIVE else inf
         send_at = min(self._heartbeats.due_at, self._retry.due_at, self._notices.resync_at, renew_at)
         return min(send_at, self._connection.reconnect_at, self._report_until)
 
@@ -468,9 +468,9 @@ class Session:
 
     def _end_incarnation(self, cause: Cause) -> Effects:
         """Stop the heartbeats. Notify the trainer, unless it is the only rank and has announced its leave."""
-        if self.state in (SessionState.SILENT, SessionState.REPORTING_DEATH):
+        if self.state in (SessionState.INACTIVE, SessionState.REPORTING_EXIT):
             return
-        self.state, self.is_left_behind = SessionState.SILENT, cause.kind is CauseKind.STALLED
+        self.state, self.is_left_behind = SessionState.INACTIVE, cause.kind is CauseKind.STALLED
         self._heartbeats.due_at = self._retry.due_at = inf
         is_only_rank = self._hello is None or self._hello.group_world_size == 1
         if cause.kind is not CauseKind.LEFT or cause.signal is not None or not is_only_rank:
@@ -478,7 +478,7 @@ class Session:
 
     def _register(self, now: float) -> Effect:
         """Send Hello with the claim until it is answered. Heartbeats continue meanwhile."""
-        self.state = SessionState.GREETING
+        self.state = SessionState.REGISTERING
         self._retry.reset_delay()
         return self._send_request(now)
 
@@ -512,10 +512,10 @@ class Session:
 def _exit_report(hello: Hello, claim: Claim, cause: Cause, step: int, uncaught: str) -> Obituary | Leave:
     """Return the message for a trainer's exit: a departure or a failure. ``uncaught`` is its exception."""
     if cause.exit_code == 0 and cause.kind is CauseKind.PROCESS_EXIT:
-        if claim.incarnation == EVER_SINCE:  # a Leave needs the incarnation
+        if claim.incarnation == UNKNOWN_INCARNATION:  # a Leave needs the incarnation
             return Obituary(hello.job_id, hello.token, hello.process, Cause(CauseKind.LEFT))
         return Leave(hello.token, claim.incarnation, step)
-    if cause.signal in ASKED_TO_END and not uncaught:  # a signal after an exception is still a failure
+    if cause.signal in TERMINATION_SIGNALS and not uncaught:  # a signal after an exception is still a failure
         cause = Cause(CauseKind.LEFT, signal=cause.signal)
     cause = cause._replace(text=cause.text or uncaught)
     return Obituary(hello.job_id, hello.token, hello.process, cause, step)

@@ -3,7 +3,7 @@
 ``subprocess`` waits for the EOF of a pipe to learn whether the program started. A child that another thread
 forks meanwhile holds a copy of that pipe, so the wait lasts as long as that child: hours, for a data loader
 worker. ``posix_spawn`` uses no pipe. It cannot change the working directory, close inherited descriptors or,
-in some Python builds, create a session, so the new process does that first, in ``settle_in``.
+in some Python builds, create a session, so the new process does that first, in ``finish_setup``.
 
 This module uses no third-party packages, because the new process imports it too.
 """
@@ -25,10 +25,10 @@ from procguard.system.signals import SENT_TO_ALL
 
 NO_FD = -1
 _FIRST_FD = 3
-_LOOK_INTERVAL_S = 0.01
-_FIRST = (
+_POLL_INTERVAL_S = 0.01
+_PREAMBLE = (
     "import sys; sys.path[:] = {path!a}; "
-    "from procguard.client.membership.spawn import settle_in; settle_in(); "
+    "from procguard.client.membership.spawn import finish_setup; finish_setup(); "
 )
 
 
@@ -49,9 +49,9 @@ class Child:
 
     def wait(self, timeout_s: float) -> bool:
         """Wait for the process to exit and reap it. Return False on a timeout."""
-        give_up_at = time.monotonic() + timeout_s
+        deadline = time.monotonic() + timeout_s
         while not self._is_reaped():
-            left_s = give_up_at - time.monotonic()
+            left_s = deadline - time.monotonic()
             if left_s <= 0:
                 return False
             self._await_end(left_s)
@@ -87,7 +87,7 @@ class Child:
 
     def _await_end(self, timeout_s: float) -> None:
         if self.end_fd is None:
-            time.sleep(min(_LOOK_INTERVAL_S, timeout_s))
+            time.sleep(min(_POLL_INTERVAL_S, timeout_s))
             return
         poller = select.poll()
         poller.register(self.end_fd, select.POLLIN)
@@ -108,12 +108,12 @@ def spawn_python(
     Raises:
         OSError: the process could not be started.
     """
-    numbers = _numbers_there([fd for fd in fds if fd is not None])
-    there = ",".join(str(NO_FD if fd is None else numbers[fd]) for fd in fds)
+    numbers = _child_fd_numbers([fd for fd in fds if fd is not None])
+    fd_list = ",".join(str(NO_FD if fd is None else numbers[fd]) for fd in fds)
     null = [(os.POSIX_SPAWN_OPEN, fd, os.devnull, os.O_RDWR, 0) for fd in range(_FIRST_FD)]
     pid = os.posix_spawn(
         sys.executable,
-        [sys.executable, "-c", _FIRST.format(path=_import_path()) + program, there, *arguments],
+        [sys.executable, "-c", _PREAMBLE.format(path=_import_path()) + program, fd_list, *arguments],
         environ,
         file_actions=[*((os.POSIX_SPAWN_DUP2, here, number) for here, number in numbers.items()), *null],
         setsigmask=SENT_TO_ALL,
@@ -133,7 +133,7 @@ def _import_path() -> list[str]:
     return [*([] if here in others else [here]), *others, first]
 
 
-def _numbers_there(fds: Sequence[int]) -> dict[int, int]:
+def _child_fd_numbers(fds: Sequence[int]) -> dict[int, int]:
     """Choose the descriptors' numbers in the new process, avoiding all of their current numbers.
 
     Duplicating a descriptor onto itself keeps it open only since glibc 2.29, and duplicating it onto another
@@ -145,7 +145,7 @@ def _numbers_there(fds: Sequence[int]) -> dict[int, int]:
     return {fd: first + place for place, fd in enumerate(fds)}
 
 
-def settle_in() -> None:
+def finish_setup() -> None:
     """Do the setup that ``posix_spawn`` cannot. Runs first in the new process.
 
     That includes creating a session: Python builds for an old glibc, such as conda's, do not support

@@ -90,7 +90,7 @@ class Conversation:
         return self.session.time_passed(now)
 
 
-class OwnEnd:
+class EvictionObserver:
     """A ``FailureObserver`` that reports only this node's eviction. The run status covers other nodes."""
 
     def __init__(self, call: Callable[[Incarnation, Cause], None]) -> None:

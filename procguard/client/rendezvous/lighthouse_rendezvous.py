@@ -15,7 +15,7 @@ from typing import NamedTuple
 from procguard.client.membership.lighthouse_client import explain_unreachable
 from procguard.client.membership.listener_supervisor import FailureObserver
 from procguard.client.membership.membership import Membership
-from procguard.client.rendezvous.conversation import Conversation, OwnEnd
+from procguard.client.rendezvous.conversation import Conversation, EvictionObserver
 from procguard.client.rendezvous.rounds import Node, Round, unreachable_master
 from procguard.client.rendezvous.session import SILENCE_FIRST_S, NodeSession, describe_wait
 from procguard.errors import (
@@ -40,10 +40,10 @@ from procguard.wire.rendezvous_messages import (
 
 _log = logging.getLogger(__name__)
 
-LISTENER_PATIENCE_S = 5.0
-REFUSAL_PATIENCE_S = 5.0
+LISTENER_TIMEOUT_S = 5.0
+REJECTION_RETRY_S = 5.0
 """How long to retry after a rejection: the holder of the requested node rank may have crashed undetected."""
-LOOK_INTERVAL_S = 0.5
+POLL_INTERVAL_S = 0.5
 """How often a waiting call checks its timeouts and exit conditions."""
 CLOSE_TIMEOUT_S = 3.0
 """How long to wait for the lighthouse to acknowledge the end of a run."""
@@ -105,15 +105,15 @@ class LighthouseRendezvous:
         self._port: HeldPort | None = None
         self._has_left = False
         self._is_ready = False
-        self._keeps_notes: bool | None = None
+        self._supports_notes: bool | None = None
         """Whether the lighthouse supports notes. None until it has answered."""
         self._notes_lock = threading.Lock()
-        self._observer = OwnEnd(self._is_over)
+        self._observer = EvictionObserver(self._on_evicted)
         self._membership = become_member(self._observer)
         membership = self._membership
         self._session = NodeSession(options.name, membership.token, membership.incarnation, time.monotonic())
-        self._talk = Conversation(self._session, connect())
-        self._news = self._talk.news
+        self._session_thread = Conversation(self._session, connect())
+        self._changed = self._session_thread.news
         self._is_ready = True
 
     # --- rounds
@@ -124,21 +124,21 @@ class LighthouseRendezvous:
         offer = self._offer()
         while True:
             self._renew_membership()
-            self._membership.await_listener(LISTENER_PATIENCE_S)
-            with self._news:
+            self._membership.await_listener(LISTENER_TIMEOUT_S)
+            with self._changed:
                 self._session.ask_place(offer, time.monotonic())
                 self._session.heard_at = time.monotonic()
-                self._talk.wake()
+                self._session_thread.wake()
                 while self._session.place is None and self._session.gone is None:
                     self._check_waiting(began_at)
-                    self._news.wait(LOOK_INTERVAL_S)
+                    self._changed.wait(POLL_INTERVAL_S)
                 if self._session.place is not None:
-                    joined = _as_seen_by(self._options.name, self._session.place)
+                    joined = _round_for_node(self._options.name, self._session.place)
                     if not (self._options.needs_node_0 and joined.nodes[0].node_rank):
                         break
                 while not self._session.called_off:
                     self._check_waiting(began_at)
-                    self._news.wait(LOOK_INTERVAL_S)
+                    self._changed.wait(POLL_INTERVAL_S)
         if problem := unreachable_master(joined.nodes):
             _log.warning("The workers will be unable to connect: %s", problem)
         return joined
@@ -154,42 +154,42 @@ class LighthouseRendezvous:
 
     def called_off(self) -> str:
         """Return why the current round was canceled, or "" if it is still valid."""
-        return self._talk.called_off
+        return self._session_thread.called_off
 
     def on_called_off(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` on a background thread when a round is canceled. It must return quickly."""
-        self._talk.callbacks.append(callback)
+        self._session_thread.callbacks.append(callback)
 
     def workers_failed(self, text: str) -> bool:
         """Report a failure of this node's workers. Return False if no restart remains or the run ended."""
-        with self._news:
+        with self._changed:
             self._session.workers_failed(text, time.monotonic())
             self._await_answer(self._options.connect_timeout_s)
             return self._session.end is RunEnd.OPEN
 
     def finished(self, *, for_good: bool = False) -> None:
         """Report that this node's workers succeeded. With ``for_good``, they will not run again."""
-        with self._news:
+        with self._changed:
             self._session.finished(Finish.FOR_GOOD if for_good else Finish.FOR_NOW, time.monotonic())
             self._session.heard_at = time.monotonic()
-            self._talk.wake()
+            self._session_thread.wake()
 
     def all_finished(self, timeout_s: float) -> bool:
         """Wait until every node's workers have succeeded. See ``Rendezvous.all_finished``."""
-        give_up_at = time.monotonic() + timeout_s
-        with self._news:
+        deadline = time.monotonic() + timeout_s
+        with self._changed:
             while not self._session.has_succeeded:
                 now = time.monotonic()
                 silent_s = now - self._session.heard_at
                 is_over = self._has_left or self._session.waits_in_vain
-                if is_over or now >= give_up_at:
+                if is_over or now >= deadline:
                     return False
                 if silent_s > self._options.connect_timeout_s:
                     raise LighthouseUnreachable(
                         "the workers on this node succeeded, but the result of the other nodes is unknown: "
                         + explain_unreachable(self._where, silent_s)
                     )
-                self._news.wait(min(give_up_at - now, LOOK_INTERVAL_S))
+                self._changed.wait(min(deadline - now, POLL_INTERVAL_S))
             return True
 
     # --- the store of the current round
@@ -211,19 +211,19 @@ class LighthouseRendezvous:
             RoundOver: the round was canceled, so the awaited keys may never be set.
             TimeoutError: a key was not set in time.
         """
-        give_up_at = time.monotonic() + timeout_s
-        with self._news:
+        deadline = time.monotonic() + timeout_s
+        with self._changed:
             self._session.ask_store(operation, keys, values, amount, time.monotonic())
-            self._talk.wake()
+            self._session_thread.wake()
             while (answer := self._session.store_answer) is None:
-                wait_s = give_up_at - time.monotonic()
+                wait_s = deadline - time.monotonic()
                 if self._has_left or self._session.gone:
                     raise RoundOver("this node is no longer part of the job")
                 if wait_s <= 0:
                     raise TimeoutError(f"no value for {', '.join(keys)} within {timeout_s:g} s")
-                self._news.wait(wait_s)
+                self._changed.wait(wait_s)
         if answer.round_over:
-            raise RoundOver(self._talk.called_off or answer.problem)
+            raise RoundOver(self._session_thread.called_off or answer.problem)
         if answer.problem:
             raise LighthouseRejected(f"the rendezvous store rejected the request: {answer.problem}")
         return answer.values, answer.amount
@@ -234,24 +234,28 @@ class LighthouseRendezvous:
         Works during and after a round. Returns None if the lighthouse does not answer or is too old.
         """
         session = self._session
-        with self._notes_lock, self._news:
+        with self._notes_lock, self._changed:
             has_restarted = session.round and session.status and session.status.epoch > session.round.id.epoch
             # After its restart, an older lighthouse cancels the round when it receives any store request.
-            if self._has_left or self._keeps_notes is False or (has_restarted and not self._keeps_notes):
+            if (
+                self._has_left
+                or self._supports_notes is False
+                or (has_restarted and not self._supports_notes)
+            ):
                 return None
             session.ask_store(StoreOperation.SET, (NOTES_PREFIX + topic,), (note,), 0, time.monotonic())
-            self._talk.wake()
-            self._news.wait_for(
+            self._session_thread.wake()
+            self._changed.wait_for(
                 lambda: session.store_answer or self._has_left or session.gone, NOTES_TIMEOUT_S
             )
             if (answer := session.store_answer) is None:
                 return None
-            self._keeps_notes = bool(answer.amount)
-            return answer.values if self._keeps_notes else None
+            self._supports_notes = bool(answer.amount)
+            return answer.values if self._supports_notes else None
 
     def attend(self) -> None:
         """Register with the run without joining a round, in order to call ``share``."""
-        with self._news:
+        with self._changed:
             self._session.ask_place(None, time.monotonic())
             self._await_answer(self._options.connect_timeout_s)
 
@@ -264,7 +268,7 @@ class LighthouseRendezvous:
 
     def close(self, reason: str) -> None:
         """End the run for all nodes, and leave it."""
-        with self._news:
+        with self._changed:
             if not self._has_left:
                 end = RunEnd.SUCCEEDED if self._session.has_succeeded else RunEnd.FAILED
                 self._session.end_run(end, reason, time.monotonic())
@@ -273,24 +277,24 @@ class LighthouseRendezvous:
 
     def leave(self) -> None:
         """Leave the run, which continues without this node."""
-        with self._news:
+        with self._changed:
             if self._has_left:
                 return
             self._has_left = True
-            self._news.notify_all()
+            self._changed.notify_all()
         self._membership.leave(step=0)
-        self._talk.close()
+        self._session_thread.close()
         if self._port is not None:
             self._port.close()
 
     # --- helpers
 
-    def _is_over(self, incarnation: Incarnation, cause: Cause) -> None:
+    def _on_evicted(self, incarnation: Incarnation, cause: Cause) -> None:
         """Handle the listener's report that the lighthouse has evicted this node."""
         if self._is_ready:  # an eviction during __init__ arrives with the reply to the first report
-            with self._news:
+            with self._changed:
                 self._session.is_over(incarnation, cause)
-            self._talk.wake()
+            self._session_thread.wake()
 
     def _offer(self) -> NodeOffer:
         """Return this node's offer for the next round, reserving a port if necessary."""
@@ -316,7 +320,7 @@ class LighthouseRendezvous:
         _log.warning("Rejoining the job: %s", self._session.called_off)
         self._membership.leave(step=0)
         self._membership = self._become_member(self._observer)
-        with self._news:
+        with self._changed:
             self._session.is_member_again(self._membership.token, self._membership.incarnation)
         if self._has_left:  # another thread left during the rejoin
             self._membership.leave(step=0)
@@ -331,7 +335,7 @@ class LighthouseRendezvous:
             raise RendezvousClosed(text, succeeded=session.end is RunEnd.SUCCEEDED)
         if (
             session.refusal is not None
-            and now - session.refused_at > REFUSAL_PATIENCE_S + options.keep_alive_s
+            and now - session.refused_at > REJECTION_RETRY_S + options.keep_alive_s
         ):
             raise LighthouseRejected(
                 f"the lighthouse at {self._where} rejected this node: {session.refusal.text}"
@@ -348,16 +352,16 @@ class LighthouseRendezvous:
 
     def _await_answer(self, timeout_s: float) -> None:
         """Wait until the lighthouse acknowledges the latest report, for at most ``timeout_s``."""
-        self._talk.wake()
-        give_up_at = time.monotonic() + timeout_s
+        self._session_thread.wake()
+        deadline = time.monotonic() + timeout_s
         while not (self._session.is_answered or self._session.gone or self._has_left):
-            wait_s = give_up_at - time.monotonic()
+            wait_s = deadline - time.monotonic()
             if wait_s <= 0:
                 return
-            self._news.wait(wait_s)
+            self._changed.wait(wait_s)
 
 
-def _as_seen_by(name: str, formed: rendezvous_messages.Round) -> Round:
+def _round_for_node(name: str, formed: rendezvous_messages.Round) -> Round:
     nodes = tuple(
         [Node(n.name, n.offer.address, n.offer.local_world_size, n.offer.node_rank) for n in formed.nodes]
     )

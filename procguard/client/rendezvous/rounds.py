@@ -36,7 +36,7 @@ class Round(NamedTuple):
     """The configured port, or one that was free on the first node when it joined."""
 
 
-def is_own_machine(address: str) -> bool:
+def is_loopback(address: str) -> bool:
     """Return whether this is a loopback address."""
     return address in ("localhost", "::1") or address.startswith("127.")
 
@@ -44,8 +44,8 @@ def is_own_machine(address: str) -> bool:
 def unreachable_master(nodes: tuple[Node, ...]) -> str:
     """Describe why workers cannot reach the first node and how to fix it, or return "" if they can."""
     master = nodes[0]
-    others = [node.name for node in nodes if not is_own_machine(node.address)]
-    if not (others and is_own_machine(master.address)):
+    others = [node.name for node in nodes if not is_loopback(node.address)]
+    if not (others and is_loopback(master.address)):
         return ""
     return (
         f"{master.name} advertises {master.address}, which {others[0]} cannot reach. Set "

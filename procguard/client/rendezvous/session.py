@@ -190,8 +190,8 @@ class NodeSession:
             self._report_timer.due_at = min(self._report_timer.due_at, now + RETRY_FIRST_S)
 
     def _formed(self, formed: RoundFormed) -> None:
-        me = self.name, self._report.incarnation, self._report.serial
-        if any((node.name, node.incarnation, node.serial) == me for node in formed.round.nodes):
+        own_entry = self.name, self._report.incarnation, self._report.serial
+        if any((node.name, node.incarnation, node.serial) == own_entry for node in formed.round.nodes):
             self.round = formed.round
             self._report = self._report._replace(round=formed.round.id.number, offer=None)
 

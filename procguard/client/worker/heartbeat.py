@@ -104,13 +104,13 @@ class Heart:
         self._exchange_at = 0.0
         self._thread: threading.Thread | None = None
         self._command_thread: JobThread | None = None
-        self._places = threading.Semaphore(COMMANDS_WAITING_MAX)
+        self._queue_slots = threading.Semaphore(COMMANDS_WAITING_MAX)
         self._answers: queue.SimpleQueue[Answer] = queue.SimpleQueue()
         self._deferred: list[Command] = []
         self._stopping = False
         self._codec = ClientCodec(GUARD)
         self._welcome: Welcome | None = None
-        self._guard_has_replied, self._refusal = False, ""
+        self._guard_has_replied, self._rejection = False, ""
         self._due_at, self._count = 0.0, 0
         self._transport: MemberTransport | None = None
         self._address, name = _find_guard(guard, worker_id, environ)
@@ -217,11 +217,11 @@ class Heart:
             elif isinstance(reply, Welcome):
                 if self._welcome is None:
                     self._due_at = now + reply.settings.heartbeat_interval_s
-                self._welcome, self._refusal = reply, ""
+                self._welcome, self._rejection = reply, ""
             elif isinstance(reply, HelloWanted):  # the guard has restarted
                 self._welcome, self._due_at = None, now
-            elif isinstance(reply, Rejected) and reply.text != self._refusal:
-                self._refusal = reply.text
+            elif isinstance(reply, Rejected) and reply.text != self._rejection:
+                self._rejection = reply.text
                 _log.warning("The guard at %s rejected this worker: %s", self._address, reply.text)
         if now >= self._due_at:
             self._count, welcome = self._count + 1, self._welcome
@@ -264,12 +264,12 @@ class Heart:
 
     def _queue_command(self, command: Command) -> None:
         def run() -> None:
-            self._places.release()
+            self._queue_slots.release()
             self._answers.put(self._run_command(command))
             self._wakeup.wake()
 
         self._command_thread = self._command_thread or JobThread("procguard-commands")
-        if self._places.acquire(blocking=False):
+        if self._queue_slots.acquire(blocking=False):
             self._command_thread.call(run)
         else:
             text = f"this worker is busy: {COMMANDS_WAITING_MAX} commands are already queued"

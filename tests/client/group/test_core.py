@@ -37,29 +37,29 @@ from procguard.wire.messages import (
 from procguard.wire.protocol import Message
 from tests.client.fakes import EPOCH, TOKEN, life, participant
 
-LIFE = life(1)
-STANDS = Stands(QuorumId(EPOCH, 7), 1)
+INCARNATION = life(1)
+STANDING_QUORUM = Stands(QuorumId(EPOCH, 7), 1)
 
 
 class Ranks:
     """The ranks of a group and their server.
 
     Attributes:
-        heard: The responses that each rank received.
+        received: The responses that each rank received.
         requests: The requests sent to the lighthouse.
     """
 
     def __init__(self, size: int = 2) -> None:
         self.size = size
         self.now = 0.0
-        self.heard: dict[int, list[Any]] = {rank: [] for rank in range(size)}
+        self.received: dict[int, list[Any]] = {rank: [] for rank in range(size)}
         self.requests: list[Message] = []
         self.last: dict[int, Verdict] = {}
-        self.server_dies()
+        self.replace_server()
 
-    def server_dies(self) -> None:
+    def replace_server(self) -> None:
         """Replace the server with a new one that has no state."""
-        self.group = GroupCore(TOKEN, LIFE, self.size)
+        self.group = GroupCore(TOKEN, INCARNATION, self.size)
 
     def ask(
         self,
@@ -72,21 +72,21 @@ class Ranks:
         **asks: Any,
     ) -> None:
         entry = (Rank(f"handle {rank}", f"metadata {rank}"),)
-        wants = participant("a", round=round, ranks=entry)._replace(**asks)
-        self.say(rank, RankAsks(rank, ttl_s, epoch, wants, self.last.get(rank), goes_on))
+        request = participant("a", round=round, ranks=entry)._replace(**asks)
+        self.from_rank(rank, RankAsks(rank, ttl_s, epoch, request, self.last.get(rank), goes_on))
 
     def vote(self, rank: int, commits: bool = True, round: int = 1) -> None:
-        self.say(rank, Vote(rank, LIFE, round, commits))
+        self.from_rank(rank, Vote(rank, INCARNATION, round, commits))
 
-    def say(self, rank: int, message: RankAsks | Vote) -> None:
+    def from_rank(self, rank: int, message: RankAsks | Vote) -> None:
         self.perform(self.group.receive_from_rank(f"peer {rank}".encode(), message, self.now))
 
-    def lighthouse_says(self, message: Message) -> None:
+    def from_lighthouse(self, message: Message) -> None:
         self.perform(self.group.receive(message, self.now))
 
     def form(self, round: int = 1, epoch: int = EPOCH) -> Quorum:
         quorum = Quorum(QuorumId(epoch, 7), "train", (self.member(round), participant("b")))
-        self.lighthouse_says(QuorumFormed(epoch, quorum))
+        self.from_lighthouse(QuorumFormed(epoch, quorum))
         return quorum
 
     def member(self, round: int) -> Participant:
@@ -107,14 +107,14 @@ class Ranks:
             assert isinstance(effect, Answer)
             for peer in effect.peers:
                 rank = int(peer.split()[1])
-                self.heard[rank].append(effect.message)
+                self.received[rank].append(effect.message)
                 if isinstance(effect.message, Verdict):
                     self.last[rank] = effect.message
 
     def answers(self, rank: int, kind: type) -> list[Any]:
-        return [message for message in self.heard[rank] if isinstance(message, kind)]
+        return [message for message in self.received[rank] if isinstance(message, kind)]
 
-    def asked_for_all(self) -> list[Participant]:
+    def merged_requests(self) -> list[Participant]:
         return [request.participant for request in self.requests if isinstance(request, QuorumRequest)]
 
 
@@ -129,11 +129,11 @@ class TestQuorum:
         ranks = Ranks(3)
         for rank in order[:2]:
             ranks.ask(rank)
-        assert not ranks.asked_for_all()
+        assert not ranks.merged_requests()
         ranks.ask(order[2])
-        (whole,) = ranks.asked_for_all()
-        assert [rank.handle for rank in whole.ranks] == ["handle 0", "handle 1", "handle 2"]
-        assert (whole.world_size, whole.round, whole.incarnation) == (3, 1, LIFE)
+        (merged,) = ranks.merged_requests()
+        assert [rank.handle for rank in merged.ranks] == ["handle 0", "handle 1", "handle 2"]
+        assert (merged.world_size, merged.round, merged.incarnation) == (3, 1, INCARNATION)
 
     def test_all_ranks_get_the_quorum_and_a_retry_gets_it_again(self, ranks: Ranks) -> None:
         ranks.ask(0)
@@ -143,27 +143,27 @@ class TestQuorum:
         assert [ranks.answers(rank, GroupFormed) for rank in (0, 1)] == [[formed], [formed]]
         ranks.ask(1)
         assert ranks.answers(1, GroupFormed) == [formed, formed]
-        assert len(ranks.asked_for_all()) == 1
+        assert len(ranks.merged_requests()) == 1
 
     def test_an_unanswered_lighthouse_request_is_repeated(self, ranks: Ranks) -> None:
         ranks.ask(0)
         ranks.ask(1)
         ranks.advance(1.0)
-        repeated = ranks.asked_for_all()
+        repeated = ranks.merged_requests()
         assert len(repeated) >= 4
         assert all(request == repeated[0] for request in repeated)
 
     def test_the_group_reports_the_step_of_its_slowest_rank(self, ranks: Ranks) -> None:
         ranks.ask(0, step=7, committed_in=5, commit_failures=0)
         ranks.ask(1, step=6, committed_in=9, commit_failures=2, shrink_only=True)
-        (whole,) = ranks.asked_for_all()
-        assert (whole.step, whole.committed_in) == (6, 9)
-        assert (whole.commit_failures, whole.shrink_only) == (2, True)
+        (merged,) = ranks.merged_requests()
+        assert (merged.step, merged.committed_in) == (6, 9)
+        assert (merged.commit_failures, merged.shrink_only) == (2, True)
 
     def test_the_state_checksums_of_all_ranks_are_combined(self, ranks: Ranks) -> None:
         for rank in range(2):
             ranks.ask(rank, data=with_sum(b"a model", StateSum(True, (rank,))))
-        assert ranks.asked_for_all()[0].data == with_sum(b"a model", StateSum(True, (0, 1)))
+        assert ranks.merged_requests()[0].data == with_sum(b"a model", StateSum(True, (0, 1)))
 
     def test_a_waiting_rank_learns_which_ranks_are_missing(self, ranks: Ranks) -> None:
         ranks.ask(1)
@@ -174,7 +174,7 @@ class TestQuorum:
         ranks.ask(0)
         ranks.ask(1)
         why = QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())
-        ranks.lighthouse_says(why)
+        ranks.from_lighthouse(why)
         assert [ranks.answers(rank, GroupWaiting)[-1] for rank in (0, 1)] == [GroupWaiting(1, (), why)] * 2
 
     def test_a_request_expires_after_its_ttl(self, ranks: Ranks) -> None:
@@ -182,7 +182,7 @@ class TestQuorum:
         ranks.advance(1.0)
         ranks.ask(1)
         ranks.advance(1.0)
-        assert not ranks.asked_for_all()
+        assert not ranks.merged_requests()
 
     def test_a_quorum_of_another_round_or_an_older_epoch_is_ignored(self, ranks: Ranks) -> None:
         ranks.ask(0, round=2)
@@ -196,7 +196,7 @@ class TestQuorum:
     def test_the_vote_continues_across_an_eviction(self, ranks: Ranks) -> None:
         ranks.vote(0)
         ranks.group.rejoined(life(2))
-        ranks.say(1, Vote(1, life(2), 1, True))
+        ranks.from_rank(1, Vote(1, life(2), 1, True))
         assert [ranks.last[rank].commits for rank in (0, 1)] == [True, True]
 
     def test_the_next_quorum_is_requested_once_all_ranks_have_rejoined(self, ranks: Ranks) -> None:
@@ -205,20 +205,20 @@ class TestQuorum:
         ranks.ask(1)
         ranks.advance(1.0)
         assert not any(isinstance(each, QuorumRequest) for each in ranks.requests)
-        assert (ranks.heard[0][-1].ranks, ranks.heard[1]) == ((1,), [])
+        assert (ranks.received[0][-1].ranks, ranks.received[1]) == ((1,), [])
         ranks.ask(1, incarnation=life(2))
         assert ranks.requests[-1].participant.incarnation == life(2)
 
     def test_a_rank_of_an_earlier_run_or_outside_the_group_is_ignored(self, ranks: Ranks) -> None:
         ranks.ask(0, incarnation=life(0))
         ranks.ask(1, incarnation=life(0))
-        wants = participant("a", ranks=(Rank("", ""),))
-        ranks.say(0, RankAsks(2, 60.0, EPOCH, wants, None, None))
-        ranks.say(0, RankAsks(0, 60.0, EPOCH, wants._replace(ranks=()), None, None))
-        ranks.say(0, Vote(0, life(0), 1, True))
+        request = participant("a", ranks=(Rank("", ""),))
+        ranks.from_rank(0, RankAsks(2, 60.0, EPOCH, request, None, None))
+        ranks.from_rank(0, RankAsks(0, 60.0, EPOCH, request._replace(ranks=()), None, None))
+        ranks.from_rank(0, Vote(0, life(0), 1, True))
         ranks.advance(1.0)
         assert not ranks.requests
-        assert ranks.heard == {0: [], 1: []}
+        assert ranks.received == {0: [], 1: []}
 
 
 class TestCommit:
@@ -230,14 +230,17 @@ class TestCommit:
         self, ranks: Ranks, votes: tuple[bool, ...], commits: bool
     ) -> None:
         ranks.vote(0, votes[0])
-        assert not ranks.heard[0]
+        assert not ranks.received[0]
         ranks.vote(1, votes[1])
-        assert ranks.heard == {0: [Verdict(LIFE, 1, commits)], 1: [Verdict(LIFE, 1, commits)]}
+        assert ranks.received == {
+            0: [Verdict(INCARNATION, 1, commits)],
+            1: [Verdict(INCARNATION, 1, commits)],
+        }
 
     def test_a_repeated_vote_counts_once_and_gets_the_decision_again(self, ranks: Ranks) -> None:
         ranks.vote(0)
         ranks.vote(0)
-        assert not ranks.heard[0]
+        assert not ranks.received[0]
         ranks.vote(1)
         ranks.vote(0)
         assert len(ranks.answers(0, Verdict)) == 2
@@ -245,7 +248,7 @@ class TestCommit:
     def test_a_rank_that_skips_the_vote_counts_as_voting_no(self, ranks: Ranks) -> None:
         ranks.vote(0)
         ranks.ask(1, round=2)
-        assert ranks.answers(0, Verdict) == [Verdict(LIFE, 1, False)]
+        assert ranks.answers(0, Verdict) == [Verdict(INCARNATION, 1, False)]
 
     def test_a_vote_on_an_older_round_is_ignored(self, ranks: Ranks) -> None:
         for round in (1, 2):
@@ -255,46 +258,49 @@ class TestCommit:
         assert ranks.answers(0, Verdict)[-1].round == 2
 
 
-class TestAnotherServerTakesOver:
+class TestServerReplacement:
     def test_a_new_server_forms_the_quorum_for_waiting_ranks(self, ranks: Ranks) -> None:
         ranks.ask(0)
         ranks.ask(1)
-        ranks.server_dies()
+        ranks.replace_server()
         ranks.ask(1)
-        assert ranks.requests[-1] == AnswerWanted(TOKEN, LIFE, 1)
+        assert ranks.requests[-1] == AnswerWanted(TOKEN, INCARNATION, 1)
         ranks.ask(0)
-        assert len(ranks.asked_for_all()) == 2
+        assert len(ranks.merged_requests()) == 2
         ranks.form()
         assert ranks.answers(0, GroupFormed) == ranks.answers(1, GroupFormed) != []
 
     def test_a_new_server_refetches_a_quorum_that_one_rank_already_has(self, ranks: Ranks) -> None:
         ranks.ask(0)
         ranks.ask(1)
-        ranks.server_dies()
+        ranks.replace_server()
         ranks.ask(1)
         ranks.form()
         assert len(ranks.answers(1, GroupFormed)) == 1
 
     def test_a_lagging_rank_gets_its_quorum_after_another_starts_the_next_round(self, ranks: Ranks) -> None:
-        ranks.server_dies()
+        ranks.replace_server()
         ranks.ask(0, round=2)
         ranks.ask(1, round=1)
-        assert ranks.requests[-2:] == [AnswerWanted(TOKEN, LIFE, 1), AnswerWanted(TOKEN, LIFE, 2)]
+        assert ranks.requests[-2:] == [
+            AnswerWanted(TOKEN, INCARNATION, 1),
+            AnswerWanted(TOKEN, INCARNATION, 2),
+        ]
         quorum = ranks.form(1)
         assert ranks.answers(1, GroupFormed) == [GroupFormed(EPOCH, 1, quorum)]
         assert not ranks.answers(0, GroupFormed)
         ranks.ask(1, round=2)
-        assert [whole.round for whole in ranks.asked_for_all()] == [2]
+        assert [merged.round for merged in ranks.merged_requests()] == [2]
         ranks.form(2)
         assert [formed.round for formed in ranks.answers(0, GroupFormed)] == [2]
 
     def test_a_new_server_decides_once_all_ranks_have_voted_again(self, ranks: Ranks) -> None:
         ranks.vote(0)
-        ranks.server_dies()
+        ranks.replace_server()
         ranks.vote(1)
-        assert not ranks.heard[1]
+        assert not ranks.received[1]
         ranks.vote(0)
-        assert ranks.heard[0] == ranks.heard[1] == [Verdict(LIFE, 1, True)]
+        assert ranks.received[0] == ranks.received[1] == [Verdict(INCARNATION, 1, True)]
 
     @pytest.mark.parametrize("commits", [True, False])
     def test_a_new_server_repeats_the_decision_that_one_rank_received(
@@ -302,22 +308,22 @@ class TestAnotherServerTakesOver:
     ) -> None:
         ranks.vote(0, commits)
         ranks.vote(1)
-        ranks.heard[1].clear()  # the decision was lost in transit
-        ranks.server_dies()
+        ranks.received[1].clear()  # the decision was lost in transit
+        ranks.replace_server()
         ranks.vote(1)
         ranks.ask(0, round=2)
-        assert ranks.answers(1, Verdict) == [Verdict(LIFE, 1, commits)]
+        assert ranks.answers(1, Verdict) == [Verdict(INCARNATION, 1, commits)]
         ranks.ask(1, round=2)
-        assert [whole.round for whole in ranks.asked_for_all()] == [2]
+        assert [merged.round for merged in ranks.merged_requests()] == [2]
 
     def test_a_new_server_learns_the_decision_before_the_repeated_vote(self, ranks: Ranks) -> None:
         ranks.vote(0)
         ranks.vote(1)
-        ranks.heard[1].clear()
-        ranks.server_dies()
+        ranks.received[1].clear()
+        ranks.replace_server()
         ranks.ask(0, round=2)
         ranks.vote(1)
-        assert ranks.answers(1, Verdict) == [Verdict(LIFE, 1, True)]
+        assert ranks.answers(1, Verdict) == [Verdict(INCARNATION, 1, True)]
 
 
 # --- standing quorums -----------------------------------------------------------------------------------
@@ -339,28 +345,28 @@ def trained() -> Ranks:
 def test_a_standing_quorum_is_reused_if_all_ranks_may_reuse_it(trained: Ranks) -> None:
     for round in (2, 3):
         for rank in range(2):
-            trained.ask(rank, round, goes_on=STANDS)
-        assert [trained.heard[rank][-1] for rank in range(2)] == [GroupGoesOn(round)] * 2
-    trained.ask(0, 3, goes_on=STANDS, epoch=EPOCH + 1)
-    assert trained.heard[0][-2:] == [GroupGoesOn(3)] * 2, "whatever lighthouse it has seen meanwhile"
+            trained.ask(rank, round, goes_on=STANDING_QUORUM)
+        assert [trained.received[rank][-1] for rank in range(2)] == [GroupGoesOn(round)] * 2
+    trained.ask(0, 3, goes_on=STANDING_QUORUM, epoch=EPOCH + 1)
+    assert trained.received[0][-2:] == [GroupGoesOn(3)] * 2, "a later epoch does not change the answer"
     assert trained.requests == []
 
 
-@pytest.mark.parametrize("other", [None, STANDS._replace(formation=2)])
-@pytest.mark.parametrize("who", [0, 1])
+@pytest.mark.parametrize("other", [None, STANDING_QUORUM._replace(formation=2)])
+@pytest.mark.parametrize("rank_with_lease", [0, 1])
 def test_a_new_quorum_is_requested_if_one_rank_may_not_reuse_the_last(
-    trained: Ranks, who: int, other: Stands | None
+    trained: Ranks, rank_with_lease: int, other: Stands | None
 ) -> None:
     for rank in range(2):
-        trained.ask(rank, 2, goes_on=STANDS if rank == who else other)
+        trained.ask(rank, 2, goes_on=STANDING_QUORUM if rank == rank_with_lease else other)
     assert [type(request) for request in trained.requests] == [QuorumRequest]
 
 
 def test_a_new_server_also_reuses_the_standing_quorum(trained: Ranks) -> None:
-    trained.server_dies()
+    trained.replace_server()
     for rank in range(2):
-        trained.ask(rank, 2, goes_on=STANDS)
-    assert [trained.heard[rank][-1] for rank in range(2)] == [GroupGoesOn(2)] * 2
+        trained.ask(rank, 2, goes_on=STANDING_QUORUM)
+    assert [trained.received[rank][-1] for rank in range(2)] == [GroupGoesOn(2)] * 2
 
 
 def test_a_group_supports_standing_quorums_only_if_all_its_ranks_do() -> None:
@@ -386,7 +392,7 @@ def waiting_to_stop(ranks, is_drained=False):
     ranks.ask(0, 2)
     ranks.ask(1, 2, **({} if is_drained else {"stops": StopScope.GROUP, "stop_reason": "new disk"}))
     if is_drained:
-        ranks.lighthouse_says(Drain("train", "a", LIFE, StopScope.GROUP, "new disk"))
+        ranks.from_lighthouse(Drain("train", "a", INCARNATION, StopScope.GROUP, "new disk"))
     ranks.advance(STOP_DEADLINE_S - 0.01)
     assert all(request.ttl_s for request in ranks.requests)
 
@@ -410,7 +416,7 @@ def test_a_stopping_group_withdraws_its_request_and_notifies_all_ranks(trained, 
     assert [trained.answers(rank, GroupForgoes) for rank in range(2)] == [[forgoes]] * 2
     trained.form(2)
     trained.ask(0, 2)
-    assert trained.heard[0][-2:] == [forgoes] * 2, "the decision is final"
+    assert trained.received[0][-2:] == [forgoes] * 2, "the decision is final"
 
 
 def test_a_quorum_that_formed_before_the_withdrawal_is_still_delivered(trained):
@@ -419,7 +425,7 @@ def test_a_quorum_that_formed_before_the_withdrawal_is_still_delivered(trained):
     assert trained.requests[-1].ttl_s == 0.0
     quorum = trained.form(2)
     trained.advance(10.0)
-    assert [trained.heard[rank][-1] for rank in range(2)] == [GroupFormed(EPOCH, 2, quorum)] * 2
+    assert [trained.received[rank][-1] for rank in range(2)] == [GroupFormed(EPOCH, 2, quorum)] * 2
 
 
 @pytest.mark.parametrize("other", [None, {"step": 99}], ids=["absent", "at another step"])

@@ -31,9 +31,9 @@ from tests.client.fakes import EPOCH, TOKEN, life, participant
 from tests.wire.test_codec import built
 
 SIZE_MAX = 3
-LIFE = life(1)
+INCARNATION = life(1)
 TTL_S = 60.0
-STANDS = Stands(QuorumId(EPOCH, 1), 1)
+STANDING_QUORUM = Stands(QuorumId(EPOCH, 1), 1)
 EFFECTS_MAX = 8
 ROUNDS_TO_END = 10
 """The retries allowed for the final commit decision: one for each message that may have been lost."""
@@ -58,18 +58,18 @@ class OneRank:
         """Whether the rank has no round in progress."""
         return self.round == 0 or (self.last is not None and self.last.round == self.round)
 
-    def says(self) -> RankAsks | Vote | None:
+    def pending_message(self) -> RankAsks | Vote | None:
         """Return the message that the rank repeats until it is answered."""
         if self.is_idle:
             return None
         if self.formed is None:
             entry = (Rank(f"handle {self.number}", ""),)
             asks = participant("a", round=self.round, ranks=entry)
-            goes_on = STANDS if self.last is not None and self.last.commits else None
+            goes_on = STANDING_QUORUM if self.last is not None and self.last.commits else None
             return RankAsks(self.number, TTL_S, EPOCH, asks, self.last, goes_on)
-        return Vote(self.number, LIFE, self.round, self.vote) if self.vote is not None else None
+        return Vote(self.number, INCARNATION, self.round, self.vote) if self.vote is not None else None
 
-    def hears(self, message: Any) -> None:
+    def receive(self, message: Any) -> None:
         if (
             isinstance(message, GroupFormed | GroupGoesOn)
             and message.round == self.round
@@ -84,28 +84,28 @@ class OneRank:
         self.formed, self.vote = None, None
 
 
-class Honest(RuleBasedStateMachine):
+class CorrectRanks(RuleBasedStateMachine):
     """Correct ranks. Messages are delivered immediately or lost, because a connection preserves order."""
 
     @initialize(size=st.integers(2, SIZE_MAX))
     def begin(self, size: int) -> None:
         self.ranks = [OneRank(number) for number in range(size)]
         self.now = 0.0
-        self.deaf: set[int] = set()
+        self.unreachable: set[int] = set()
         self.verdicts: dict[int, bool] = {}
         self.votes: dict[int, dict[int, bool]] = {}
         self.asked: QuorumRequest | None = None
         self.quorums: dict[int, QuorumFormed] = {}
-        self.server_dies()
+        self.replace_server()
 
     @rule()
-    def server_dies(self) -> None:
-        self.group = GroupCore(TOKEN, LIFE, len(self.ranks))
+    def replace_server(self) -> None:
+        self.group = GroupCore(TOKEN, INCARNATION, len(self.ranks))
 
-    @rule(deaf=st.sets(st.integers(0, SIZE_MAX - 1), max_size=SIZE_MAX))
-    def lines(self, deaf: set[int]) -> None:
+    @rule(unreachable=st.sets(st.integers(0, SIZE_MAX - 1), max_size=SIZE_MAX))
+    def set_unreachable_ranks(self, unreachable: set[int]) -> None:
         """Drop the server's messages to these ranks from now on."""
-        self.deaf = deaf
+        self.unreachable = unreachable
 
     @rule(number=st.integers(0, SIZE_MAX - 1))
     def begins_a_round(self, number: int) -> None:
@@ -143,10 +143,10 @@ class Honest(RuleBasedStateMachine):
     @rule(number=st.integers(0, SIZE_MAX - 1))
     def repeats(self, number: int) -> None:
         rank = self.ranks[number % len(self.ranks)]
-        said = rank.says()
-        if said is not None:
-            assert GROUP.decode(GROUP.encode(said)) == said
-            self.perform(self.group.receive_from_rank(rank.peer, said, self.now))
+        outgoing = rank.pending_message()
+        if outgoing is not None:
+            assert GROUP.decode(GROUP.encode(outgoing)) == outgoing
+            self.perform(self.group.receive_from_rank(rank.peer, outgoing, self.now))
 
     @rule()
     def all_repeat(self) -> None:
@@ -182,8 +182,8 @@ class Honest(RuleBasedStateMachine):
                 continue
             assert GROUP.decode(GROUP.encode(effect.message)) == effect.message
             for rank in self.ranks:
-                if rank.peer in effect.peers and rank.number not in self.deaf:
-                    rank.hears(effect.message)
+                if rank.peer in effect.peers and rank.number not in self.unreachable:
+                    rank.receive(effect.message)
 
     def request(self, message: Any) -> None:
         assert codec.decode(codec.encode(message)) == message
@@ -191,31 +191,31 @@ class Honest(RuleBasedStateMachine):
             self.asked = message
             assert [entry.handle for entry in message.participant.ranks] == [
                 f"handle {rank.number}" for rank in self.ranks
-            ], "it speaks for all, in order"
+            ], "the request lists all ranks in order"
         elif message.round in self.quorums:  # AnswerWanted: resend the quorum of that round
             self.perform(self.group.receive(self.quorums[message.round], self.now))
 
     @invariant()
-    def one_round_has_one_verdict_and_it_counts_only_if_all_said_so(self) -> None:
+    def each_round_has_one_decision_and_commits_only_if_unanimous(self) -> None:
         for rank in self.ranks:
             if rank.last is None:
                 continue
             known = self.verdicts.setdefault(rank.last.round, rank.last.commits)
-            assert rank.last.commits is known, f"two verdicts on round {rank.last.round}"
+            assert rank.last.commits is known, f"two commit decisions on round {rank.last.round}"
             if known:
                 votes = self.votes[rank.last.round]
                 assert len(votes) == len(self.ranks)
                 assert all(votes.values())
 
     @invariant()
-    def it_keeps_no_more_than_one_word_of_each(self) -> None:
+    def server_stores_at_most_one_request_and_vote_per_rank(self) -> None:
         check_bounds(self.group, len(self.ranks))
 
     def teardown(self) -> None:
         """Check that all ranks finish the latest round once the faults stop."""
         if not hasattr(self, "ranks"):
             return
-        self.deaf = set()
+        self.unreachable = set()
         front = max(rank.round for rank in self.ranks)
         for _ in range(ROUNDS_TO_END):
             for rank in self.ranks:
@@ -229,24 +229,24 @@ class Honest(RuleBasedStateMachine):
             self.lighthouse_answers(False)
         self.all_repeat()
         stuck = [rank.number for rank in self.ranks if not rank.is_idle]
-        assert not stuck, f"ranks {stuck} wait for ever"
-        self.one_round_has_one_verdict_and_it_counts_only_if_all_said_so()
+        assert not stuck, f"ranks {stuck} never finish their round"
+        self.each_round_has_one_decision_and_commits_only_if_unanimous()
 
 
 def check_bounds(group: GroupCore, size: int) -> None:
-    assert len(group._asked) <= size
+    assert len(group._pending) <= size
     assert len(group._votes) <= size
-    assert (group.next_deadline() < inf) == bool(group._asked)
+    assert (group.next_deadline() < inf) == bool(group._pending)
 
 
-class Anybody(RuleBasedStateMachine):
+class ArbitraryRanks(RuleBasedStateMachine):
     """Ranks that send any message that the codec accepts."""
 
     @initialize(size=st.integers(1, SIZE_MAX))
     def begin(self, size: int) -> None:
         self.size = size
         self.now = 0.0
-        self.group = GroupCore(TOKEN, LIFE, size)
+        self.group = GroupCore(TOKEN, INCARNATION, size)
 
     @rule(
         peer=st.binary(min_size=1, max_size=2),
@@ -259,12 +259,12 @@ class Anybody(RuleBasedStateMachine):
         | st.builds(Verdict, st.builds(life, st.integers(1, 2)), st.integers(0, 4), st.booleans()),
         epoch=st.integers(EPOCH - 1, EPOCH + 1),
     )
-    def asks(self, peer: bytes, rank: int, number: int, round: int, ttl_s: float, **said: Any) -> None:
-        entries = tuple([Rank("handle", "")] * said["ranks"])
+    def asks(self, peer: bytes, rank: int, number: int, round: int, ttl_s: float, **fields: Any) -> None:
+        entries = tuple([Rank("handle", "")] * fields["ranks"])
         asks = participant("a", number, round=round, ranks=entries)
         self.perform(
             self.group.receive_from_rank(
-                peer, RankAsks(rank, ttl_s, said["epoch"], asks, said["last"], None), self.now
+                peer, RankAsks(rank, ttl_s, fields["epoch"], asks, fields["last"], None), self.now
             )
         )
 
@@ -282,7 +282,7 @@ class Anybody(RuleBasedStateMachine):
         self.perform(self.group.receive_from_rank(peer, vote, self.now))
 
     @rule(message=st.one_of(built(RankAsks), built(Vote)))
-    def says_anything(self, message: RankAsks | Vote) -> None:
+    def rank_sends_any_message(self, message: RankAsks | Vote) -> None:
         self.perform(self.group.receive_from_rank(b"peer", message, self.now))
 
     @rule(
@@ -295,7 +295,7 @@ class Anybody(RuleBasedStateMachine):
         self.perform(self.group.receive(QuorumFormed(epoch, quorum), self.now))
 
     @rule(message=st.one_of([built(kind) for kind in KINDS.values()]))
-    def lighthouse_says_anything(self, message: Message) -> None:
+    def lighthouse_sends_any_message(self, message: Message) -> None:
         self.perform(self.group.receive(message, self.now))
 
     @rule(seconds=st.sampled_from([0.0, 0.1, 1.0, 100.0]))
@@ -313,16 +313,16 @@ class Anybody(RuleBasedStateMachine):
                 assert codec.decode(codec.encode(effect.message)) == effect.message
 
     @invariant()
-    def it_keeps_no_more_than_one_word_of_each(self) -> None:
+    def server_stores_at_most_one_request_and_vote_per_rank(self) -> None:
         check_bounds(self.group, self.size)
 
 
-for machine, examples in ((Honest, 120), (Anybody, 60)):
+for machine, examples in ((CorrectRanks, 120), (ArbitraryRanks, 60)):
     machine.TestCase.settings = settings(
         derandomize=True,
         max_examples=examples,
         stateful_step_count=40,
         suppress_health_check=[HealthCheck.too_slow],
     )
-TestHonest = Honest.TestCase
-TestAnybody = Anybody.TestCase
+TestCorrectRanks = CorrectRanks.TestCase
+TestArbitraryRanks = ArbitraryRanks.TestCase

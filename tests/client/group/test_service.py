@@ -38,7 +38,7 @@ class FakeServer:
         self.is_closed = True
 
 
-class Stage:
+class Harness:
     def __init__(self) -> None:
         self.opened: list[FakeServer] = []
         self.service = GroupService(self._open)
@@ -50,8 +50,8 @@ class Stage:
     def serve(self) -> FakeServer:
         plain = joined()
         hello = plain.hello._replace(group_world_size=2)
-        said = self.service.joined(plain._replace(hello=hello, serve_at="node0"))
-        assert said.hello == hello._replace(group_address="node0:1")
+        outgoing = self.service.joined(plain._replace(hello=hello, serve_at="node0"))
+        assert outgoing.hello == hello._replace(group_address="node0:1")
         return self.opened[-1]
 
 
@@ -59,40 +59,40 @@ ASKS = RankAsks(1, 60.0, EPOCH, participant("a", round=1, ranks=(Rank("", ""),))
 
 
 def test_a_group_of_one_rank_opens_no_server() -> None:
-    stage = Stage()
-    assert stage.service.joined(joined()) == joined()
-    assert (stage.opened, stage.service.fds(), stage.service.next_deadline()) == ([], (), inf)
-    assert stage.service.run_once(0.0) == []
-    assert stage.service.receive(QuorumWaiting(Reason.SETTLING, 0, 1, ()), 0.0) == []
-    stage.service.close()
+    harness = Harness()
+    assert harness.service.joined(joined()) == joined()
+    assert (harness.opened, harness.service.fds(), harness.service.next_deadline()) == ([], (), inf)
+    assert harness.service.run_once(0.0) == []
+    assert harness.service.receive(QuorumWaiting(Reason.SETTLING, 0, 1, ()), 0.0) == []
+    harness.service.close()
 
 
 def test_requests_go_to_the_lighthouse_and_answers_to_the_ranks() -> None:
-    stage = Stage()
-    server = stage.serve()
-    assert stage.service.fds() == (99,)
+    harness = Harness()
+    server = harness.serve()
+    assert harness.service.fds() == (99,)
     server.arrived.append(Frame(b"one", GROUP.encode(ASKS)))
-    assert stage.service.next_deadline() == 0.0
-    assert stage.service.run_once(1.0) == [AnswerWanted(TOKEN, life(1), 1)]
-    assert 1.0 < stage.service.next_deadline() < 2.0
-    stage.service.run_once(2.0)
+    assert harness.service.next_deadline() == 0.0
+    assert harness.service.run_once(1.0) == [AnswerWanted(TOKEN, life(1), 1)]
+    assert 1.0 < harness.service.next_deadline() < 2.0
+    harness.service.run_once(2.0)
     assert server.answers == [(b"one", GroupWaiting(1, (0,), None))]
-    stage.service.close()
+    harness.service.close()
     assert server.is_closed
 
 
 def test_frames_that_are_not_rank_messages_are_dropped() -> None:
-    stage = Stage()
-    server = stage.serve()
+    harness = Harness()
+    server = harness.serve()
     votes = [GROUP.encode(Vote(rank, life(1), 1, True)) for rank in (0, 1)]
     noise = [b"garbage", GROUP.encode(Verdict(life(1), 1, True))]
     server.arrived += [Frame(b"one", frame) for frame in (*noise, votes[0], *noise, votes[1])]
-    assert stage.service.run_once(1.0) == []
+    assert harness.service.run_once(1.0) == []
     assert [answer for _, answer in server.answers] == [Verdict(life(1), 1, True)] * 2
 
 
 def test_rejoining_reuses_the_open_server() -> None:
-    stage = Stage()
-    stage.serve()
-    stage.serve()
-    assert len(stage.opened) == 1
+    harness = Harness()
+    harness.serve()
+    harness.serve()
+    assert len(harness.opened) == 1

@@ -47,7 +47,7 @@ from tests.client.fakes import (
     STOPPED,
     TOKEN,
     Clock,
-    FakeWire,
+    FakeTransport,
     hello,
     life,
     participant,
@@ -59,15 +59,15 @@ from tests.lighthouse.running import closed_port
 WHERE = "127.0.0.1:1 (given as lighthouse_addr)"
 
 
-class Stage:
+class Harness:
     """A client and a fake lighthouse that answers each message type as ``replies`` specifies."""
 
     def __init__(self) -> None:
         self.clock = Clock()
-        self.wire = FakeWire(self.clock, codec.decode, codec.encode)
+        self.wire = FakeTransport(self.clock, codec.decode, codec.encode)
         self.wire.answers = self._answer
-        self.births: list[Welcome] = []
-        self.client = LighthouseClient(self.wire, hello(), WHERE, self.births.append, self.clock)
+        self.new_incarnations: list[Welcome] = []
+        self.client = LighthouseClient(self.wire, hello(), WHERE, self.new_incarnations.append, self.clock)
         self.replies: dict[type, Callable[[Any], Iterable[Any]]] = {
             Hello: lambda message: [welcome()],
             QuorumRequest: lambda message: [formed(message)],
@@ -80,7 +80,7 @@ class Stage:
     def silent(self, kind: type) -> None:
         self.replies[kind] = lambda message: []
 
-    def joined(self) -> Stage:
+    def joined(self) -> Harness:
         self.client.join(5.0)
         return self
 
@@ -96,187 +96,187 @@ def formed(request: QuorumRequest) -> QuorumFormed:
 
 
 @pytest.fixture
-def stage() -> Iterator[Stage]:
-    stage = Stage()
-    yield stage
-    stage.client.close()
-    assert stage.wire.is_closed
+def harness() -> Iterator[Harness]:
+    harness = Harness()
+    yield harness
+    harness.client.close()
+    assert harness.wire.is_closed
 
 
-def test_join_returns_the_welcome_and_reports_the_new_incarnation(stage: Stage) -> None:
-    assert stage.client.join(5.0) == welcome()
-    assert stage.births == [welcome()]
-    assert stage.client.welcome == welcome()
-    assert stage.client.epoch == EPOCH
+def test_join_returns_the_welcome_and_reports_the_new_incarnation(harness: Harness) -> None:
+    assert harness.client.join(5.0) == welcome()
+    assert harness.new_incarnations == [welcome()]
+    assert harness.client.welcome == welcome()
+    assert harness.client.epoch == EPOCH
 
 
-def test_a_lighthouse_that_does_not_answer_is_unreachable(stage: Stage) -> None:
-    stage.silent(Hello)
+def test_a_lighthouse_that_does_not_answer_is_unreachable(harness: Harness) -> None:
+    harness.silent(Hello)
     with pytest.raises(LighthouseUnreachable, match=r"no lighthouse answered at 127\.0\.0\.1:1 \(given as"):
-        stage.client.join(5.0)
-    assert stage.clock.now == 105.0
-    assert stage.wire.reconnects == 2, "it tried on a new connection, and dropped what nobody took"
+        harness.client.join(5.0)
+    assert harness.clock.now == 105.0
+    assert harness.wire.reconnects == 2, "one reconnect to retry, and one to drop the unsent messages"
 
 
 def test_a_key_mismatch_is_logged_while_retrying_and_named_in_the_error(
-    stage: Stage, caplog: pytest.LogCaptureFixture
+    harness: Harness, caplog: pytest.LogCaptureFixture
 ) -> None:
-    stage.silent(Hello)
-    stage.wire.explanation = "a key is asked for there"
-    with pytest.raises(LighthouseUnreachable, match=r"within 5 s: a key is asked for there$"):
-        stage.client.join(5.0)
-    assert "retrying: a key is asked for there" in caplog.text
+    harness.silent(Hello)
+    harness.wire.explanation = "the lighthouse requires a key"
+    with pytest.raises(LighthouseUnreachable, match=r"within 5 s: the lighthouse requires a key$"):
+        harness.client.join(5.0)
+    assert "retrying: the lighthouse requires a key" in caplog.text
 
 
-def test_a_permanent_rejection_raises_immediately(stage: Stage) -> None:
-    stage.replies[Hello] = lambda message: [
+def test_a_permanent_rejection_raises_immediately(harness: Harness) -> None:
+    harness.replies[Hello] = lambda message: [
         Rejected(Rejection.MIN_REPLICAS_CONFLICT, "asked 2, has 3", "", 0)
     ]
     with pytest.raises(LighthouseRejected, match="asked 2, has 3"):
-        stage.client.join(5.0)
-    assert stage.clock.now == 100.0
+        harness.client.join(5.0)
+    assert harness.clock.now == 100.0
 
 
-def test_a_replica_id_in_use_is_retried_until_the_timeout(stage: Stage) -> None:
-    stage.replies[Hello] = lambda message: [Rejected(Rejection.ID_IN_USE, "in use", "host", 17)]
+def test_a_replica_id_in_use_is_retried_until_the_timeout(harness: Harness) -> None:
+    harness.replies[Hello] = lambda message: [Rejected(Rejection.ID_IN_USE, "in use", "host", 17)]
     with pytest.raises(LighthouseRejected, match="pid 17 on host"):
-        stage.client.join(5.0)
-    assert stage.clock.now == 105.0
+        harness.client.join(5.0)
+    assert harness.clock.now == 105.0
 
 
-def test_an_undecodable_frame_is_dropped(stage: Stage) -> None:
-    stage.wire.incoming.append(b"HTTP/1.1 400 Bad Request")
-    assert stage.client.join(5.0) == welcome()
+def test_an_undecodable_frame_is_dropped(harness: Harness) -> None:
+    harness.wire.incoming.append(b"HTTP/1.1 400 Bad Request")
+    assert harness.client.join(5.0) == welcome()
 
 
-def test_a_quorum_request_is_retried_until_a_quorum_forms(stage: Stage) -> None:
-    stage.joined()
-    stage.replies[QuorumRequest] = lambda message: (
-        [formed(message)] if len(stage.sent(QuorumRequest)) == 3 else []
+def test_a_quorum_request_is_retried_until_a_quorum_forms(harness: Harness) -> None:
+    harness.joined()
+    harness.replies[QuorumRequest] = lambda message: (
+        [formed(message)] if len(harness.sent(QuorumRequest)) == 3 else []
     )
-    assert [p.replica_id for p in stage.ask().participants] == ["a", "b"]
-    assert stage.clock.now < 101.0
+    assert [p.replica_id for p in harness.ask().participants] == ["a", "b"]
+    assert harness.clock.now < 101.0
 
 
-def test_a_quorum_timeout_names_what_was_missing(stage: Stage) -> None:
-    stage.joined()
-    stage.replies[QuorumRequest] = lambda message: [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]
+def test_a_quorum_timeout_names_what_was_missing(harness: Harness) -> None:
+    harness.joined()
+    harness.replies[QuorumRequest] = lambda message: [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]
     with pytest.raises(QuorumTimeout, match="too few replicas are ready, 1 of 2"):
-        stage.ask()
-    stage.replies[QuorumRequest] = lambda message: [formed(message)]
-    assert stage.ask(asked=2), "the next one may come"
+        harness.ask()
+    harness.replies[QuorumRequest] = lambda message: [formed(message)]
+    assert harness.ask(asked=2), "a request after a timeout can still succeed"
 
 
 @pytest.mark.parametrize("answer", [[], [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]])
-def test_a_stopping_replica_withdraws_its_quorum_request(stage: Stage, answer: list[Any]) -> None:
-    stage.joined()
+def test_a_stopping_replica_withdraws_its_quorum_request(harness: Harness, answer: list[Any]) -> None:
+    harness.joined()
     acknowledged = [Ack(KIND_OF[QuorumRequest], TOKEN)]
-    stage.replies[QuorumRequest] = lambda message: answer if message.ttl_s else acknowledged
+    harness.replies[QuorumRequest] = lambda message: answer if message.ttl_s else acknowledged
     with pytest.raises(QuorumForgone, match="stop requested while waiting for a quorum: ") as forgone:
-        stage.ask(stops=lambda: StopScope(stage.clock.now > 105))
-    assert stage.clock.now < 106
-    assert stage.sent(QuorumRequest)[-1].ttl_s == 0, "the request is withdrawn"
+        harness.ask(stops=lambda: StopScope(harness.clock.now > 105))
+    assert harness.clock.now < 106
+    assert harness.sent(QuorumRequest)[-1].ttl_s == 0, "the request is withdrawn"
     assert forgone.value.all_wait is bool(answer)
 
 
-def test_a_drain_request_ends_the_wait_for_a_quorum(stage: Stage) -> None:
-    stage.joined()
+def test_a_drain_request_ends_the_wait_for_a_quorum(harness: Harness) -> None:
+    harness.joined()
     waiting = QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())
     drain = Drain("train", "a", life(1), StopScope.GROUP, "ann: new disk")
-    stage.replies[QuorumRequest] = lambda message: [waiting, drain]
+    harness.replies[QuorumRequest] = lambda message: [waiting, drain]
     with pytest.raises(QuorumForgone) as forgone:
-        stage.ask()
+        harness.ask()
     assert (forgone.value.stops, forgone.value.reason) == (StopScope.GROUP, "ann: new disk")
 
 
-def test_a_stopping_replica_joins_a_quorum_that_formed_before_the_withdrawal(stage: Stage) -> None:
+def test_a_stopping_replica_joins_a_quorum_that_formed_before_the_withdrawal(harness: Harness) -> None:
     """Otherwise its peers would wait for it in a collective."""
-    stage.joined()
-    stage.replies[QuorumRequest] = lambda message: [] if message.ttl_s else [formed(message)]
-    assert stage.ask(stops=lambda: StopScope.GROUP)
+    harness.joined()
+    harness.replies[QuorumRequest] = lambda message: [] if message.ttl_s else [formed(message)]
+    assert harness.ask(stops=lambda: StopScope.GROUP)
 
 
-def test_a_stopping_replica_waits_briefly_for_peers_that_are_in_a_step(stage: Stage) -> None:
-    stage.joined()
+def test_a_stopping_replica_waits_briefly_for_peers_that_are_in_a_step(harness: Harness) -> None:
+    harness.joined()
     waiting = QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ("b",))
-    stage.replies[QuorumRequest] = lambda message: (
-        [waiting] if len(stage.sent(QuorumRequest)) < 9 else [formed(message)]
+    harness.replies[QuorumRequest] = lambda message: (
+        [waiting] if len(harness.sent(QuorumRequest)) < 9 else [formed(message)]
     )
-    assert stage.ask(stops=lambda: StopScope.GROUP)
-    stage.replies[QuorumRequest] = lambda message: [waiting]
-    asked_at = stage.clock.now
+    assert harness.ask(stops=lambda: StopScope.GROUP)
+    harness.replies[QuorumRequest] = lambda message: [waiting]
+    asked_at = harness.clock.now
     with pytest.raises(QuorumForgone, match="missing: replica b") as forgone:
-        stage.ask(60.0, asked=2, stops=lambda: StopScope.GROUP)
-    assert stage.clock.now < asked_at + 6, "it has to save before it is killed"
+        harness.ask(60.0, asked=2, stops=lambda: StopScope.GROUP)
+    assert harness.clock.now < asked_at + 6, "a stopping replica needs time to save its state"
     assert not forgone.value.all_wait
 
 
-def test_the_timeout_message_includes_the_time_already_waited(stage: Stage) -> None:
-    stage.joined()
-    stage.replies[QuorumRequest] = lambda message: [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]
+def test_the_timeout_message_includes_the_time_already_waited(harness: Harness) -> None:
+    harness.joined()
+    harness.replies[QuorumRequest] = lambda message: [QuorumWaiting(Reason.TOO_FEW_REPLICAS, 1, 2, ())]
     with pytest.raises(QuorumTimeout, match="no quorum within 4 s"):
-        stage.client.quorum(participant("a"), 3.75, waited_s=0.25)
+        harness.client.quorum(participant("a"), 3.75, waited_s=0.25)
 
 
-def test_a_quorum_request_is_retried_on_a_new_connection_after_silence(stage: Stage) -> None:
+def test_a_quorum_request_is_retried_on_a_new_connection_after_silence(harness: Harness) -> None:
     """The connection is dead without an error, so only the silence reveals it."""
-    stage.joined()
-    stage.replies[QuorumRequest] = lambda message: [formed(message)] if stage.wire.reconnects else []
-    assert stage.ask()
-    assert 102.0 <= stage.clock.now < 103.0
+    harness.joined()
+    harness.replies[QuorumRequest] = lambda message: [formed(message)] if harness.wire.reconnects else []
+    assert harness.ask()
+    assert 102.0 <= harness.clock.now < 103.0
 
 
-def test_an_evicted_replica_rejoins_while_requesting_a_quorum(stage: Stage) -> None:
-    stage.joined()
-    stage.replies[Hello] = lambda message: [welcome(5)]
-    stage.replies[QuorumRequest] = lambda message: [
+def test_an_evicted_replica_rejoins_while_requesting_a_quorum(harness: Harness) -> None:
+    harness.joined()
+    harness.replies[Hello] = lambda message: [welcome(5)]
+    harness.replies[QuorumRequest] = lambda message: [
         formed(message)
         if message.participant.incarnation == life(5)
         else Rejoin(TOKEN, message.participant.incarnation, STOPPED)
     ]
-    assert stage.ask().participants[0].incarnation == life(5)
-    assert stage.births == [welcome(1), welcome(5)]
+    assert harness.ask().participants[0].incarnation == life(5)
+    assert harness.new_incarnations == [welcome(1), welcome(5)]
 
 
 def test_an_incarnation_known_to_be_evicted_is_not_claimed_after_a_lighthouse_restart(
-    stage: Stage,
+    harness: Harness,
 ) -> None:
     """The lighthouse would adopt it, although its listener no longer sends heartbeats."""
-    stage.joined()
-    stage.replies[Hello] = lambda message: [welcome(5, EPOCH + 1)]
-    stage.replies[QuorumRequest] = lambda message: [
+    harness.joined()
+    harness.replies[Hello] = lambda message: [welcome(5, EPOCH + 1)]
+    harness.replies[QuorumRequest] = lambda message: [
         QuorumFormed(EPOCH + 1, quorum(1, message.participant, epoch=EPOCH + 1))
     ]
-    assert stage.ask(over=lambda: IncarnationOver(EPOCH, life(1), STOPPED)).participants[
+    assert harness.ask(get_end=lambda: IncarnationOver(EPOCH, life(1), STOPPED)).participants[
         0
     ].incarnation == life(5)
-    assert [message.claim for message in stage.sent(Hello)] == [None, None]
+    assert [message.claim for message in harness.sent(Hello)] == [None, None]
 
 
 def test_an_incarnation_evicted_during_a_request_is_not_claimed_from_the_next_lighthouse(
-    stage: Stage,
+    harness: Harness,
 ) -> None:
-    stage.joined()
-    heard: list[IncarnationOver] = []
-    stage.replies[QuorumRequest] = lambda message: (
-        heard.append(IncarnationOver(EPOCH, life(1), STOPPED)) or [HelloWanted(EPOCH + 1)]
+    harness.joined()
+    reported_ends: list[IncarnationOver] = []
+    harness.replies[QuorumRequest] = lambda message: (
+        reported_ends.append(IncarnationOver(EPOCH, life(1), STOPPED)) or [HelloWanted(EPOCH + 1)]
         if message.participant.incarnation == life(1)
         else [QuorumFormed(EPOCH + 1, quorum(1, message.participant, epoch=EPOCH + 1))]
     )
-    stage.replies[Hello] = lambda message: [welcome(5, EPOCH + 1)]
-    formed = stage.ask(over=lambda: heard[-1] if heard else None)
+    harness.replies[Hello] = lambda message: [welcome(5, EPOCH + 1)]
+    formed = harness.ask(get_end=lambda: reported_ends[-1] if reported_ends else None)
     assert formed.participants[0].incarnation == life(5)
-    assert {message.claim for message in stage.sent(Hello)} == {None}
+    assert {message.claim for message in harness.sent(Hello)} == {None}
 
 
-def test_the_hello_to_a_restarted_lighthouse_claims_the_last_quorum(stage: Stage) -> None:
-    stage.joined()
-    stage.ask()
-    stage.replies[QuorumRequest] = lambda message: [HelloWanted(EPOCH + 1)]
-    stage.replies[Hello] = lambda message: [stage.replies.pop(QuorumRequest) and welcome(1, EPOCH + 1)]
+def test_the_hello_to_a_restarted_lighthouse_claims_the_last_quorum(harness: Harness) -> None:
+    harness.joined()
+    harness.ask()
+    harness.replies[QuorumRequest] = lambda message: [HelloWanted(EPOCH + 1)]
+    harness.replies[Hello] = lambda message: [harness.replies.pop(QuorumRequest) and welcome(1, EPOCH + 1)]
     with pytest.raises(QuorumTimeout):
-        stage.ask(asked=2)
-    claim = stage.sent(Hello)[-1].claim
+        harness.ask(asked=2)
+    claim = harness.sent(Hello)[-1].claim
     assert claim.incarnation == life(1)
     assert [name for name, _ in claim.quorum.members] == ["a", "b"]
 
@@ -284,49 +284,49 @@ def test_the_hello_to_a_restarted_lighthouse_claims_the_last_quorum(stage: Stage
 # --- leaving ------------------------------------------------------------------------------------------
 
 
-def test_leaving_waits_for_the_acknowledgment(stage: Stage) -> None:
-    stage.joined()
-    assert stage.client.leave(7, 2.0)
-    assert stage.sent(Leave) == [Leave(TOKEN, life(1), 7)]
+def test_leaving_waits_for_the_acknowledgment(harness: Harness) -> None:
+    harness.joined()
+    assert harness.client.leave(7, 2.0)
+    assert harness.sent(Leave) == [Leave(TOKEN, life(1), 7)]
 
 
-def test_leave_times_out_without_an_acknowledgment(stage: Stage) -> None:
-    stage.joined()
-    stage.silent(Leave)
-    assert not stage.client.leave(7, 2.0)
-    assert stage.clock.now == 102.0
+def test_leave_times_out_without_an_acknowledgment(harness: Harness) -> None:
+    harness.joined()
+    harness.silent(Leave)
+    assert not harness.client.leave(7, 2.0)
+    assert harness.clock.now == 102.0
 
 
-def test_a_quorum_request_after_leave_raises_without_rejoining(stage: Stage) -> None:
-    stage.joined()
-    stage.client.leave(7, 2.0)
-    hellos = len(stage.sent(Hello))
+def test_a_quorum_request_after_leave_raises_without_rejoining(harness: Harness) -> None:
+    harness.joined()
+    harness.client.leave(7, 2.0)
+    hellos = len(harness.sent(Hello))
     with pytest.raises(UsageError, match="shut down"):
-        stage.ask()
-    assert len(stage.sent(Hello)) == hellos
-    assert stage.sent(QuorumRequest) == []
+        harness.ask()
+    assert len(harness.sent(Hello)) == hellos
+    assert harness.sent(QuorumRequest) == []
 
 
-def test_leave_interrupts_a_quorum_request_in_another_thread(stage: Stage) -> None:
-    stage.joined()
-    stage.silent(QuorumRequest)
-    stage.wire.is_patient = True
+def test_leave_interrupts_a_quorum_request_in_another_thread(harness: Harness) -> None:
+    harness.joined()
+    harness.silent(QuorumRequest)
+    harness.wire.waits_in_real_time = True
     errors: list[Exception] = []
 
     def ask() -> None:
         try:
-            stage.ask()
+            harness.ask()
         except UsageError as error:
-            stage.wire.is_patient = False
+            harness.wire.waits_in_real_time = False
             errors.append(error)
 
     asking = threading.Thread(target=ask)
     asking.start()
-    assert stage.wire.is_waiting.wait(DEADLINE_S)
-    assert stage.client.leave(7, 2.0)
+    assert harness.wire.is_waiting.wait(DEADLINE_S)
+    assert harness.client.leave(7, 2.0)
     asking.join(DEADLINE_S)
     assert "shut down" in str(errors[0])
-    assert stage.sent(Leave) == [Leave(TOKEN, life(1), 7)]
+    assert harness.sent(Leave) == [Leave(TOKEN, life(1), 7)]
 
 
 # --- diagnostics --------------------------------------------------------------------------------------
@@ -335,15 +335,15 @@ def test_leave_interrupts_a_quorum_request_in_another_thread(stage: Stage) -> No
 def test_the_unreachable_message_names_the_likely_cause() -> None:
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = server.getsockname()[1]
-        said = explain_unreachable(f"127.0.0.1:{port} (from PROCGUARD_LIGHTHOUSE)", 3.0)
-        assert said.startswith(
+        text = explain_unreachable(f"127.0.0.1:{port} (from PROCGUARD_LIGHTHOUSE)", 3.0)
+        assert text.startswith(
             f"no lighthouse answered at 127.0.0.1:{port} (from PROCGUARD_LIGHTHOUSE) within 3 s"
         )
-        assert f"{port} is the lighthouse's --port" in said
+        assert f"{port} is the lighthouse's --port" in text
     with closed_port() as port:
-        said = explain_unreachable(f"127.0.0.1:{port} (from PROCGUARD_LIGHTHOUSE)", 3.0)
+        text = explain_unreachable(f"127.0.0.1:{port} (from PROCGUARD_LIGHTHOUSE)", 3.0)
     assert (
-        f"listening on port {port} of 127.0.0.1; start one with `procguard-lighthouse --port {port}`" in said
+        f"listening on port {port} of 127.0.0.1; start one with `procguard-lighthouse --port {port}`" in text
     )
 
 

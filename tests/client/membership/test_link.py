@@ -29,29 +29,29 @@ Pair = tuple[Link, socket.socket]
 @pytest.fixture
 def pair() -> Iterator[Pair]:
     """Yield a link and the raw socket at its other end."""
-    ours, theirs = link_pair()
-    theirs.settimeout(DEADLINE_S)
-    link = Link(ours, send_timeout_s=0.05)
-    yield link, theirs
+    local, remote = link_pair()
+    remote.settimeout(DEADLINE_S)
+    link = Link(local, send_timeout_s=0.05)
+    yield link, remote
     link.close()
-    theirs.close()
+    remote.close()
 
 
 def framed(payload: bytes) -> bytes:
     return LENGTH.pack(len(payload)) + payload
 
 
-def words(count: int) -> list[LinkMessage]:
-    return [UncaughtError(f"word {number}") for number in range(count)]
+def numbered_messages(count: int) -> list[LinkMessage]:
+    return [UncaughtError(f"message {number}") for number in range(count)]
 
 
 def test_messages_arrive_in_order() -> None:
-    ours, theirs = link_pair()
-    near, far = Link(ours), Link(theirs)
-    said: list[LinkMessage] = [Ready(), PeerNotices(EPOCH, (notice("b"),)), Stop()]
-    for message in said:
+    local, remote = link_pair()
+    near, far = Link(local), Link(remote)
+    sent: list[LinkMessage] = [Ready(), PeerNotices(EPOCH, (notice("b"),)), Stop()]
+    for message in sent:
         assert near.send(message)
-    assert far.receive() == said
+    assert far.receive() == sent
     near.close()
     assert far.receive() is None
     assert not far.send(Ready())
@@ -94,12 +94,12 @@ def test_an_invalid_frame_closes_the_link(pair: Pair, garbage: bytes) -> None:
 
 def test_a_message_that_is_too_long_closes_the_link(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(link_module, "FRAME_BYTES_MAX", 1_000)
-    ours, theirs = link_pair()
-    link = Link(ours)
-    theirs.sendall(LENGTH.pack(2_000))
+    local, remote = link_pair()
+    link = Link(local)
+    remote.sendall(LENGTH.pack(2_000))
     assert link.receive() is None
     link.close()
-    theirs.close()
+    remote.close()
 
 
 def test_a_send_timeout_closes_the_link_on_both_sides(pair: Pair) -> None:
@@ -108,35 +108,35 @@ def test_a_send_timeout_closes_the_link_on_both_sides(pair: Pair) -> None:
     while link.send(UncaughtError("x" * 4000)):
         pass
     assert link.receive() is None
-    heard = Link(far)
-    while (messages := heard.receive()) is not None:
+    received = Link(far)
+    while (messages := received.receive()) is not None:
         assert set(messages) <= {UncaughtError("x" * 4000)}
 
 
 def test_send_and_receive_report_a_closed_link() -> None:
-    ours, theirs = link_pair()
-    theirs.close()
-    link = Link(ours)
+    local, remote = link_pair()
+    remote.close()
+    link = Link(local)
     link.close()
     assert not link.send(Ready())
     assert link.receive() is None
 
 
 def test_concurrent_sends_do_not_interleave() -> None:
-    ours, theirs = link_pair()
-    near, far = Link(ours), Link(theirs)
-    said = words(200)
-    speakers = [threading.Thread(target=lambda: [near.send(word) for word in said]) for _ in range(3)]
-    for speaker in speakers:
-        speaker.start()
-    heard: list[LinkMessage] = []
-    while len(heard) < 600:
+    local, remote = link_pair()
+    near, far = Link(local), Link(remote)
+    sent = numbered_messages(200)
+    senders = [threading.Thread(target=lambda: [near.send(message) for message in sent]) for _ in range(3)]
+    for sender in senders:
+        sender.start()
+    received: list[LinkMessage] = []
+    while len(received) < 600:
         messages = far.receive()
         assert messages is not None
-        heard += messages
-    for speaker in speakers:
-        speaker.join()
-    assert sorted(heard) == sorted(3 * said)
+        received += messages
+    for sender in senders:
+        sender.join()
+    assert sorted(received) == sorted(3 * sent)
     near.close()
     far.close()
 
@@ -149,8 +149,8 @@ def test_link_sockets_are_not_inherited_by_child_programs() -> None:
 
 
 def test_a_listener_neither_blocks_nor_loses_messages_while_its_trainer_does_not_read():
-    ours, theirs = link_pair()
-    listener, trainer = ListenerLink(ours), Link(theirs)
+    local, remote = link_pair()
+    listener, trainer = ListenerLink(local), Link(remote)
     sent = [UncaughtError(f"{number:0999}") for number in range(2000)]
     assert all(map(listener.send, sent))
     received = []

@@ -24,7 +24,7 @@ from procguard.wire import codec
 from procguard.wire.guard_messages import LISTENER, START_VARIABLE
 from procguard.wire.listener_messages import LinkMessage, LogLine, Ready, UncaughtError
 from procguard.wire.messages import Heartbeat, Phase
-from tests.client.fakes import DEADLINE_S, Clock, FakeWire, joined, no_server, welcome
+from tests.client.fakes import DEADLINE_S, Clock, FakeTransport, joined, no_server, welcome
 
 PROGRAM = """
 import os, signal, socket, sys
@@ -53,11 +53,11 @@ Start = Callable[..., ListenerProcess]
 @pytest.fixture
 def start() -> Iterator[Start]:
     """Yield a function that starts listener processes, and kill them after the test."""
-    line = WatchedProcess()
+    watched = WatchedProcess()
     started: list[ListenerProcess] = []
 
     def start_one(program: str = PROGRAM) -> ListenerProcess:
-        started.append(ListenerProcess(program, [], line))
+        started.append(ListenerProcess(program, [], watched))
         started[-1].link._end.settimeout(DEADLINE_S)
         return started[-1]
 
@@ -70,23 +70,23 @@ def start() -> Iterator[Start]:
         host._process.kill()
         host._process.wait(DEADLINE_S)
         host._process.close()
-    line.close()
+    watched.close()
 
 
-def hear(link: Link) -> LinkMessage:
+def receive(link: Link) -> LinkMessage:
     messages = link.receive()
     assert messages is not None
-    assert len(messages) == 1, "nothing was said in time"
+    assert len(messages) == 1, "expected one message before the timeout"
     return messages[0]
 
 
 def test_a_listener_process_is_isolated_and_has_its_own_topic(start: Start) -> None:
     with open(os.devnull) as inherited:
         os.set_inheritable(inherited.fileno(), True)
-        said = [hear(start().link) for _ in range(2)]
-    words = [message.text.split() for message in said if isinstance(message, LogLine)]
+        logs = [receive(start().link) for _ in range(2)]
+    words = [message.text.split() for message in logs if isinstance(message, LogLine)]
     assert [word[:3] for word in words] == [["/", "True", "0"]] * 2, (
-        "in no folder of ours, in a session of its own, with no descriptor of ours that it was not given"
+        "expected the root directory, a new session and no leaked descriptors"
     )
     assert words[0][3] != words[1][3]
 
@@ -104,14 +104,14 @@ def test_a_listener_starts_on_a_python_without_setsid_and_pidfd_support(
     monkeypatch.delattr(os, "pidfd_open", raising=False)
     monkeypatch.delattr(signal, "pidfd_send_signal", raising=False)
     host = start()
-    assert isinstance(hear(host.link), LogLine)
+    assert isinstance(receive(host.link), LogLine)
     assert host.end_fd is not None
     host._process.kill()
     assert host.ended_with() == "signal 9"
 
 
 def test_a_secret_is_passed_through_a_pipe_and_not_in_arguments_or_the_environment() -> None:
-    line = WatchedProcess()
+    watched = WatchedProcess()
     before = set(os.listdir("/proc/self/fd"))
     program = """
 import os, socket, sys
@@ -123,19 +123,19 @@ found = os.read(secret, 100).decode()
 elsewhere = [*sys.argv, *os.environ.values()]
 Link(socket.socket(fileno=link), 30.0).send(LogLine(20, f"{found} {found in ' '.join(elsewhere)}"))
 """
-    host = ListenerProcess(program, [], line, b"hush")
+    host = ListenerProcess(program, [], watched, b"hush")
     host.link._end.settimeout(DEADLINE_S)
-    assert hear(host.link) == LogLine(20, "hush False")
+    assert receive(host.link) == LogLine(20, "hush False")
     assert host._process.wait(DEADLINE_S)
     assert host.ended_with() == "exit code 0"
     host.link.close()
     assert set(os.listdir("/proc/self/fd")) == before
-    line.close()
+    watched.close()
 
 
 def test_a_closed_listener_exits_and_leaves_no_zombie(start: Start) -> None:
     host = start()
-    hear(host.link)
+    receive(host.link)
     process = psutil.Process(host.pid)
     host.close()
     process.wait(DEADLINE_S)
@@ -147,17 +147,17 @@ def test_a_starting_listener_survives_signals_meant_for_the_trainer(start: Start
     assert host.pid is not None
     for number in SENT_TO_ALL:
         os.kill(host.pid, number)
-    assert isinstance(hear(host.link), LogLine)
+    assert isinstance(receive(host.link), LogLine)
 
 
 def test_ended_with_reports_the_exit_code_or_signal(start: Start) -> None:
     host = start()
-    hear(host.link)
+    receive(host.link)
     host.link.send(UncaughtError("exit"))
     assert host.link.receive() is None
     assert host.ended_with() == "exit code 3"
     killed = start()
-    hear(killed.link)
+    receive(killed.link)
     assert killed.pid is not None
     os.kill(killed.pid, signal.SIGKILL)
     assert killed.link.receive() is None
@@ -166,7 +166,7 @@ def test_ended_with_reports_the_exit_code_or_signal(start: Start) -> None:
 
 def test_a_listener_that_closed_its_link_is_killed(start: Start) -> None:
     host = start()
-    hear(host.link)
+    receive(host.link)
     host.link.send(UncaughtError("hang up"))
     assert host.link.receive() is None
     assert host.ended_with() == "it stopped reading from its connection"
@@ -176,9 +176,9 @@ def test_a_listener_that_closed_its_link_is_killed(start: Start) -> None:
 def test_a_listener_that_does_not_exit_on_close_is_killed(
     start: Start, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hosts_module, "END_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(hosts_module, "EXIT_TIMEOUT_S", 0.01)
     host = start()
-    hear(host.link)
+    receive(host.link)
     process = psutil.Process(host.pid)
     process.suspend()
     host.close()
@@ -186,21 +186,21 @@ def test_a_listener_that_does_not_exit_on_close_is_killed(
 
 
 def test_a_failed_listener_start_leaks_no_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
-    line = WatchedProcess()
+    watched = WatchedProcess()
     before = set(os.listdir("/proc/self/fd"))
     monkeypatch.setattr(sys, "executable", "/no/such/program")
     with pytest.raises(FileNotFoundError):
-        ListenerProcess(PROGRAM, [], line, b"hush")
+        ListenerProcess(PROGRAM, [], watched, b"hush")
     assert set(os.listdir("/proc/self/fd")) == before
-    line.close()
+    watched.close()
 
 
 def test_a_frozen_executable_cannot_start_a_listener_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "frozen", True, raising=False)
-    line = WatchedProcess()
+    watched = WatchedProcess()
     with pytest.raises(OSError, match="is a frozen program"):
-        ListenerProcess(PROGRAM, [], line)
-    line.close()
+        ListenerProcess(PROGRAM, [], watched)
+    watched.close()
 
 
 def test_the_listener_imports_from_the_trainers_path(
@@ -210,7 +210,7 @@ def test_the_listener_imports_from_the_trainers_path(
         (tmp_path / folder).mkdir()
         (tmp_path / folder / f"{module}.py").touch()
     monkeypatch.setattr(sys, "path", [str(tmp_path / "script"), *sys.path, str(tmp_path / "bundle")])
-    assert isinstance(hear(start("import bundled" + PROGRAM).link), LogLine)
+    assert isinstance(receive(start("import bundled" + PROGRAM).link), LogLine)
 
 
 def test_the_listeners_import_path_keeps_the_order_and_puts_the_script_last(
@@ -234,19 +234,19 @@ def test_the_listeners_environment_identifies_it_to_the_guard(monkeypatch: pytes
 @pytest.mark.parametrize("pass_notices", [True, False])
 def test_a_listener_thread_registers_and_sends_threaded_heartbeats(pass_notices: bool) -> None:
     clock = Clock()
-    wire = FakeWire(clock, codec.decode, codec.encode)
-    wire.is_patient = True
-    line = WatchedProcess()
-    line.status.write(phase=Phase.HEAL, progress=4, step=7)
+    wire = FakeTransport(clock, codec.decode, codec.encode)
+    wire.waits_in_real_time = True
+    watched = WatchedProcess()
+    watched.status.write(phase=Phase.HEAL, progress=4, step=7)
     wire.deliver(welcome())
-    host = ListenerThread(wire, line.status, no_server, b"topic", pass_notices=pass_notices)
+    host = ListenerThread(wire, watched.status, no_server, b"topic", pass_notices=pass_notices)
     host.link._end.settimeout(DEADLINE_S)
     assert host.pid is None
     host.link.send(joined())
-    assert hear(host.link) == Ready()
+    assert receive(host.link) == Ready()
     host.close()
     assert host.ended_with() == "its thread exited"
     assert wire.closed.wait(DEADLINE_S)
     beat = next(message for message in wire.sent if isinstance(message, Heartbeat))
     assert (beat.threaded, beat.phase, beat.progress, beat.step) == (True, Phase.HEAL, 4, 7)
-    line.close()
+    watched.close()

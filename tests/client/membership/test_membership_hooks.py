@@ -12,19 +12,19 @@ import pytest
 from procguard.client.membership import membership as module
 from tests.client.fakes import FakeMembership
 
-Told = list[tuple[type[BaseException], BaseException, TracebackType | None]]
+HookCalls = list[tuple[type[BaseException], BaseException, TracebackType | None]]
 
 
 @pytest.fixture
-def told(monkeypatch: pytest.MonkeyPatch) -> Told:
+def hook_calls(monkeypatch: pytest.MonkeyPatch) -> HookCalls:
     """Replace ``sys.excepthook`` with a recorder, and return the list of its calls."""
-    told: Told = []
-    monkeypatch.setattr(sys, "excepthook", lambda *exception: told.append(exception))
+    hook_calls: HookCalls = []
+    monkeypatch.setattr(sys, "excepthook", lambda *exception: hook_calls.append(exception))
     monkeypatch.setattr(module, "_previous_hook", None)
-    return told
+    return hook_calls
 
 
-def follow(membership: Any) -> None:
+def register(membership: Any) -> None:
     module._register(membership)
 
 
@@ -34,52 +34,54 @@ def uncaught() -> ValueError:
     return error
 
 
-def test_every_membership_reports_the_exception_and_the_previous_hook_runs_once(told: Told) -> None:
+def test_every_membership_reports_the_exception_and_the_previous_hook_runs_once(
+    hook_calls: HookCalls,
+) -> None:
     first, second = FakeMembership(), FakeMembership()
-    follow(first)
-    follow(second)
+    register(first)
+    register(second)
     error = uncaught()
     assert first.reported == second.reported == [error]
-    assert told == [(ValueError, error, None)]
+    assert hook_calls == [(ValueError, error, None)]
 
 
-def test_keyboard_interrupt_is_not_reported(told: Told) -> None:
+def test_keyboard_interrupt_is_not_reported(hook_calls: HookCalls) -> None:
     """An exit by SIGINT already counts as a requested stop."""
     membership = FakeMembership()
-    follow(membership)
+    register(membership)
     sys.excepthook(KeyboardInterrupt, KeyboardInterrupt(), None)
     assert membership.reported == []
-    assert len(told) == 1
+    assert len(hook_calls) == 1
 
 
-def test_a_membership_that_left_or_was_collected_reports_nothing(told: Told) -> None:
+def test_a_membership_that_left_or_was_collected_reports_nothing(hook_calls: HookCalls) -> None:
     left = FakeMembership()
-    follow(left)
-    follow(FakeMembership())
+    register(left)
+    register(FakeMembership())
     module._memberships.discard(left)  # type: ignore[arg-type]
     gc.collect()
     uncaught()
     assert left.reported == []
-    assert len(told) == 1
+    assert len(hook_calls) == 1
 
 
 def test_the_previous_hook_runs_even_if_reporting_the_exception_fails(
-    told: Told, monkeypatch: pytest.MonkeyPatch
+    hook_calls: HookCalls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def broken(error: BaseException) -> None:
         raise OSError("no link")
 
     membership = FakeMembership()
     monkeypatch.setattr(membership, "report_uncaught", broken)
-    follow(membership)
+    register(membership)
     with pytest.raises(OSError, match="no link"):
         uncaught()
-    assert len(told) == 1
+    assert len(hook_calls) == 1
 
 
-def test_a_forked_child_detaches_all_memberships(told: Told) -> None:
+def test_a_forked_child_detaches_all_memberships(hook_calls: HookCalls) -> None:
     membership = FakeMembership()
-    follow(membership)
+    register(membership)
     module._detach_all()
     assert membership.is_detached
     uncaught()

@@ -40,11 +40,11 @@ link = socket.socket(fileno=int(sys.argv[1]))
 def go():
     return link.recv(1)
 
-def hand_over(line):
-    socket.send_fds(link, [b"x"], line.fds)
+def send_to_test(watched):
+    socket.send_fds(link, [b"x"], watched.fds)
 """
 
-MAIN_THREAD = "hand_over(WatchedProcess())\n"
+MAIN_THREAD = "send_to_test(WatchedProcess())\n"
 
 # A listener that waits only on the mutex and prints how the trainer exited.
 LISTENER = """
@@ -63,11 +63,11 @@ class Trainer:
     """A real process with a shared page, and the test's socket to it."""
 
     def __init__(self, body: str, cwd: Path | None = None) -> None:
-        self.link, theirs = socket.socketpair()
-        with theirs:
+        self.link, remote = socket.socketpair()
+        with remote:
             self.process = subprocess.Popen(
-                [sys.executable, "-c", TRAINER + body, str(theirs.fileno())],
-                pass_fds=[theirs.fileno()],
+                [sys.executable, "-c", TRAINER + body, str(remote.fileno())],
+                pass_fds=[remote.fileno()],
                 cwd=cwd,
             )
         self.link.settimeout(DEADLINE_MS / 1000)
@@ -128,7 +128,7 @@ def start_listener() -> Iterator[Callable[[Trainer], subprocess.Popen[str]]]:
 def await_readable(fd: int) -> None:
     poller = select.poll()
     poller.register(fd, select.POLLIN)
-    assert poller.poll(DEADLINE_MS), "the watcher was not told"
+    assert poller.poll(DEADLINE_MS), "the descriptor did not become readable"
 
 
 def await_mutex(watcher: ProcessWatcher) -> Death | None:
@@ -145,7 +145,7 @@ def await_pidfd(watcher: ProcessWatcher) -> Death | None:
 
 # --- kinds of exit ------------------------------------------------------------------------------
 
-ENDINGS = {
+EXIT_KINDS = {
     "end of the program": ("go()", Death(exit_code=0)),
     "sys.exit": ("go(); sys.exit(3)", Death(exit_code=3)),
     "os._exit": ("go(); os._exit(7)", Death(exit_code=7)),
@@ -167,13 +167,13 @@ ENDINGS = {
         "go(); ctypes.string_at(0)",
         Death(signal=signal.SIGSEGV),
     ),
-    "of a session leader": ("os.setsid(); go(); os._exit(7)", Death(exit_code=7)),
+    "os._exit in a session leader": ("os.setsid(); go(); os._exit(7)", Death(exit_code=7)),
     "exec": ("go(); os.execlp('sleep', 'sleep', '1000')", Death(exec=True)),
 }
 NO_CORE = "resource.setrlimit(resource.RLIMIT_CORE, (0, resource.getrlimit(resource.RLIMIT_CORE)[1]))\n"
 
 
-@pytest.mark.parametrize(("body", "death"), ENDINGS.values(), ids=ENDINGS.keys())
+@pytest.mark.parametrize(("body", "death"), EXIT_KINDS.values(), ids=EXIT_KINDS.keys())
 def test_the_mutex_reports_how_the_trainer_exited(
     start_trainer: StartTrainer, body: str, death: Death
 ) -> None:
@@ -185,12 +185,12 @@ def test_the_mutex_reports_how_the_trainer_exited(
     assert watcher.look().death == death
 
 
-@pytest.mark.parametrize(("body", "death"), ENDINGS.values(), ids=ENDINGS.keys())
+@pytest.mark.parametrize(("body", "death"), EXIT_KINDS.values(), ids=EXIT_KINDS.keys())
 def test_the_pidfd_alone_reports_how_the_trainer_exited(
     start_trainer: StartTrainer, body: str, death: Death
 ) -> None:
     if death.exec:
-        pytest.skip("a pidfd lives through exec")
+        pytest.skip("a pidfd does not signal exec")
     trainer = start_trainer(NO_CORE + MAIN_THREAD + body)
     watcher = ProcessWatcher(None, trainer.pidfd)
     assert watcher.status is None
@@ -303,7 +303,7 @@ def test_two_concurrent_listeners_are_both_notified(
 
 
 def test_every_watched_process_object_of_a_trainer_reports_its_exit(start_trainer: StartTrainer) -> None:
-    trainer = start_trainer(MAIN_THREAD + "hand_over(WatchedProcess())\ngo()")
+    trainer = start_trainer(MAIN_THREAD + "send_to_test(WatchedProcess())\ngo()")
     _, fds, _, _ = socket.recv_fds(trainer.link, 1, 2)
     watchers = [ProcessWatcher(trainer.memfd, trainer.pidfd), ProcessWatcher(*fds)]
     trainer.kill()
@@ -319,7 +319,9 @@ def test_every_watched_process_object_of_a_trainer_reports_its_exit(start_traine
 def test_the_exit_of_the_thread_that_holds_the_mutex_is_not_a_trainer_exit(
     start_trainer: StartTrainer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    body = "thread = threading.Thread(target=lambda: (hand_over(WatchedProcess()), go())); thread.start(); "
+    body = (
+        "thread = threading.Thread(target=lambda: (send_to_test(WatchedProcess()), go())); thread.start(); "
+    )
     trainer = start_trainer(body + "thread.join(); signal.pause()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.go()
@@ -333,7 +335,7 @@ def test_the_exit_of_the_thread_that_holds_the_mutex_is_not_a_trainer_exit(
 
 
 def test_the_mutex_also_works_when_held_by_a_running_thread(start_trainer: StartTrainer) -> None:
-    trainer = start_trainer("threading.Thread(target=lambda: (hand_over(WatchedProcess()), go())).start()")
+    trainer = start_trainer("threading.Thread(target=lambda: (send_to_test(WatchedProcess()), go())).start()")
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)
     trainer.kill()
     await_readable(watcher.fds()[0])
@@ -459,15 +461,15 @@ def test_without_robust_mutexes_the_pidfd_and_status_page_still_work(monkeypatch
         raise OSError(95, "Operation not supported")
 
     monkeypatch.setattr(RobustMutex, "create", unsupported)
-    line = WatchedProcess()
-    assert line.memfd is not None
-    assert line.pidfd is not None
-    watcher = ProcessWatcher(line.memfd, line.pidfd)
-    assert watcher.fds() == (line.pidfd,)
+    watched = WatchedProcess()
+    assert watched.memfd is not None
+    assert watched.pidfd is not None
+    watcher = ProcessWatcher(watched.memfd, watched.pidfd)
+    assert watcher.fds() == (watched.pidfd,)
     assert watcher.status is not None
-    line.status.write(step=5)
+    watched.status.write(step=5)
     assert watcher.status.read().step == 5
-    line.close()
+    watched.close()
 
 
 def test_watching_works_on_a_python_without_memfd_and_pidfd_functions(start_trainer: StartTrainer) -> None:
@@ -486,25 +488,25 @@ def test_a_process_that_cannot_be_watched_logs_one_message(
         raise PermissionError(1, "Operation not permitted")
 
     monkeypatch.setattr(watch_module, refused, refuse)
-    line = WatchedProcess()
-    assert line.memfd is None
-    assert (line.pidfd is None) == (refused == "pidfd_open")
-    (said,) = caplog.messages
-    assert "(Operation not permitted)" in said
-    line.status.write(phase=1, progress=2, step=3)
-    assert line.status.read() == Status(phase=1, progress=2, step=3, stops=0)
-    line.close()
+    watched = WatchedProcess()
+    assert watched.memfd is None
+    assert (watched.pidfd is None) == (refused == "pidfd_open")
+    (text,) = caplog.messages
+    assert "(Operation not permitted)" in text
+    watched.status.write(phase=1, progress=2, step=3)
+    assert watched.status.read() == Status(phase=1, progress=2, step=3, stops=0)
+    watched.close()
 
 
 def test_watched_process_close_is_idempotent_and_keeps_the_status_writable() -> None:
-    line = WatchedProcess()
-    fds = line.fds
-    line.close()
-    line.close()
+    watched = WatchedProcess()
+    fds = watched.fds
+    watched.close()
+    watched.close()
     for fd in fds:
         with pytest.raises(OSError):
             os.fstat(fd)
-    line.status.write(step=1)
+    watched.status.write(step=1)
 
 
 # --- the status -----------------------------------------------------------------------------------------
@@ -512,9 +514,9 @@ def test_watched_process_close_is_idempotent_and_keeps_the_status_writable() -> 
 
 def test_the_listener_reads_what_the_trainer_writes(start_trainer: StartTrainer) -> None:
     body = (
-        "line = WatchedProcess()\nhand_over(line)\ngo()\n"
-        "line.status.write(phase=2, progress=2**63, step=7); link.send(b'1'); go()\n"
-        "line.status.write(progress=8); link.send(b'2'); go()"
+        "watched = WatchedProcess()\nsend_to_test(watched)\ngo()\n"
+        "watched.status.write(phase=2, progress=2**63, step=7); link.send(b'1'); go()\n"
+        "watched.status.write(progress=8); link.send(b'2'); go()"
     )
     trainer = start_trainer(body)
     watcher = ProcessWatcher(trainer.memfd, trainer.pidfd)

@@ -15,7 +15,7 @@ from procguard.client.membership.requests import (
     Reconnect,
     Requests,
     ToLighthouse,
-    describe_refusal,
+    describe_rejection,
     describe_wait,
 )
 from procguard.wire.messages import (
@@ -50,7 +50,7 @@ BURIED = Rejected(Rejection.BURIED, "this process was reported dead", "", 0)
 WAITING = QuorumWaiting(Reason.MEMBERS_MISSING, 1, 2, ("b",))
 
 
-class Conversation:
+class Driver:
     """Drives a ``Requests`` state machine with a virtual clock."""
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ class Conversation:
     def leave(self, step: int = 5) -> tuple[Effect, ...]:
         return self.requests.leave(step, self.now)
 
-    def got(self, message: Message) -> tuple[Effect, ...]:
+    def receive(self, message: Message) -> tuple[Effect, ...]:
         return self.requests.receive(message, self.now)
 
     def advance(self, seconds: float) -> list[Effect]:
@@ -77,15 +77,15 @@ class Conversation:
         self.now = end
         return effects
 
-    def member(self, number: int = 1, epoch: int = EPOCH) -> Conversation:
+    def member(self, number: int = 1, epoch: int = EPOCH) -> Driver:
         self.join()
-        self.got(welcome(number, epoch))
+        self.receive(welcome(number, epoch))
         assert self.requests.done
         return self
 
-    def in_quorum(self, formed: Quorum, epoch: int = EPOCH) -> Conversation:
+    def in_quorum(self, formed: Quorum, epoch: int = EPOCH) -> Driver:
         self.ask()
-        self.got(QuorumFormed(epoch, formed))
+        self.receive(QuorumFormed(epoch, formed))
         assert self.requests.done
         return self
 
@@ -103,85 +103,85 @@ def only(effects: object, kind: type) -> Message:
 
 
 def test_join_sends_a_hello_without_a_claim() -> None:
-    talk = Conversation()
-    assert talk.join() == (ToLighthouse(hello()),)
-    assert talk.got(welcome()) == (NewIncarnation(welcome()),)
-    assert talk.requests.done
-    assert talk.requests.welcome == welcome()
-    assert talk.requests.next_deadline() == inf
+    driver = Driver()
+    assert driver.join() == (ToLighthouse(hello()),)
+    assert driver.receive(welcome()) == (NewIncarnation(welcome()),)
+    assert driver.requests.done
+    assert driver.requests.welcome == welcome()
+    assert driver.requests.next_deadline() == inf
 
 
 def test_hello_is_retried_with_backoff() -> None:
-    talk = Conversation()
-    talk.join()
-    assert len(sent(talk.advance(1.0), Hello)) == 4, "after 0.1, 0.3, 0.55 and 0.8 s"
+    driver = Driver()
+    driver.join()
+    assert len(sent(driver.advance(1.0), Hello)) == 4, "after 0.1, 0.3, 0.55 and 0.8 s"
 
 
 def test_only_the_first_hello_names_the_topic_that_is_being_subscribed() -> None:
-    talk = Conversation()
-    assert talk.requests.join(talk.now, b"topic") == (ToLighthouse(hello(topic=b"topic")),)
-    assert only(talk.advance(0.15), Hello) == hello()
+    driver = Driver()
+    assert driver.requests.join(driver.now, b"topic") == (ToLighthouse(hello(topic=b"topic")),)
+    assert only(driver.advance(0.15), Hello) == hello()
 
 
 def test_a_repeated_join_claims_the_incarnation_unless_it_was_evicted() -> None:
-    talk = Conversation().member()
-    assert only(talk.join(), Hello) == hello()._replace(epoch=EPOCH, claim=Claim(life(1), None))
-    assert talk.got(welcome()) == ()
-    assert talk.requests.done
-    talk.join()
-    assert only(talk.got(Rejoin(TOKEN, life(1), STOPPED)), Hello) == hello()._replace(epoch=EPOCH)
+    driver = Driver().member()
+    assert only(driver.join(), Hello) == hello()._replace(epoch=EPOCH, claim=Claim(life(1), None))
+    assert driver.receive(welcome()) == ()
+    assert driver.requests.done
+    driver.join()
+    assert only(driver.receive(Rejoin(TOKEN, life(1), STOPPED)), Hello) == hello()._replace(epoch=EPOCH)
 
 
 def test_hello_is_retried_while_the_replica_id_is_in_use() -> None:
-    talk = Conversation()
-    talk.join()
-    talk.got(IN_USE)
-    assert talk.requests.refusal == IN_USE
-    assert not talk.requests.refused
-    assert len(sent(talk.advance(1.0), Hello)) == 4
-    talk.got(welcome())
-    assert talk.requests.done
-    assert talk.requests.refusal is None
+    driver = Driver()
+    driver.join()
+    driver.receive(IN_USE)
+    assert driver.requests.refusal == IN_USE
+    assert not driver.requests.refused
+    assert len(sent(driver.advance(1.0), Hello)) == 4
+    driver.receive(welcome())
+    assert driver.requests.done
+    assert driver.requests.refusal is None
 
 
 @pytest.mark.parametrize("reason", [r for r in Rejection if r is not Rejection.ID_IN_USE])
 def test_all_rejections_except_id_in_use_are_permanent(reason: Rejection) -> None:
-    talk = Conversation()
-    talk.join()
-    talk.got(Rejected(reason, "no", "", 0))
-    assert talk.requests.refused
+    driver = Driver()
+    driver.join()
+    driver.receive(Rejected(reason, "no", "", 0))
+    assert driver.requests.refused
 
 
 def test_nothing_is_sent_after_the_pending_request_is_cleared() -> None:
-    talk = Conversation()
-    talk.join()
-    talk.requests.give_up()
-    assert talk.advance(60.0) == []
+    driver = Driver()
+    driver.join()
+    driver.requests.clear_pending()
+    assert driver.advance(60.0) == []
 
 
 # --- quorum -------------------------------------------------------------------------------------------
 
 
 def test_a_quorum_request_carries_the_current_incarnation() -> None:
-    talk = Conversation().member(3)
-    request = only(talk.ask(), QuorumRequest)
+    driver = Driver().member(3)
+    request = only(driver.ask(), QuorumRequest)
     assert request == QuorumRequest(TOKEN, 60.0, participant("a", 3))
 
 
 def test_a_retried_quorum_request_carries_the_remaining_timeout() -> None:
-    talk = Conversation().member()
-    talk.ask(ttl_s=0.5)
-    ttls = [round(m.ttl_s, 2) for m in sent(talk.advance(1.0), QuorumRequest)]  # type: ignore[union-attr]
+    driver = Driver().member()
+    driver.ask(ttl_s=0.5)
+    ttls = [round(m.ttl_s, 2) for m in sent(driver.advance(1.0), QuorumRequest)]  # type: ignore[union-attr]
     assert ttls == [0.4, 0.2, 0.0, 0.0]
 
 
 def test_a_quorum_for_the_requested_round_completes_the_request() -> None:
-    talk = Conversation().member()
-    talk.ask(asked=2)
+    driver = Driver().member()
+    driver.ask(asked=2)
     formed = quorum(1, participant("a", round=2), participant("b", 2))
-    talk.got(QuorumFormed(EPOCH, formed))
-    assert talk.requests.done
-    assert talk.requests.quorum == formed
+    driver.receive(QuorumFormed(EPOCH, formed))
+    assert driver.requests.done
+    assert driver.requests.quorum == formed
 
 
 @pytest.mark.parametrize(
@@ -196,141 +196,137 @@ def test_a_quorum_for_the_requested_round_completes_the_request() -> None:
 def test_a_quorum_that_does_not_match_the_request_is_ignored(
     members: tuple[Participant, ...], epoch: int
 ) -> None:
-    talk = Conversation().member()
-    talk.ask(asked=2)
-    talk.got(QuorumFormed(epoch, quorum(1, *members, epoch=epoch)))
-    assert not talk.requests.done
+    driver = Driver().member()
+    driver.ask(asked=2)
+    driver.receive(QuorumFormed(epoch, quorum(1, *members, epoch=epoch)))
+    assert not driver.requests.done
 
 
 def test_an_unrequested_quorum_is_ignored() -> None:
-    talk = Conversation().member().in_quorum(quorum(1, participant("a")))
-    talk.got(QuorumFormed(EPOCH, quorum(2, participant("a"))))
-    assert talk.requests.quorum == quorum(1, participant("a"))
+    driver = Driver().member().in_quorum(quorum(1, participant("a")))
+    driver.receive(QuorumFormed(EPOCH, quorum(2, participant("a"))))
+    assert driver.requests.quorum == quorum(1, participant("a"))
 
 
 def test_the_wait_reason_is_kept_until_the_next_request() -> None:
-    talk = Conversation().member()
-    talk.ask()
-    talk.got(WAITING)
-    assert talk.requests.waiting == WAITING
-    talk.ask(asked=2)
-    assert talk.requests.waiting is None
+    driver = Driver().member()
+    driver.ask()
+    driver.receive(WAITING)
+    assert driver.requests.waiting == WAITING
+    driver.ask(asked=2)
+    assert driver.requests.waiting is None
 
 
 # --- eviction -----------------------------------------------------------------------------------------
 
 
 def test_an_evicted_replica_rejoins_while_requesting_a_quorum() -> None:
-    talk = Conversation().member(1)
-    talk.ask()
-    assert only(talk.got(Rejoin(TOKEN, life(1), STOPPED)), Hello) == hello(epoch=EPOCH)
-    effects = talk.got(welcome(4))
-    assert effects[0] == NewIncarnation(welcome(4)), "the listener hears of it before the lighthouse is asked"
+    driver = Driver().member(1)
+    driver.ask()
+    assert only(driver.receive(Rejoin(TOKEN, life(1), STOPPED)), Hello) == hello(epoch=EPOCH)
+    effects = driver.receive(welcome(4))
+    assert effects[0] == NewIncarnation(welcome(4)), "the listener is notified before the request is sent"
     request = only(effects, QuorumRequest)
     assert request == QuorumRequest(TOKEN, 60.0, participant("a", 4))
 
 
 def test_a_heartbeat_timeout_that_the_listener_did_not_report_emits_heartbeats_lost() -> None:
-    talk = Conversation().member(1)
-    talk.ask()
-    effects = talk.got(Rejoin(TOKEN, life(1), Cause(CauseKind.HEARTBEAT_TIMEOUT)))
+    driver = Driver().member(1)
+    driver.ask()
+    effects = driver.receive(Rejoin(TOKEN, life(1), Cause(CauseKind.HEARTBEAT_TIMEOUT)))
     assert [type(effect) for effect in effects] == [HeartbeatsLost, ToLighthouse]
-    talk.got(welcome(4))
-    talk.requests.incarnation_ended(life(4), EPOCH)  # reported by the listener
-    assert HeartbeatsLost() not in talk.got(Rejoin(TOKEN, life(4), Cause(CauseKind.HEARTBEAT_TIMEOUT)))
+    driver.receive(welcome(4))
+    driver.requests.incarnation_ended(life(4), EPOCH)  # reported by the listener
+    assert HeartbeatsLost() not in driver.receive(Rejoin(TOKEN, life(4), Cause(CauseKind.HEARTBEAT_TIMEOUT)))
 
 
 def test_a_rejoin_resumes_notifications_from_the_sequence_number_of_the_first_join() -> None:
-    talk = Conversation()
-    talk.join()
-    talk.got(welcome(1, seq=5))
-    talk.ask()
-    talk.got(Rejoin(TOKEN, life(1), STOPPED))
-    again = talk.got(welcome(4, seq=9))
+    driver = Driver()
+    driver.join()
+    driver.receive(welcome(1, seq=5))
+    driver.ask()
+    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    again = driver.receive(welcome(4, seq=9))
     assert again[0] == NewIncarnation(welcome(4, seq=5)), "a new listener would miss 6 to 9"
-    talk.got(Rejoin(TOKEN, life(4), STOPPED))
-    later = talk.got(welcome(7, epoch=EPOCH + 1, seq=3))
-    assert later[0] == NewIncarnation(welcome(7, epoch=EPOCH + 1, seq=0)), "another lighthouse counts anew"
+    driver.receive(Rejoin(TOKEN, life(4), STOPPED))
+    later = driver.receive(welcome(7, epoch=EPOCH + 1, seq=3))
+    assert later[0] == NewIncarnation(welcome(7, epoch=EPOCH + 1, seq=0)), "a new epoch restarts the sequence"
 
 
 def test_a_repeated_rejoin_or_a_late_welcome_of_the_old_incarnation_is_ignored() -> None:
-    talk = Conversation().member(1)
-    talk.ask()
-    talk.got(Rejoin(TOKEN, life(1), STOPPED))
-    assert talk.got(Rejoin(TOKEN, life(1), STOPPED)) == ()
-    assert talk.got(welcome(1)) == ()
-    talk.got(welcome(4))
-    assert talk.got(Rejoin(TOKEN, life(1), STOPPED)) == ()
-    assert talk.got(welcome(1)) == ()
-    assert talk.requests.welcome == welcome(4)
+    driver = Driver().member(1)
+    driver.ask()
+    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    assert driver.receive(Rejoin(TOKEN, life(1), STOPPED)) == ()
+    assert driver.receive(welcome(1)) == ()
+    driver.receive(welcome(4))
+    assert driver.receive(Rejoin(TOKEN, life(1), STOPPED)) == ()
+    assert driver.receive(welcome(1)) == ()
+    assert driver.requests.welcome == welcome(4)
 
 
 def test_an_eviction_reported_by_the_listener_causes_a_rejoin_without_a_claim() -> None:
-    talk = Conversation().member(1)
-    talk.requests.incarnation_ended(life(1), EPOCH)
-    assert only(talk.ask(), Hello) == hello(epoch=EPOCH)
-    talk.got(welcome(4))
-    talk.requests.incarnation_ended(life(1), EPOCH)
-    request = only(talk.ask(asked=2), QuorumRequest)
+    driver = Driver().member(1)
+    driver.requests.incarnation_ended(life(1), EPOCH)
+    assert only(driver.ask(), Hello) == hello(epoch=EPOCH)
+    driver.receive(welcome(4))
+    driver.requests.incarnation_ended(life(1), EPOCH)
+    request = only(driver.ask(asked=2), QuorumRequest)
     assert request == QuorumRequest(TOKEN, 60.0, participant("a", 4, round=2))
 
 
 def test_an_incarnation_adopted_by_a_later_lighthouse_stays_valid() -> None:
     """The old lighthouse evicted it and exited, but a retried request had introduced it to the new one."""
-    talk = Conversation().member(1)
-    talk.ask()
-    assert only(talk.got(HelloWanted(EPOCH + 1)), Hello).claim == Claim(life(1), None)
-    talk.got(welcome(1, EPOCH + 1))
-    talk.got(QuorumFormed(EPOCH + 1, quorum(1, participant("a"), epoch=EPOCH + 1)))
-    effects = talk.requests.incarnation_ended(life(1), EPOCH)
-    assert effects == (NewIncarnation(welcome(1, EPOCH + 1)),), (
-        "the listener, which fell silent, must beat again"
-    )
-    assert only(talk.ask(asked=2), QuorumRequest).participant.incarnation == life(1)
+    driver = Driver().member(1)
+    driver.ask()
+    assert only(driver.receive(HelloWanted(EPOCH + 1)), Hello).claim == Claim(life(1), None)
+    driver.receive(welcome(1, EPOCH + 1))
+    driver.receive(QuorumFormed(EPOCH + 1, quorum(1, participant("a"), epoch=EPOCH + 1)))
+    effects = driver.requests.incarnation_ended(life(1), EPOCH)
+    assert effects == (NewIncarnation(welcome(1, EPOCH + 1)),), "the listener must resume its heartbeats"
+    assert only(driver.ask(asked=2), QuorumRequest).participant.incarnation == life(1)
 
 
 def test_an_evicted_incarnation_that_the_next_lighthouse_knows_resumes_heartbeats() -> None:
     """The listener claimed it before learning of the eviction, so the rejoin finds it alive."""
-    talk = Conversation().member(1)
-    talk.requests.incarnation_ended(life(1), EPOCH)
-    talk.ask()
-    assert talk.got(welcome(1, EPOCH)) == (), "an answer to what was said before"
-    effects = talk.got(welcome(1, EPOCH + 1))
-    assert effects[0] == NewIncarnation(welcome(1, EPOCH + 1)), (
-        "the listener, which fell silent, must beat again"
-    )
+    driver = Driver().member(1)
+    driver.requests.incarnation_ended(life(1), EPOCH)
+    driver.ask()
+    assert driver.receive(welcome(1, EPOCH)) == (), "a reply to an earlier Hello"
+    effects = driver.receive(welcome(1, EPOCH + 1))
+    assert effects[0] == NewIncarnation(welcome(1, EPOCH + 1)), "the listener must resume its heartbeats"
     assert only(effects, QuorumRequest).participant.incarnation == life(1)
 
 
 def test_a_welcome_for_an_older_incarnation_is_answered_with_the_current_claim() -> None:
-    talk = Conversation().member(4)
-    talk.requests.incarnation_ended(life(4), EPOCH)
-    talk.ask()
-    assert talk.got(welcome(1, EPOCH)) == (), "a late one"
-    assert only(talk.got(welcome(1, EPOCH + 1)), Hello).claim == Claim(life(4), None)
-    assert talk.got(welcome(4, EPOCH + 1))[0] == NewIncarnation(welcome(4, EPOCH + 1))
+    driver = Driver().member(4)
+    driver.requests.incarnation_ended(life(4), EPOCH)
+    driver.ask()
+    assert driver.receive(welcome(1, EPOCH)) == (), "a delayed reply is ignored"
+    assert only(driver.receive(welcome(1, EPOCH + 1)), Hello).claim == Claim(life(4), None)
+    assert driver.receive(welcome(4, EPOCH + 1))[0] == NewIncarnation(welcome(4, EPOCH + 1))
 
 
 def test_a_new_incarnation_does_not_claim_the_old_quorum() -> None:
-    talk = Conversation().member(1).in_quorum(quorum(1, participant("a")))
-    talk.ask(asked=2)
-    talk.got(Rejoin(TOKEN, life(1), STOPPED))
-    talk.got(welcome(4))
-    introduction = only(talk.got(HelloWanted(EPOCH + 1)), Hello)
-    assert introduction == hello(epoch=EPOCH, claim=Claim(life(4), None))
+    driver = Driver().member(1).in_quorum(quorum(1, participant("a")))
+    driver.ask(asked=2)
+    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    driver.receive(welcome(4))
+    registration = only(driver.receive(HelloWanted(EPOCH + 1)), Hello)
+    assert registration == hello(epoch=EPOCH, claim=Claim(life(4), None))
 
 
 def test_a_rejoin_waits_while_the_replica_id_is_in_use() -> None:
     """Another process took the name while this one was stopped."""
-    talk = Conversation().member(1)
-    talk.ask()
-    talk.got(Rejoin(TOKEN, life(1), STOPPED))
-    talk.got(IN_USE)
-    assert not talk.requests.refused
-    assert len(sent(talk.advance(1.0), Hello)) == 4
-    talk.got(welcome(6))
-    talk.got(QuorumFormed(EPOCH, quorum(2, participant("a", 6))))
-    assert talk.requests.done
+    driver = Driver().member(1)
+    driver.ask()
+    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    driver.receive(IN_USE)
+    assert not driver.requests.refused
+    assert len(sent(driver.advance(1.0), Hello)) == 4
+    driver.receive(welcome(6))
+    driver.receive(QuorumFormed(EPOCH, quorum(2, participant("a", 6))))
+    assert driver.requests.done
 
 
 # --- a lighthouse that was restarted ------------------------------------------------------------------
@@ -338,134 +334,134 @@ def test_a_rejoin_waits_while_the_replica_id_is_in_use() -> None:
 
 def test_a_restarted_lighthouse_gets_a_hello_and_the_request_again() -> None:
     formed = quorum(1, participant("a"), participant("b", 2))
-    talk = Conversation().member().in_quorum(formed)
-    talk.ask(asked=2)
-    introduction = only(talk.got(HelloWanted(EPOCH + 1)), Hello)
+    driver = Driver().member().in_quorum(formed)
+    driver.ask(asked=2)
+    registration = only(driver.receive(HelloWanted(EPOCH + 1)), Hello)
     claimed = QuorumClaim(QuorumId(EPOCH, 1), (("a", life(1)), ("b", life(2))))
-    assert introduction == hello(epoch=EPOCH, claim=Claim(life(1), claimed))
-    effects = talk.got(welcome(1, EPOCH + 1))
+    assert registration == hello(epoch=EPOCH, claim=Claim(life(1), claimed))
+    effects = driver.receive(welcome(1, EPOCH + 1))
     assert len(sent(effects, QuorumRequest)) == 1
-    assert not any(isinstance(effect, NewIncarnation) for effect in effects), "the same incarnation"
+    assert not any(isinstance(effect, NewIncarnation) for effect in effects), "the incarnation is unchanged"
 
 
 def test_a_lighthouse_with_a_lower_epoch_is_ignored_until_hello_raises_it() -> None:
-    talk = Conversation().member().in_quorum(quorum(1, participant("a"), epoch=EPOCH + 7), epoch=EPOCH + 7)
-    talk.ask(asked=2)
-    introduction = only(talk.got(HelloWanted(EPOCH + 3)), Hello)
-    assert isinstance(introduction, Hello)
-    assert introduction.epoch == EPOCH + 7, "seen in a quorum: the epoch was raised after our Welcome"
-    assert talk.got(welcome(1, EPOCH + 3)) == ()
-    assert len(sent(talk.got(welcome(1, EPOCH + 8)), QuorumRequest)) == 1
+    driver = Driver().member().in_quorum(quorum(1, participant("a"), epoch=EPOCH + 7), epoch=EPOCH + 7)
+    driver.ask(asked=2)
+    registration = only(driver.receive(HelloWanted(EPOCH + 3)), Hello)
+    assert isinstance(registration, Hello)
+    assert registration.epoch == EPOCH + 7, "the quorum's epoch is later than the Welcome's"
+    assert driver.receive(welcome(1, EPOCH + 3)) == ()
+    assert len(sent(driver.receive(welcome(1, EPOCH + 8)), QuorumRequest)) == 1
 
 
 def test_a_quorum_with_a_lower_epoch_triggers_a_hello() -> None:
     """Only the trainer saw the later epoch. A lighthouse that knows the listener never requests a Hello."""
-    talk = Conversation().member().in_quorum(quorum(1, participant("a"), epoch=EPOCH + 7), epoch=EPOCH + 7)
-    talk.ask(asked=2)
+    driver = Driver().member().in_quorum(quorum(1, participant("a"), epoch=EPOCH + 7), epoch=EPOCH + 7)
+    driver.ask(asked=2)
     formed = quorum(1, participant("a", round=2), epoch=EPOCH + 3)
-    introduction = only(talk.got(QuorumFormed(EPOCH + 3, formed)), Hello)
-    assert isinstance(introduction, Hello)
-    assert introduction.epoch == EPOCH + 7
-    assert not talk.requests.done
-    talk.got(welcome(1, EPOCH + 8))
-    talk.got(QuorumFormed(EPOCH + 8, formed))
-    assert talk.requests.done
+    registration = only(driver.receive(QuorumFormed(EPOCH + 3, formed)), Hello)
+    assert isinstance(registration, Hello)
+    assert registration.epoch == EPOCH + 7
+    assert not driver.requests.done
+    driver.receive(welcome(1, EPOCH + 8))
+    driver.receive(QuorumFormed(EPOCH + 8, formed))
+    assert driver.requests.done
 
 
 # --- silence ------------------------------------------------------------------------------------------
 
 
 def test_a_request_is_resent_on_a_new_connection_if_the_lighthouse_is_silent() -> None:
-    talk = Conversation().member()
-    talk.ask()
-    effects = talk.advance(SILENCE_FIRST_S)
+    driver = Driver().member()
+    driver.ask()
+    effects = driver.advance(SILENCE_FIRST_S)
     assert isinstance(effects[-2], Reconnect)
     assert effects[-1] == ToLighthouse(QuorumRequest(TOKEN, 58.0, participant("a")))
 
 
 def test_withdrawing_a_request_drops_its_undelivered_copies() -> None:
     """Otherwise a returning lighthouse would read the request first and form a quorum with this replica."""
-    talk = Conversation().member()
-    talk.ask()
-    talk.advance(SILENCE_FIRST_S)
-    taken_back = ToLighthouse(QuorumRequest(TOKEN, 0.0, participant("a", stops=StopScope.GROUP)))
-    assert talk.requests.withdraw(StopScope.GROUP, talk.now) == (Reconnect(), taken_back)
-    assert set(talk.advance(0.5)) == {taken_back}, "until it is acknowledged"
-    talk.got(Ack(KIND_OF[QuorumRequest], TOKEN))
-    assert talk.requests.done
+    driver = Driver().member()
+    driver.ask()
+    driver.advance(SILENCE_FIRST_S)
+    withdrawal = ToLighthouse(QuorumRequest(TOKEN, 0.0, participant("a", stops=StopScope.GROUP)))
+    assert driver.requests.withdraw(StopScope.GROUP, driver.now) == (Reconnect(), withdrawal)
+    assert set(driver.advance(0.5)) == {withdrawal}, "retried until acknowledged"
+    driver.receive(Ack(KIND_OF[QuorumRequest], TOKEN))
+    assert driver.requests.done
 
 
 def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
-    talk = Conversation().member()
-    talk.ask()
-    gaps, last = [], talk.now
+    driver = Driver().member()
+    driver.ask()
+    gaps, last = [], driver.now
     for _ in range(5):
-        while not any(isinstance(effect, Reconnect) for effect in talk.advance(0.5)):
+        while not any(isinstance(effect, Reconnect) for effect in driver.advance(0.5)):
             pass
-        gaps.append(talk.now - last)
-        last = talk.now
+        gaps.append(driver.now - last)
+        last = driver.now
     assert gaps == [SILENCE_FIRST_S, 4, 8, SILENCE_LAST_S, SILENCE_LAST_S]
-    talk.got(WAITING)
-    assert Reconnect() in talk.advance(SILENCE_FIRST_S), "it had spoken again"
+    driver.receive(WAITING)
+    assert Reconnect() in driver.advance(SILENCE_FIRST_S), "a reply resets the backoff"
 
 
 def test_waiting_messages_prevent_a_reconnect() -> None:
-    talk = Conversation().member()
-    talk.ask()
+    driver = Driver().member()
+    driver.ask()
     for _ in range(20):
-        talk.got(WAITING)
-        assert not any(isinstance(effect, Reconnect) for effect in talk.advance(0.5))
+        driver.receive(WAITING)
+        assert not any(isinstance(effect, Reconnect) for effect in driver.advance(0.5))
 
 
 def test_no_timer_runs_between_requests() -> None:
-    talk = Conversation().member().in_quorum(quorum(1, participant("a")))
-    talk.got(WAITING)
-    assert talk.requests.next_deadline() == inf
+    driver = Driver().member().in_quorum(quorum(1, participant("a")))
+    driver.receive(WAITING)
+    assert driver.requests.next_deadline() == inf
 
 
 # --- leave --------------------------------------------------------------------------------------------
 
 
 def test_leaving_is_repeated_until_it_is_acknowledged() -> None:
-    talk = Conversation().member(2)
-    assert talk.leave(step=5) == (ToLighthouse(Leave(TOKEN, life(2), 5)),)
-    assert len(sent(talk.advance(1.0), Leave)) == 4
-    talk.got(Ack(KIND_OF[Obituary], TOKEN))
-    assert not talk.requests.done
-    talk.got(Ack(KIND_OF[Leave], TOKEN))
-    assert talk.requests.done
+    driver = Driver().member(2)
+    assert driver.leave(step=5) == (ToLighthouse(Leave(TOKEN, life(2), 5)),)
+    assert len(sent(driver.advance(1.0), Leave)) == 4
+    driver.receive(Ack(KIND_OF[Obituary], TOKEN))
+    assert not driver.requests.done
+    driver.receive(Ack(KIND_OF[Leave], TOKEN))
+    assert driver.requests.done
 
 
 def test_leave_sends_nothing_without_a_live_incarnation() -> None:
-    assert Conversation().leave() == ()
-    talk = Conversation().member()
-    talk.requests.incarnation_ended(life(1), EPOCH)
-    assert talk.leave() == ()
-    assert talk.requests.done
+    assert Driver().leave() == ()
+    driver = Driver().member()
+    driver.requests.incarnation_ended(life(1), EPOCH)
+    assert driver.leave() == ()
+    assert driver.requests.done
 
 
 def test_an_eviction_completes_a_pending_leave() -> None:
-    talk = Conversation().member()
-    talk.leave()
-    assert talk.got(Rejoin(TOKEN, life(1), STOPPED)) == ()
-    assert talk.requests.done
+    driver = Driver().member()
+    driver.leave()
+    assert driver.receive(Rejoin(TOKEN, life(1), STOPPED)) == ()
+    assert driver.requests.done
 
 
 def test_leave_reintroduces_the_replica_to_a_restarted_lighthouse() -> None:
-    talk = Conversation().member()
-    talk.leave(step=5)
-    assert only(talk.got(HelloWanted(EPOCH + 1)), Hello).claim == Claim(life(1), None)
-    assert only(talk.got(welcome(1, EPOCH + 1)), Leave) == Leave(TOKEN, life(1), 5)
-    talk.got(Ack(KIND_OF[Leave], TOKEN))
-    assert talk.requests.done
+    driver = Driver().member()
+    driver.leave(step=5)
+    assert only(driver.receive(HelloWanted(EPOCH + 1)), Hello).claim == Claim(life(1), None)
+    assert only(driver.receive(welcome(1, EPOCH + 1)), Leave) == Leave(TOKEN, life(1), 5)
+    driver.receive(Ack(KIND_OF[Leave], TOKEN))
+    assert driver.requests.done
 
 
 def test_leave_sends_nothing_after_an_eviction_during_a_request() -> None:
-    talk = Conversation().member()
-    talk.ask()
-    talk.got(Rejoin(TOKEN, life(1), STOPPED))
-    assert talk.leave() == ()
-    assert talk.advance(60.0) == []
+    driver = Driver().member()
+    driver.ask()
+    driver.receive(Rejoin(TOKEN, life(1), STOPPED))
+    assert driver.leave() == ()
+    assert driver.advance(60.0) == []
 
 
 # --- error messages -----------------------------------------------------------------------------------
@@ -478,57 +474,57 @@ def test_describe_wait_explains_why_there_is_no_quorum() -> None:
 
 
 def test_a_rejection_message_suggests_a_fix() -> None:
-    said = describe_refusal(IN_USE, "a")
-    assert "pid 17 on host" in said
-    assert "replica_id other than 'a'" in said
-    assert describe_refusal(BURIED, "a").endswith("restart the trainer")
-    assert describe_refusal(Rejected(Rejection.FULL, "full", "", 0), "a") == "full"
+    outgoing = describe_rejection(IN_USE, "a")
+    assert "pid 17 on host" in outgoing
+    assert "replica_id other than 'a'" in outgoing
+    assert describe_rejection(BURIED, "a").endswith("restart the trainer")
+    assert describe_rejection(Rejected(Rejection.FULL, "full", "", 0), "a") == "full"
 
 
 # --- one of several ranks -----------------------------------------------------------------------------
 
 
-def of_a_group() -> Conversation:
-    talk = Conversation()
-    talk.requests = Requests(hello(group_world_size=2, group_rank=1))
-    talk.join()
-    talk.got(welcome())
-    return talk
+def rank_of_a_group() -> Driver:
+    driver = Driver()
+    driver.requests = Requests(hello(group_world_size=2, group_rank=1))
+    driver.join()
+    driver.receive(welcome())
+    return driver
 
 
 def test_the_group_address_lookup_is_repeated_until_it_succeeds() -> None:
-    talk = of_a_group()
+    driver = rank_of_a_group()
     asked = ToLighthouse(Lookup(TOKEN))
-    assert talk.requests.lookup(talk.now) == (asked,)
-    assert talk.got(LookedUp(life(1), "")) == ()
-    assert asked in talk.advance(0.5)
-    assert talk.got(LookedUp(life(2), "elsewhere:1")) == ()
-    assert not talk.requests.done
-    assert talk.got(LookedUp(life(1), "node0:1")) == ()
-    assert talk.requests.done
-    assert talk.requests.group_address == "node0:1"
+    assert driver.requests.lookup(driver.now) == (asked,)
+    assert driver.receive(LookedUp(life(1), "")) == ()
+    assert asked in driver.advance(0.5)
+    assert driver.receive(LookedUp(life(2), "elsewhere:1")) == ()
+    assert not driver.requests.done
+    assert driver.receive(LookedUp(life(1), "node0:1")) == ()
+    assert driver.requests.done
+    assert driver.requests.group_address == "node0:1"
 
 
 def test_a_lookup_at_a_restarted_lighthouse_sends_hello_first() -> None:
-    talk = of_a_group()
-    talk.requests.lookup(talk.now)
-    (said,) = talk.got(HelloWanted(EPOCH + 1))
-    assert isinstance(said, ToLighthouse)
-    assert isinstance(said.message, Hello)
-    assert said.message.claim == Claim(life(1), None)
-    assert talk.got(welcome(epoch=EPOCH + 1)) == (ToLighthouse(Lookup(TOKEN)),)
+    driver = rank_of_a_group()
+    driver.requests.lookup(driver.now)
+    (outgoing,) = driver.receive(HelloWanted(EPOCH + 1))
+    assert isinstance(outgoing, ToLighthouse)
+    assert isinstance(outgoing.message, Hello)
+    assert outgoing.message.claim == Claim(life(1), None)
+    assert driver.receive(welcome(epoch=EPOCH + 1)) == (ToLighthouse(Lookup(TOKEN)),)
 
 
 def test_a_rank_rejoins_after_an_eviction() -> None:
-    talk = of_a_group()
-    talk.requests.lookup(talk.now)
-    assert only(talk.got(Rejoin(TOKEN, life(1), STOPPED)), Hello).claim is None
+    driver = rank_of_a_group()
+    driver.requests.lookup(driver.now)
+    assert only(driver.receive(Rejoin(TOKEN, life(1), STOPPED)), Hello).claim is None
 
 
 def test_a_rank_does_not_rejoin_after_another_rank_has_exited() -> None:
-    talk = of_a_group()
-    talk.requests.lookup(talk.now)
-    assert talk.got(Rejoin(TOKEN, life(1), STOPPED._replace(kind=CauseKind.PROCESS_EXIT))) == ()
-    assert talk.requests.done
-    assert talk.requests.incarnation_over
-    assert talk.advance(10.0) == []
+    driver = rank_of_a_group()
+    driver.requests.lookup(driver.now)
+    assert driver.receive(Rejoin(TOKEN, life(1), STOPPED._replace(kind=CauseKind.PROCESS_EXIT))) == ()
+    assert driver.requests.done
+    assert driver.requests.has_incarnation_ended
+    assert driver.advance(10.0) == []

@@ -33,7 +33,7 @@ from procguard.client.membership.robust_mutex import RobustMutex, map_shared
 mutex = RobustMutex(map_shared(int(sys.argv[1]), 4096))
 print("waiting", flush=True)
 mutex.wait_for_owner()
-print("told", flush=True)
+print("woken", flush=True)
 """
 
 
@@ -77,7 +77,7 @@ def waiting_thread(mutex: RobustMutex) -> threading.Thread:
     return thread
 
 
-def assert_told(thread: threading.Thread) -> None:
+def assert_woken(thread: threading.Thread) -> None:
     thread.join(DEADLINE_S)
     assert not thread.is_alive()
 
@@ -89,7 +89,7 @@ def test_a_waiter_wakes_when_the_holder_exits(memfd: int, kill: bool) -> None:
     if kill:
         holder.kill()
     holder.communicate()
-    assert_told(waiter)
+    assert_woken(waiter)
 
 
 def test_every_mutex_of_a_process_is_released(memfd: int) -> None:
@@ -99,7 +99,7 @@ def test_every_mutex_of_a_process_is_released(memfd: int) -> None:
     holder.kill()
     holder.communicate()
     for waiter in waiters:
-        assert_told(waiter)
+        assert_woken(waiter)
 
 
 def test_all_current_and_later_waiters_wake(memfd: int) -> None:
@@ -110,9 +110,9 @@ def test_all_current_and_later_waiters_wake(memfd: int) -> None:
     holder.kill()
     holder.communicate()
     for thread in threads:
-        assert_told(thread)
-    assert other_process.communicate(timeout=DEADLINE_S)[0] == "told\n"
-    assert_told(waiting_thread(mutex))
+        assert_woken(thread)
+    assert other_process.communicate(timeout=DEADLINE_S)[0] == "woken\n"
+    assert_woken(waiting_thread(mutex))
 
 
 def test_a_killed_waiter_does_not_affect_other_waiters(memfd: int) -> None:
@@ -124,7 +124,7 @@ def test_a_killed_waiter_does_not_affect_other_waiters(memfd: int) -> None:
     thread = waiting_thread(RobustMutex(map_shared(memfd, mmap.PAGESIZE)))
     holder.kill()
     holder.communicate()
-    assert_told(thread)
+    assert_woken(thread)
 
 
 def test_a_waiter_wakes_when_the_holding_thread_exits(memfd: int) -> None:
@@ -141,7 +141,7 @@ def test_a_waiter_wakes_when_the_holding_thread_exits(memfd: int) -> None:
     waiter = waiting_thread(mutex)
     assert waiter.is_alive()
     end.set()
-    assert_told(waiter)
+    assert_woken(waiter)
 
 
 def test_waiting_for_an_unheld_mutex_raises_einval(memfd: int) -> None:

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from procguard.client.membership.session import (
-    DEATH_REPORT_S,
+    EXIT_REPORT_TIMEOUT_S,
     Effect,
     Session,
     SessionState,
@@ -64,12 +64,12 @@ from tests.wire.test_codec import built
 
 OWN = "a"
 TOPIC = b"\0own topic"
-LIVES_MAX = 3
+INCARNATIONS_MAX = 3
 EFFECTS_MAX = 8
 """The maximum number of effects that one event may cause."""
 
 epochs = st.integers(EPOCH - 1, EPOCH + 2)
-numbers = st.integers(1, LIVES_MAX)
+numbers = st.integers(1, INCARNATIONS_MAX)
 seqs = st.integers(0, 5)
 causes = st.sampled_from([KILLED, LEFT, STOPPED, Cause(CauseKind.PROCESS_EXIT, exit_code=0)])
 notices = st.lists(
@@ -103,26 +103,26 @@ trainers = st.builds(
 )
 
 
-class Chaos(RuleBasedStateMachine):
+class RandomSession(RuleBasedStateMachine):
     @initialize(threaded=st.booleans(), pass_notices=st.sampled_from([True, True, False]))
     def begin(self, threaded: bool, pass_notices: bool) -> None:
         self.session = Session(threaded=threaded, topic=TOPIC, pass_notices=pass_notices)
         self.threaded, self.pass_notices = threaded, pass_notices
         self.now = 100.0
         self.incarnation: Incarnation | None = None
-        self.over: set[Incarnation] = set()
+        self.ended: set[Incarnation] = set()
         self.claimed_epoch = 0
         self.died_at: float | None = None
-        self.listens = 0
+        self.subscriptions = 0
 
     # --- events -------------------------------------------------------------------------------------
 
     @rule(number=numbers, epoch=epochs, seq=seqs)
-    def enrols(self, number: int, epoch: int, seq: int) -> None:
+    def join(self, number: int, epoch: int, seq: int) -> None:
         """Join with a new incarnation or repeat the current one."""
-        if self.session.state not in (SessionState.DONE, SessionState.REPORTING_DEATH):
+        if self.session.state not in (SessionState.DONE, SessionState.REPORTING_EXIT):
             self.incarnation = life(number)
-            self.over.discard(self.incarnation)  # the session trusts the trainer
+            self.ended.discard(self.incarnation)  # the session trusts the trainer
         self.step(self.session.receive_from_trainer, joined(number, epoch, seq, OWN))
 
     @rule(number=numbers, epoch=epochs)
@@ -145,46 +145,46 @@ class Chaos(RuleBasedStateMachine):
         if really:
             self.died_at = self.now if self.died_at is None else self.died_at
             self.step(self.session.trainer_died, cause, step)
-            assert self.session.state in (SessionState.DONE, SessionState.REPORTING_DEATH)
+            assert self.session.state in (SessionState.DONE, SessionState.REPORTING_EXIT)
 
     @rule(message=answers)
-    def is_answered(self, message: Message) -> None:
+    def receive_reply(self, message: Message) -> None:
         self.step(self.session.receive, message)
 
     @rule(message=published)
-    def hears(self, message: Beacon | NoticeBatch) -> None:
-        enrolled = self.session.state not in (SessionState.NEW, SessionState.DONE)
+    def receive_broadcast(self, message: Beacon | NoticeBatch) -> None:
+        has_joined = self.session.state not in (SessionState.NEW, SessionState.DONE)
         before = self.session._notices.epoch, self.session._notices.seq
         effects = self.step(self.session.receive_published, message)
-        if enrolled and message.epoch > before[0]:
+        if has_joined and message.epoch > before[0]:
             before = message.epoch, 0
         missed = message.seq > before[1] + isinstance(message, NoticeBatch)
-        if enrolled and message.epoch == before[0] and missed:
+        if has_joined and message.epoch == before[0] and missed:
             assert any(isinstance(e, ToLighthouse) and isinstance(e.message, Resync) for e in effects), (
-                "a gap"
+                "a gap must trigger a resync"
             )
 
     @rule(message=anything, published=st.booleans())
-    def gets_anything(self, message: Message, published: bool) -> None:
+    def receive_any_message(self, message: Message, published: bool) -> None:
         """Deliver any message that the codec accepts, even one that a lighthouse never sends."""
         self.step(self.session.receive_published if published else self.session.receive, message)
 
     @rule(trainer=trainers)
-    def looks_too_early(self, trainer: TrainerStatus) -> None:
+    def run_timers_early(self, trainer: TrainerStatus) -> None:
         self.step(self.session.time_passed, trainer)
 
-    @rule(seconds=st.sampled_from([0.05, 0.1, 0.3, 1.0, 3.0, DEATH_REPORT_S]), trainer=trainers)
+    @rule(seconds=st.sampled_from([0.05, 0.1, 0.3, 1.0, 3.0, EXIT_REPORT_TIMEOUT_S]), trainer=trainers)
     def time_passes(self, seconds: float, trainer: TrainerStatus) -> None:
         """Advance the clock and run the session at each deadline, as the listener loop does."""
         end = self.now + seconds
         while (due := self.session.next_deadline()) <= end:
             self.now = max(self.now, due)
             self.step(self.session.time_passed, trainer)
-            assert self.session.next_deadline() > self.now, "a deadline that has passed is dealt with"
+            assert self.session.next_deadline() > self.now, "time_passed must advance the deadline"
         self.now = end
 
     @rule(seconds=st.sampled_from([0.5, 5.0, 60.0]))
-    def is_held_up(self, seconds: float) -> None:
+    def stall(self, seconds: float) -> None:
         """Stall the session, then run everything that is due."""
         self.now += seconds
         self.time_passes(0.0, TrainerStatus())
@@ -194,36 +194,38 @@ class Chaos(RuleBasedStateMachine):
     def step(self, react: Callable[..., tuple[Effect, ...]], *event: Any) -> tuple[Any, ...]:
         was = self.session.state
         effects = react(*event, self.now)
-        assert was is not SessionState.DONE or not effects, "who is done says no more"
+        assert was is not SessionState.DONE or not effects, "a finished session has no effects"
         assert len(effects) <= EFFECTS_MAX
         for effect in effects:
             if isinstance(effect, ToLighthouse):
-                self.check_said(effect.message, was)
+                self.check_message_to_lighthouse(effect.message, was)
             elif isinstance(effect, ToTrainer):
-                self.check_told(effect.message)
+                self.check_message_to_trainer(effect.message)
             elif isinstance(effect, Subscribe):
-                self.listens += 1
+                self.subscriptions += 1
                 assert effect.topics == (notice_topic(JOB), TOPIC)
         return effects
 
-    def check_said(self, message: Message, was: SessionState) -> None:
+    def check_message_to_lighthouse(self, message: Message, was: SessionState) -> None:
         assert codec.decode(codec.encode(message)) == message
         assert isinstance(message, FromMember)
-        assert self.incarnation is not None, "before it is enrolled it is nobody"
+        assert self.incarnation is not None, "nothing is sent before the trainer joins"
         if isinstance(message, Heartbeat):
-            assert message.incarnation == self.incarnation not in self.over, "no beat for a life that is over"
+            assert message.incarnation == self.incarnation not in self.ended, (
+                "no heartbeat for an ended incarnation"
+            )
             assert message.threaded is self.threaded
-            assert was is not SessionState.REPORTING_DEATH, "nor for the dead"
+            assert was is not SessionState.REPORTING_EXIT, "no heartbeat after the trainer's exit"
         elif isinstance(message, Hello):
-            assert message.claim is not None, "it never asks to join"
+            assert message.claim is not None, "a listener never joins without a claim"
             assert message.claim.incarnation == self.incarnation
             assert message.topic == TOPIC
-            assert message.epoch >= self.claimed_epoch, "what was seen once is not forgotten"
+            assert message.epoch >= self.claimed_epoch, "the epoch never decreases"
             self.claimed_epoch = message.epoch
         elif isinstance(message, Leave | Obituary):
-            assert self.died_at is not None, "nobody is buried alive"
+            assert self.died_at is not None, "no exit report for a running trainer"
 
-    def check_told(self, message: Any) -> None:
+    def check_message_to_trainer(self, message: Any) -> None:
         assert LINK.decode(LINK.encode(message)) == message
         assert isinstance(message, FromListener)
         if isinstance(message, PeerNotices):
@@ -231,27 +233,27 @@ class Chaos(RuleBasedStateMachine):
             assert message.notices
             assert all(notice.replica_id != OWN for notice in message.notices)
         elif isinstance(message, IncarnationOver):
-            assert message.incarnation == self.incarnation not in self.over, "told once"
-            self.over.add(message.incarnation)
+            assert message.incarnation == self.incarnation not in self.ended, "an incarnation ends only once"
+            self.ended.add(message.incarnation)
 
     @invariant()
-    def the_dead_are_buried_in_time(self) -> None:
-        if self.died_at is not None and self.now > self.died_at + DEATH_REPORT_S:
+    def exit_reporting_finishes_within_its_timeout(self) -> None:
+        if self.died_at is not None and self.now > self.died_at + EXIT_REPORT_TIMEOUT_S:
             assert self.session.state is SessionState.DONE
 
     @invariant()
-    def it_listens_once_and_wakes_when_it_has_something_to_do(self) -> None:
-        assert self.listens == (self.session._hello is not None)
+    def session_subscribes_once_and_has_a_deadline_while_running(self) -> None:
+        assert self.subscriptions == (self.session._hello is not None)
         assert self.session.next_deadline() < inf or self.session.state in (
             SessionState.NEW,
             SessionState.DONE,
         )
 
 
-Chaos.TestCase.settings = settings(
+RandomSession.TestCase.settings = settings(
     derandomize=True,
     max_examples=120,
     stateful_step_count=40,
     suppress_health_check=[HealthCheck.too_slow],
 )
-TestChaos = Chaos.TestCase
+TestRandomSession = RandomSession.TestCase

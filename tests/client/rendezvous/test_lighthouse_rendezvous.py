@@ -25,7 +25,7 @@ from procguard.system.proc import process_name
 from procguard.wire.rendezvous_messages import RunLimits, StoreOperation
 from tests.lighthouse.running import DEADLINE_S, REPOSITORY, Lighthouse, closed_port
 
-TWO = RunLimits(1, 2, 30.0, None)
+UP_TO_TWO_NODES = RunLimits(1, 2, 30.0, None)
 PEER = """
 import sys
 import threading
@@ -47,7 +47,9 @@ def address() -> Iterator[str]:
         yield lighthouse.listening().address
 
 
-def node(address: str, run_id: str, limits: RunLimits = TWO, **options: object) -> LighthouseRendezvous:
+def node(
+    address: str, run_id: str, limits: RunLimits = UP_TO_TWO_NODES, **options: object
+) -> LighthouseRendezvous:
     return connect(address, run_id, limits, where_set="a test", **options)  # type: ignore[arg-type]
 
 
@@ -74,99 +76,99 @@ class Peer:
         self._process.communicate(timeout=DEADLINE_S)
 
 
-def call_off(ours: LighthouseRendezvous) -> str:
+def await_cancellation(local_node: LighthouseRendezvous) -> str:
     """Wait until the current round is canceled, and return the reason."""
     is_over = threading.Event()
-    ours.on_called_off(is_over.set)
-    assert ours.called_off() or is_over.wait(DEADLINE_S)
-    return ours.called_off()
+    local_node.on_called_off(is_over.set)
+    assert local_node.called_off() or is_over.wait(DEADLINE_S)
+    return local_node.called_off()
 
 
 def test_a_round_serves_its_store_and_is_canceled_when_a_node_is_killed(address: str) -> None:
-    ours, peer = node(address, "death", local_world_size=3), Peer(address, "death")
+    local_node, peer = node(address, "death", local_world_size=3), Peer(address, "death")
     try:
-        formed = ours.join()
+        formed = local_node.join()
         assert peer.joined() == formed.number == 1
         assert formed.nodes[formed.group_rank].local_world_size == 3
-        assert ours.ask_store(StoreOperation.ADD, ("n",), amount=2, timeout_s=DEADLINE_S) == ((), 2)
-        assert ours.ask_store(StoreOperation.GET, ("n",), timeout_s=DEADLINE_S) == ((b"2",), 0)
+        assert local_node.ask_store(StoreOperation.ADD, ("n",), amount=2, timeout_s=DEADLINE_S) == ((), 2)
+        assert local_node.ask_store(StoreOperation.GET, ("n",), timeout_s=DEADLINE_S) == ((b"2",), 0)
         with pytest.raises(TimeoutError, match="no value for x within 0"):
-            ours.ask_store(StoreOperation.GET, ("x",), timeout_s=0.01)
+            local_node.ask_store(StoreOperation.GET, ("x",), timeout_s=0.01)
         with ThreadPoolExecutor() as pool:
-            waits = pool.submit(ours.ask_store, StoreOperation.GET, ("x",), timeout_s=DEADLINE_S)
+            waits = pool.submit(local_node.ask_store, StoreOperation.GET, ("x",), timeout_s=DEADLINE_S)
             peer.kill()
             assert isinstance(waits.exception(DEADLINE_S), RoundOver)
-        assert call_off(ours) == f"{process_name(peer.pid)} was lost: killed by SIGKILL"
-        assert ours.join().number == 2
-        ours.finished()
-        assert ours.all_finished(DEADLINE_S)
+        assert await_cancellation(local_node) == f"{process_name(peer.pid)} was lost: killed by SIGKILL"
+        assert local_node.join().number == 2
+        local_node.finished()
+        assert local_node.all_finished(DEADLINE_S)
     finally:
         peer.kill()
-        ours.close("the test is over")
+        local_node.close("the test is over")
 
 
 def test_worker_failures_count_toward_the_runs_restart_limit(address: str) -> None:
-    ours = node(address, "failures", RunLimits(1, 1, 0.0, 1))
-    ours.join()
-    assert ours.workers_failed("exit code 1")
-    assert ours.join().restart_count == 1
-    assert not ours.workers_failed("exit code 1")
+    local_node = node(address, "failures", RunLimits(1, 1, 0.0, 1))
+    local_node.join()
+    assert local_node.workers_failed("exit code 1")
+    assert local_node.join().restart_count == 1
+    assert not local_node.workers_failed("exit code 1")
     with pytest.raises(RendezvousClosed, match="reached: workers failed on ") as raised:
-        ours.join()
+        local_node.join()
     assert not raised.value.succeeded
-    ours.leave()
+    local_node.leave()
 
 
 def test_a_waiting_join_raises_on_timeout_or_leave(address: str) -> None:
-    ours = node(address, "timeout", RunLimits(2, 2, 0.0, None), join_timeout_s=0.2)
+    local_node = node(address, "timeout", RunLimits(2, 2, 0.0, None), join_timeout_s=0.2)
     with pytest.raises(RendezvousTimeout, match="too few nodes: 1 of 2"):
-        ours.join()
+        local_node.join()
     with ThreadPoolExecutor() as pool:
-        ours._options = ours._options._replace(join_timeout_s=DEADLINE_S)
-        waits = pool.submit(ours.join)
-        ours.leave()
+        local_node._options = local_node._options._replace(join_timeout_s=DEADLINE_S)
+        waits = pool.submit(local_node.join)
+        local_node.leave()
         assert isinstance(waits.exception(DEADLINE_S), RendezvousClosed)
 
 
 def test_a_lighthouse_rejection_is_raised(address: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lighthouse_rendezvous, "REFUSAL_PATIENCE_S", 0.0)
-    ours = node(address, "refusal", RunLimits(2, 1, 0.0, None))
+    monkeypatch.setattr(lighthouse_rendezvous, "REJECTION_RETRY_S", 0.0)
+    local_node = node(address, "refusal", RunLimits(2, 1, 0.0, None))
     with pytest.raises(LighthouseRejected, match="--nnodes 2:1"):
-        ours.join()
-    ours.leave()
+        local_node.join()
+    local_node.leave()
 
 
 def test_a_node_that_was_stopped_for_too_long_rejoins(address: str) -> None:
     """The lighthouse evicts the node, so its next ``join`` makes it a new member."""
-    ours, peer = node(address, "stopped"), Peer(address, "stopped")
+    local_node, peer = node(address, "stopped"), Peer(address, "stopped")
     try:
-        ours.join()
+        local_node.join()
         peer.joined()
         peer.send(signal.SIGSTOP)
-        assert "was lost: process stopped (SIGSTOP)" in call_off(ours)
-        assert ours.join().number == 2
+        assert "was lost: process stopped (SIGSTOP)" in await_cancellation(local_node)
+        assert local_node.join().number == 2
         peer.send(signal.SIGCONT)
-        assert "is waiting to join" in call_off(ours)
-        assert ours.join().number == peer.joined() == 3
+        assert "is waiting to join" in await_cancellation(local_node)
+        assert local_node.join().number == peer.joined() == 3
     finally:
         peer.kill()
-        ours.leave()
+        local_node.leave()
 
 
 def test_a_round_waits_for_node_0_if_workers_connect_to_it(address: str) -> None:
     limits = RunLimits(1, 2, 0.0, None)
-    ours = node(address, "node-0", limits, node_rank=1, is_shared=False, join_timeout_s=0.2)
+    local_node = node(address, "node-0", limits, node_rank=1, is_shared=False, join_timeout_s=0.2)
     with pytest.raises(RendezvousTimeout, match="node 0 is missing"):
-        ours.join()
-    ours._options = ours._options._replace(join_timeout_s=DEADLINE_S)
+        local_node.join()
+    local_node._options = local_node._options._replace(join_timeout_s=DEADLINE_S)
     with ThreadPoolExecutor() as pool:
-        waits = pool.submit(ours.join)
+        waits = pool.submit(local_node.join)
         peer = Peer(address, "node-0", last_call_s=0.0)
         try:
             assert len(waits.result(DEADLINE_S).nodes) == 2
         finally:
             peer.kill()
-            ours.leave()
+            local_node.leave()
 
 
 def test_an_invalid_run_id_or_address_fails_on_connect(address: str) -> None:

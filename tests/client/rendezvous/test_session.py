@@ -36,139 +36,139 @@ from procguard.wire.rendezvous_messages import (
 )
 
 TOKEN = bytes(16)
-LIFE = Incarnation(7, 1)
+INCARNATION = Incarnation(7, 1)
 OFFER = NodeOffer("10.0.0.1", 29500, 2, None, RunLimits(1, 2, 30.0, None))
 STATUS = RunStatus(7, 0, RoundId(0, 0), "", 0, RunEnd.OPEN, "", RoundWaiting(RoundReason.GOES_ON, 0, 0, ()))
 
 
-class Talk:
+class Driver:
     """A session and its clock."""
 
     def __init__(self) -> None:
         self.now = 0.0
-        self.session = NodeSession("a", TOKEN, LIFE, self.now)
+        self.session = NodeSession("a", TOKEN, INCARNATION, self.now)
 
-    def hear(self, message: Any) -> None:
+    def receive(self, message: Any) -> None:
         self.session.receive(message, self.now)
 
-    def said(self, seconds: float = 0.0) -> list[Any]:
+    def advance(self, seconds: float = 0.0) -> list[Any]:
         """Advance the clock and return everything that the session sends meanwhile."""
-        said: list[Any] = []
+        sent: list[Any] = []
         end = self.now + seconds
         while self.session.next_deadline() <= end:
             self.now = max(self.now, self.session.next_deadline())
             effects = self.session.time_passed(self.now)
-            said += [effect.message if isinstance(effect, ToLighthouse) else effect for effect in effects]
+            sent += [effect.message if isinstance(effect, ToLighthouse) else effect for effect in effects]
         self.now = end
-        return said
+        return sent
 
     def report(self) -> NodeReport:
         """Return the single report that is due now."""
-        (report,) = self.said()
+        (report,) = self.advance()
         assert isinstance(report, NodeReport)
         return report
 
-    def get_place(self, number: int = 1) -> Round:
+    def join_round(self, number: int = 1) -> Round:
         self.session.ask_place(OFFER, self.now)
         return self.form(number, self.report().serial)
 
     def form(self, number: int, serial: int) -> Round:
-        formed = Round(RoundId(7, number), 0, (RoundNode("a", LIFE, serial, OFFER),))
-        self.hear(RoundFormed(7, formed))
-        self.hear(STATUS._replace(round=RoundId(7, number), answers=serial))
+        formed = Round(RoundId(7, number), 0, (RoundNode("a", INCARNATION, serial, OFFER),))
+        self.receive(RoundFormed(7, formed))
+        self.receive(STATUS._replace(round=RoundId(7, number), answers=serial))
         return formed
 
 
 @pytest.fixture
-def talk() -> Talk:
-    return Talk()
+def driver() -> Driver:
+    return Driver()
 
 
-def test_a_report_is_repeated_until_it_is_answered(talk: Talk) -> None:
-    talk.session.ask_place(OFFER, talk.now)
-    first, *again = talk.said(1.0)
+def test_a_report_is_repeated_until_it_is_answered(driver: Driver) -> None:
+    driver.session.ask_place(OFFER, driver.now)
+    first, *again = driver.advance(1.0)
     assert again and set(again) == {first}
-    talk.hear(STATUS._replace(answers=first.serial))
-    assert talk.session.is_answered
-    assert talk.said(RETRY_LAST_S - 0.1) == []
-    assert talk.said(0.1) == [first]
+    driver.receive(STATUS._replace(answers=first.serial))
+    assert driver.session.is_answered
+    assert driver.advance(RETRY_LAST_S - 0.1) == []
+    assert driver.advance(0.1) == [first]
 
 
-def test_the_session_reconnects_to_a_silent_lighthouse(talk: Talk) -> None:
-    talk.session.ask_place(OFFER, talk.now)
-    said = talk.said(SILENCE_FIRST_S)
-    assert Reconnect() in said
-    assert isinstance(said[-1], NodeReport)
+def test_the_session_reconnects_to_a_silent_lighthouse(driver: Driver) -> None:
+    driver.session.ask_place(OFFER, driver.now)
+    sent = driver.advance(SILENCE_FIRST_S)
+    assert Reconnect() in sent
+    assert isinstance(sent[-1], NodeReport)
 
 
-def test_a_round_formed_for_an_earlier_request_is_ignored(talk: Talk) -> None:
-    talk.session.ask_place(OFFER, talk.now)
-    report = talk.report()
-    talk.form(1, report.serial - 1)
-    assert talk.session.place is None
-    formed = talk.form(1, report.serial)
-    assert talk.session.place == formed
+def test_a_round_formed_for_an_earlier_request_is_ignored(driver: Driver) -> None:
+    driver.session.ask_place(OFFER, driver.now)
+    report = driver.report()
+    driver.form(1, report.serial - 1)
+    assert driver.session.place is None
+    formed = driver.form(1, report.serial)
+    assert driver.session.place == formed
 
 
-def test_a_round_is_canceled_by_the_lighthouse_or_by_a_later_round(talk: Talk) -> None:
-    talk.get_place(3)
-    assert talk.session.called_off == ""
-    talk.hear(STATUS._replace(round=RoundId(7, 3), called_off="b is gone"))
-    assert talk.session.called_off == "b is gone"
-    talk.hear(STATUS._replace(round=RoundId(7, 4)))
-    assert talk.session.called_off == "the job continued without this node"
-    talk.get_place(5)
-    assert talk.session.called_off == ""
+def test_a_round_is_canceled_by_the_lighthouse_or_by_a_later_round(driver: Driver) -> None:
+    driver.join_round(3)
+    assert driver.session.called_off == ""
+    driver.receive(STATUS._replace(round=RoundId(7, 3), called_off="b is gone"))
+    assert driver.session.called_off == "b is gone"
+    driver.receive(STATUS._replace(round=RoundId(7, 4)))
+    assert driver.session.called_off == "the job continued without this node"
+    driver.join_round(5)
+    assert driver.session.called_off == ""
 
 
-def test_the_report_to_a_restarted_lighthouse_claims_the_current_round(talk: Talk) -> None:
-    formed = talk.get_place(3)
-    talk.said(RETRY_LAST_S)
-    talk.hear(HelloWanted(8))
-    talk.hear(STATUS._replace(epoch=8))
-    assert talk.report().claim == formed
-    assert talk.session.called_off == ""
-    talk.hear(STATUS._replace(epoch=8, round=RoundId(7, 3)))
-    assert talk.said(RETRY_LAST_S)[-1].claim is None
+def test_the_report_to_a_restarted_lighthouse_claims_the_current_round(driver: Driver) -> None:
+    formed = driver.join_round(3)
+    driver.advance(RETRY_LAST_S)
+    driver.receive(HelloWanted(8))
+    driver.receive(STATUS._replace(epoch=8))
+    assert driver.report().claim == formed
+    assert driver.session.called_off == ""
+    driver.receive(STATUS._replace(epoch=8, round=RoundId(7, 3)))
+    assert driver.advance(RETRY_LAST_S)[-1].claim is None
 
 
-def test_an_evicted_node_cancels_its_round_and_rejoins(talk: Talk) -> None:
-    talk.get_place()
-    talk.hear(Rejoin(TOKEN, LIFE, Cause(CauseKind.HEARTBEAT_TIMEOUT)))
-    assert talk.session.called_off == "the lighthouse evicted this node: heartbeat timed out"
-    talk.session.is_member_again(b"1" * 16, Incarnation(7, 9))
-    talk.session.ask_place(OFFER, talk.now)
-    assert talk.report()[:2] == (b"1" * 16, (7, 9))
+def test_an_evicted_node_cancels_its_round_and_rejoins(driver: Driver) -> None:
+    driver.join_round()
+    driver.receive(Rejoin(TOKEN, INCARNATION, Cause(CauseKind.HEARTBEAT_TIMEOUT)))
+    assert driver.session.called_off == "the lighthouse evicted this node: heartbeat timed out"
+    driver.session.is_member_again(b"1" * 16, Incarnation(7, 9))
+    driver.session.ask_place(OFFER, driver.now)
+    assert driver.report()[:2] == (b"1" * 16, (7, 9))
 
 
-def test_a_rejection_is_cleared_by_a_later_response(talk: Talk) -> None:
-    talk.session.ask_place(OFFER, talk.now)
-    report = talk.report()
-    talk.hear(Rejected(Rejection.RUN_CONFLICT, "node rank 1 is that of b", "", 0))
-    assert talk.session.refusal and talk.session.refused_at == talk.now
-    talk.hear(STATUS._replace(answers=report.serial))
-    assert talk.session.refusal is None
+def test_a_rejection_is_cleared_by_a_later_response(driver: Driver) -> None:
+    driver.session.ask_place(OFFER, driver.now)
+    report = driver.report()
+    driver.receive(Rejected(Rejection.RUN_CONFLICT, "node rank 1 is that of b", "", 0))
+    assert driver.session.refusal and driver.session.refused_at == driver.now
+    driver.receive(STATUS._replace(answers=report.serial))
+    assert driver.session.refusal is None
 
 
-def test_a_store_request_is_retried_until_the_matching_answer_arrives(talk: Talk) -> None:
-    talk.get_place(2)
-    talk.session.ask_store(StoreOperation.GET, ("x",), (), 0, talk.now)
-    requests = [said for said in talk.said(2.0) if isinstance(said, StoreRequest)]
+def test_a_store_request_is_retried_until_the_matching_answer_arrives(driver: Driver) -> None:
+    driver.join_round(2)
+    driver.session.ask_store(StoreOperation.GET, ("x",), (), 0, driver.now)
+    requests = [message for message in driver.advance(2.0) if isinstance(message, StoreRequest)]
     assert len(requests) == 3 and len(set(requests)) == 1
-    talk.hear(StoreAnswer(2, requests[0].serial - 1, (b"old",), 0, "", round_over=False))
-    assert talk.session.store_answer is None
-    talk.hear(StoreAnswer(2, requests[0].serial, (b"new",), 0, "", round_over=False))
-    assert talk.session.store_answer and talk.session.store_answer.values == (b"new",)
+    driver.receive(StoreAnswer(2, requests[0].serial - 1, (b"old",), 0, "", round_over=False))
+    assert driver.session.store_answer is None
+    driver.receive(StoreAnswer(2, requests[0].serial, (b"new",), 0, "", round_over=False))
+    assert driver.session.store_answer and driver.session.store_answer.values == (b"new",)
 
 
-@pytest.mark.parametrize(("finish", "in_vain"), [(Finish.FOR_NOW, True), (Finish.FOR_GOOD, False)])
+@pytest.mark.parametrize(("finish", "stops_waiting"), [(Finish.FOR_NOW, True), (Finish.FOR_GOOD, False)])
 def test_a_finished_node_can_rerun_unless_it_finished_permanently(
-    talk: Talk, finish: Finish, *, in_vain: bool
+    driver: Driver, finish: Finish, *, stops_waiting: bool
 ) -> None:
-    talk.get_place(1)
-    talk.session.finished(finish, talk.now)
-    assert not talk.session.waits_in_vain
-    talk.hear(STATUS._replace(round=RoundId(7, 1), called_off="workers failed on b"))
-    assert talk.session.waits_in_vain is in_vain
-    talk.hear(STATUS._replace(round=RoundId(7, 1), end=RunEnd.SUCCEEDED))
-    assert talk.session.has_succeeded
+    driver.join_round(1)
+    driver.session.finished(finish, driver.now)
+    assert not driver.session.waits_in_vain
+    driver.receive(STATUS._replace(round=RoundId(7, 1), called_off="workers failed on b"))
+    assert driver.session.waits_in_vain is stops_waiting
+    driver.receive(STATUS._replace(round=RoundId(7, 1), end=RunEnd.SUCCEEDED))
+    assert driver.session.has_succeeded

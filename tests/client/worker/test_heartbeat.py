@@ -36,7 +36,7 @@ ENVIRON = {"PROCGUARD_GUARD": "127.0.0.1:29520", "PROCGUARD_WORKER_ID": "a"}
 WELCOME = Welcome(5, Incarnation(5, 1), 1, 0, Settings(1.0, 10.0, 10.0, 10.0, 0.0))
 
 
-class FakeLine:
+class FakeConnection:
     """A connection to the guard that receives whatever the test puts in ``incoming``."""
 
     def __init__(self) -> None:
@@ -44,7 +44,7 @@ class FakeLine:
         self.incoming: list[bytes] = []
         self.calls: list[str] = []
 
-    def hears(self, *messages: FromGuard) -> None:
+    def deliver(self, *messages: FromGuard) -> None:
         self.incoming += [GUARD.encode(message) for message in messages]
 
     def send(self, frame: bytes) -> bool:
@@ -67,24 +67,26 @@ class FakeLine:
     listen = notices = explain = wait
 
 
-class Place:
+class Harness:
     """A ``Heart`` with a virtual clock and a fake connection."""
 
     def __init__(self, on_command=None) -> None:
-        self.clock, self.line = Clock(), FakeLine()
-        self.heart = Heart(on_command, environ=ENVIRON, clock=self.clock, connect=lambda address: self.line)
+        self.clock, self.connection = Clock(), FakeConnection()
+        self.heart = Heart(
+            on_command, environ=ENVIRON, clock=self.clock, connect=lambda address: self.connection
+        )
 
     def beat(self, after_s: float = 1.0) -> list[GuardMessage]:
         """Advance the clock, call ``beat``, and return the messages that it sent."""
         self.clock.advance(after_s)
-        before = len(self.line.sent)
+        before = len(self.connection.sent)
         assert self.heart.beat() is True
-        return self.line.sent[before:]
+        return self.connection.sent[before:]
 
 
 @pytest.fixture
-def place() -> Iterator[Place]:
-    made = Place()
+def harness() -> Iterator[Harness]:
+    made = Harness()
     yield made
     made.heart.close()
 
@@ -102,14 +104,14 @@ def test_beat_does_nothing_without_a_guard() -> None:
 
 
 @pytest.mark.parametrize(
-    ("environ", "said"),
+    ("environ", "message"),
     [
         ({"PROCGUARD_GUARD": "h:1"}, "guard h:1 is set without PROCGUARD_WORKER_ID"),
         ({"PROCGUARD_WORKER_ID": "a"}, "worker_id 'a' is set without PROCGUARD_GUARD"),
     ],
 )
-def test_the_guard_address_and_worker_id_must_be_set_together(environ, said) -> None:
-    with pytest.raises(UsageError, match=said):
+def test_the_guard_address_and_worker_id_must_be_set_together(environ, message) -> None:
+    with pytest.raises(UsageError, match=message):
         Heart(environ=environ)
 
 
@@ -123,153 +125,155 @@ def test_an_invalid_guard_address_is_named_in_the_error() -> None:
 # --- heartbeats
 
 
-def test_heartbeats_follow_the_hello_and_welcome(place: Place) -> None:
-    [hello] = place.beat()
+def test_heartbeats_follow_the_hello_and_welcome(harness: Harness) -> None:
+    [hello] = harness.beat()
     assert isinstance(hello, Hello)
     assert (hello.replica_id, hello.process.pid) == ("a", os.getpid())
-    place.line.hears(WELCOME)
-    assert place.beat() == []
-    assert place.heart.connected
-    [beat] = place.beat()
+    harness.connection.deliver(WELCOME)
+    assert harness.beat() == []
+    assert harness.heart.connected
+    [beat] = harness.beat()
     assert isinstance(beat, Heartbeat)
 
 
-def test_frequent_beat_calls_poll_the_connection_once_per_interval(place: Place) -> None:
-    place.beat()
-    place.line.hears(WELCOME)
-    assert place.beat(EXCHANGE_INTERVAL_S / 2) == []
-    assert place.line.incoming, "it has not looked"
-    place.beat(EXCHANGE_INTERVAL_S)
-    assert not place.line.incoming
+def test_frequent_beat_calls_poll_the_connection_once_per_interval(harness: Harness) -> None:
+    harness.beat()
+    harness.connection.deliver(WELCOME)
+    assert harness.beat(EXCHANGE_INTERVAL_S / 2) == []
+    assert harness.connection.incoming, "the connection must not be polled yet"
+    harness.beat(EXCHANGE_INTERVAL_S)
+    assert not harness.connection.incoming
 
 
-def test_a_reentrant_beat_does_not_block(place: Place) -> None:
+def test_a_reentrant_beat_does_not_block(harness: Harness) -> None:
     inner = []
 
     def interrupted(frame: bytes) -> bool:  # like a signal handler in the same thread
-        place.clock.advance(1.0)
-        inner.append(place.heart.beat())
+        harness.clock.advance(1.0)
+        inner.append(harness.heart.beat())
         return True
 
-    place.line.send = interrupted  # type: ignore[method-assign]
-    place.clock.advance(1.0)
-    assert place.heart.beat() is True
+    harness.connection.send = interrupted  # type: ignore[method-assign]
+    harness.clock.advance(1.0)
+    assert harness.heart.beat() is True
     assert inner == [True]
 
 
-def test_a_restarted_guard_receives_a_new_hello(place: Place) -> None:
-    place.beat()
-    place.line.hears(WELCOME)
-    place.beat()
-    place.line.hears(HelloWanted(6))
-    [hello] = place.beat()
+def test_a_restarted_guard_receives_a_new_hello(harness: Harness) -> None:
+    harness.beat()
+    harness.connection.deliver(WELCOME)
+    harness.beat()
+    harness.connection.deliver(HelloWanted(6))
+    [hello] = harness.beat()
     assert isinstance(hello, Hello)
 
 
-def test_a_second_welcome_does_not_delay_the_heartbeat(place):
-    place.beat()
-    place.line.hears(WELCOME)
-    place.beat(0.1)
-    place.line.hears(WELCOME)
-    assert place.beat(0.9) == []
-    assert [type(message) for message in place.beat(0.2)] == [Heartbeat]
+def test_a_second_welcome_does_not_delay_the_heartbeat(harness):
+    harness.beat()
+    harness.connection.deliver(WELCOME)
+    harness.beat(0.1)
+    harness.connection.deliver(WELCOME)
+    assert harness.beat(0.9) == []
+    assert [type(message) for message in harness.beat(0.2)] == [Heartbeat]
 
 
-def test_a_rejection_is_logged_once_and_the_hello_is_repeated(place, caplog):
+def test_a_rejection_is_logged_once_and_the_hello_is_repeated(harness, caplog):
     for _ in range(2):
-        place.line.hears(Rejected(Rejection.UNSUPPORTED, "no worker a", "", 0))
-        assert [type(message) for message in place.beat()] == [Hello]
+        harness.connection.deliver(Rejected(Rejection.UNSUPPORTED, "no worker a", "", 0))
+        assert [type(message) for message in harness.beat()] == [Hello]
     assert caplog.text.count("no worker a") == 1
 
 
-def test_an_invalid_frame_from_the_guard_is_dropped(place: Place, caplog: pytest.LogCaptureFixture) -> None:
-    place.line.incoming += [b"", b"\xc1", GUARD.encode(WELCOME)]
-    place.beat()
-    assert place.heart.connected
+def test_an_invalid_frame_from_the_guard_is_dropped(
+    harness: Harness, caplog: pytest.LogCaptureFixture
+) -> None:
+    harness.connection.incoming += [b"", b"\xc1", GUARD.encode(WELCOME)]
+    harness.beat()
+    assert harness.heart.connected
     assert "was dropped" in caplog.text
 
 
 def test_a_command_runs_in_the_thread_that_calls_beat() -> None:
     threads = []
-    place = Place(
+    harness = Harness(
         lambda command, arguments: threads.append(threading.current_thread()) or [command, arguments]
     )
-    place.line.hears(WELCOME, Command(7, "save", b'{"step": 3}'), Command(8, "save", b"no JSON"))
-    answers = [said for said in place.beat() if isinstance(said, Answer)]
+    harness.connection.deliver(WELCOME, Command(7, "save", b'{"step": 3}'), Command(8, "save", b"no JSON"))
+    answers = [message for message in harness.beat() if isinstance(message, Answer)]
     assert threads == [threading.current_thread()]
     assert [(answer.number, answer.ok) for answer in answers] == [(7, True), (8, False)]
     assert answers[0].result == b'["save", {"step": 3}]'
     assert answers[1].error.startswith("JSONDecodeError")
-    place.heart.close()
+    harness.heart.close()
 
 
-def test_a_command_without_a_handler_gets_an_error_response(place: Place) -> None:
-    place.line.hears(WELCOME, Command(7, "save", b"{}"))
-    [answer] = [said for said in place.beat() if isinstance(said, Answer)]
+def test_a_command_without_a_handler_gets_an_error_response(harness: Harness) -> None:
+    harness.connection.deliver(WELCOME, Command(7, "save", b"{}"))
+    [answer] = [message for message in harness.beat() if isinstance(message, Answer)]
     assert not answer.ok
     assert "Heart(on_command=...)" in answer.error
 
 
 def test_an_oversized_command_result_gets_an_error_response() -> None:
-    place = Place(lambda command, arguments: "x" * 70_000)
-    place.line.hears(Command(7, "save", b"{}"))
-    [answer] = [said for said in place.beat() if isinstance(said, Answer)]
+    harness = Harness(lambda command, arguments: "x" * 70_000)
+    harness.connection.deliver(Command(7, "save", b"{}"))
+    [answer] = [message for message in harness.beat() if isinstance(message, Answer)]
     assert not answer.ok
     assert "limit: 65536" in answer.error
-    place.heart.close()
+    harness.heart.close()
 
 
-def test_close_drops_undelivered_messages_and_is_idempotent(place: Place) -> None:
-    place.beat()
-    place.heart.close()
-    place.heart.close()
-    assert place.line.calls == ["reconnect", "close"]
-    assert place.heart.beat() is False
+def test_close_drops_undelivered_messages_and_is_idempotent(harness: Harness) -> None:
+    harness.beat()
+    harness.heart.close()
+    harness.heart.close()
+    assert harness.connection.calls == ["reconnect", "close"]
+    assert harness.heart.beat() is False
 
 
-def test_close_does_not_reconnect_to_a_guard_whose_welcome_is_unread(place):
-    place.beat()
-    place.line.hears(WELCOME)
-    place.heart.close()
-    assert place.line.calls == ["close"]
+def test_close_does_not_reconnect_to_a_guard_whose_welcome_is_unread(harness):
+    harness.beat()
+    harness.connection.deliver(WELCOME)
+    harness.heart.close()
+    assert harness.connection.calls == ["close"]
 
 
-def test_last_answers_are_not_dropped_at_close(place: Place) -> None:
-    place.line.hears(WELCOME)
-    place.beat()
-    place.heart.close()
-    assert place.line.calls == ["close"]
+def test_last_answers_are_not_dropped_at_close(harness: Harness) -> None:
+    harness.connection.deliver(WELCOME)
+    harness.beat()
+    harness.heart.close()
+    assert harness.connection.calls == ["close"]
 
 
-def test_a_forked_child_does_not_use_its_parents_connection(place: Place) -> None:
-    place.heart._process = -1  # as seen from a child
-    assert place.heart.beat() is False
-    place.heart.close()
-    assert place.line.calls == []
-    place.heart._process = os.getpid()
+def test_a_forked_child_does_not_use_its_parents_connection(harness: Harness) -> None:
+    harness.heart._process = -1  # as seen from a child
+    assert harness.heart.beat() is False
+    harness.heart.close()
+    assert harness.connection.calls == []
+    harness.heart._process = os.getpid()
 
 
 # --- with a real guard
 
 
 def test_the_heartbeat_thread_keeps_sending_during_a_long_command() -> None:
-    released, heard = threading.Event(), []
+    released, received = threading.Event(), []
     with ZMQCommunicationAdapter(port_base=0, heartbeat_interval_s=0.01) as adapter:
-        adapter.set_heartbeat_callback(heard.append)
+        adapter.set_heartbeat_callback(received.append)
         adapter.register_worker("a")
         with Heart(lambda command, arguments: released.wait(20), environ=adapter.environment("a")) as heart:
             assert eventually(lambda: heart.connected)
             asking = threading.Thread(target=adapter.send_command, args=("a", "save"))
             asking.start()
-            before = len(heard)
-            assert eventually(lambda: len(heard) > before + 5)
+            before = len(received)
+            assert eventually(lambda: len(received) > before + 5)
             assert heart.beat() is True
             released.set()
             asking.join()
 
 
 def test_the_worker_reconnects_to_a_guard_restarted_on_the_same_port() -> None:
-    heard: list[str] = []
+    received: list[str] = []
     port = free_ports()  # two consecutive ports: the one after a kernel-chosen port may be taken meanwhile
     first = ZMQCommunicationAdapter(port_base=port, heartbeat_interval_s=0.02)
     first.initialize()
@@ -280,9 +284,9 @@ def test_the_worker_reconnects_to_a_guard_restarted_on_the_same_port() -> None:
 
         second = ZMQCommunicationAdapter(port_base=port, heartbeat_interval_s=0.02)
         second.initialize()
-        second.set_heartbeat_callback(heard.append)
+        second.set_heartbeat_callback(received.append)
         second.register_worker("a")
-        assert eventually(lambda: heard)
+        assert eventually(lambda: received)
         assert eventually(lambda: second.connected_workers() == ["a"])
         second.close()
 
@@ -291,14 +295,14 @@ def test_beat_works_without_setup_both_with_and_without_a_guard() -> None:
     program = (
         "import sys\nfrom procguard.client import beat\nwhile beat() and sys.stdin.readable():\n    pass\n"
     )
-    heard: list[str] = []
+    received: list[str] = []
     with ZMQCommunicationAdapter(port_base=0, heartbeat_interval_s=0.01) as adapter:
-        adapter.set_heartbeat_callback(heard.append)
+        adapter.set_heartbeat_callback(received.append)
         adapter.register_worker("a")
         environ = {**os.environ, **adapter.environment("a"), "PYTHONPATH": str(REPOSITORY)}
         process = subprocess.Popen([sys.executable, "-c", program], env=environ)
         try:
-            assert eventually(lambda: len(heard) >= 3)
+            assert eventually(lambda: len(received) >= 3)
         finally:
             process.kill()
             process.wait()
@@ -322,11 +326,11 @@ def test_a_forked_child_sends_heartbeats_on_its_own_connection() -> None:
         process = subprocess.Popen([sys.executable, "-c", program], env=environ, start_new_session=True)
         try:
 
-            def speakers() -> int:
+            def connection_count() -> int:
                 assert adapter._connections is not None
                 return len(adapter._connections._workers["a"])
 
-            assert eventually(lambda: speakers() == 2)
+            assert eventually(lambda: connection_count() == 2)
         finally:
             os.killpg(process.pid, signal.SIGKILL)
             process.wait()
