@@ -175,7 +175,7 @@ class HeartbeatSender:
         # Alternate between the connections, so that a lost packet on one does not stop all heartbeats. Only
         # the request connection can carry a reply.
         self._one_way = not self._one_way
-        if trainer.compute_us or trainer.nonfinite_steps or self._vitals is not None:
+        if trainer.compute_us or trainer.nonfinite_steps or trainer.saved or self._vitals is not None:
             saved = SavedState(*trainer.saved) if trainer.saved else None
             vitals = Vitals(token, trainer.compute_us, trainer.nonfinite_steps, saved)
             if now >= self._vitals_due_at or self._has_changed(vitals):

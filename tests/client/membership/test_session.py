@@ -22,6 +22,7 @@ from procguard.client.membership.session import (
     ToTrainer,
     TrainerStatus,
 )
+from procguard.wire.diagnosis_messages import SavedState, Vitals
 from procguard.wire.listener_messages import (
     ExcludedFromQuorum,
     IncarnationOver,
@@ -242,6 +243,14 @@ def test_heartbeats_report_a_stopped_trainer() -> None:
     driver.trainer = TrainerStatus(Phase.COLLECTIVE, 8, 4, stopped=True)
     (beat,) = sent(driver.advance(0.1), Heartbeat)
     assert beat == Heartbeat(TOKEN, life(1), False, True, Phase.COLLECTIVE, 8, 4)
+
+
+def test_checkpoint_status_is_reported_before_the_compute_time_is_known() -> None:
+    driver = Driver().registered()
+    assert sent(driver.advance(0.5), Vitals) == []
+    failing = SavedState(1.0, None, None, is_failing=True)
+    driver.trainer = driver.trainer._replace(saved=failing)
+    assert sent(driver.advance(0.5), Vitals) == [Vitals(TOKEN, 0, 0, failing)]
 
 
 # --- failure notifications ----------------------------------------------------------------------------
@@ -475,7 +484,7 @@ def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
     gaps, last = [], driver.now
     for _ in range(4):
         while not any(isinstance(effect, Reconnect) for effect in driver.advance(0.5)):
-            pass
+            assert driver.now - last <= SILENCE_LAST_S
         gaps.append(round(driver.now - last))
         last = driver.now
     assert gaps == [4, 8, SILENCE_LAST_S, SILENCE_LAST_S]
