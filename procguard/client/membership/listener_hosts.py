@@ -21,6 +21,7 @@ from procguard.client.membership.listener_loop import ListenerLoop
 from procguard.client.membership.process_watch import SharedStatus, WatchedProcess
 from procguard.client.membership.session import Session, TrainerStatus
 from procguard.client.membership.spawn import spawn_python
+from procguard.env import Variable
 from procguard.transport.base import MemberTransport, RankServer
 from procguard.wire.guard_messages import LISTENER, START_VARIABLE
 from procguard.wire.listener_messages import LINK, PeerNotices, Stop
@@ -197,6 +198,6 @@ def _pipe_with(content: bytes) -> int:
 def _environ() -> dict[str, str]:
     """Return this environment, tagged so that a guard looking for orphans recognizes the listener."""
     environ = dict(os.environ)
-    if environ.get(START_VARIABLE):
-        environ[START_VARIABLE] += f":{LISTENER}"
+    if tags := Variable(START_VARIABLE, str).read(environ):
+        environ[START_VARIABLE] = f"{tags}:{LISTENER}"
     return environ
