@@ -13,11 +13,14 @@ from procguard.system.log_escaping import escape_log_messages
 if TYPE_CHECKING:
     from procguard.client.manager import Manager, WorldSizeMode
     from procguard.client.progress import beat, pause_progress, pause_steps, report_progress, report_step
+    from procguard.client.step.process_group import ProcessGroup, Work
     from procguard.client.worker.heartbeat import Heart
 
 __all__ = [
     "Heart",
     "Manager",
+    "ProcessGroup",
+    "Work",
     "WorldSizeMode",
     "beat",
     "pause_progress",
@@ -26,7 +29,13 @@ __all__ = [
     "report_step",
 ]
 
-_MODULES = {"Heart": "worker.heartbeat", "Manager": "manager", "WorldSizeMode": "manager"}
+_MODULES = {
+    "Heart": "worker.heartbeat",
+    "Manager": "manager",
+    "ProcessGroup": "step.process_group",
+    "Work": "step.process_group",
+    "WorldSizeMode": "manager",
+}
 
 escape_log_messages("procguard.client.", "procguard.adapters.")
 
