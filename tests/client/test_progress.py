@@ -282,6 +282,7 @@ def test_report_progress_starts_the_progress_timeout_of_procguard_run(tmp_path):
         env={**os.environ, "PYTHONPATH": str(REPOSITORY), "TMPDIR": str(tmp_path)},
         capture_output=True,
         text=True,
+        timeout=60,
         check=False,
     )
     assert ran.returncode == 1

@@ -21,5 +21,6 @@ def test_stop_timer_fires_immediately_only_if_its_time_has_passed() -> None:
 
 def test_stop_timer_accepts_a_time_beyond_the_maximum_thread_timeout() -> None:
     far = stop_timer(1e300, lambda: None)
+    assert far.interval == threading.TIMEOUT_MAX
     far.cancel()
     far.join()

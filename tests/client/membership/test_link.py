@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
+import time
 from collections.abc import Iterator
 
 import msgpack
@@ -43,6 +44,15 @@ def framed(payload: bytes) -> bytes:
 
 def numbered_messages(count: int) -> list[LinkMessage]:
     return [UncaughtError(f"message {number}") for number in range(count)]
+
+
+def receive_messages(link: Link, count_max: int) -> list[LinkMessage]:
+    """Receive until the link closes or ``count_max`` messages have arrived. Fail after ``DEADLINE_S``."""
+    deadline, received = time.monotonic() + DEADLINE_S, list[LinkMessage]()
+    while len(received) < count_max and (messages := link.receive()) is not None:
+        assert time.monotonic() < deadline, f"only {len(received)} messages arrived"
+        received += messages
+    return received
 
 
 def test_messages_arrive_in_order() -> None:
@@ -105,12 +115,10 @@ def test_a_message_that_is_too_long_closes_the_link(monkeypatch: pytest.MonkeyPa
 def test_a_send_timeout_closes_the_link_on_both_sides(pair: Pair) -> None:
     """Part of a message may have been sent, which would corrupt all later messages."""
     link, far = pair
-    while link.send(UncaughtError("x" * 4000)):
-        pass
+    message = UncaughtError("x" * 4000)
+    assert not all(link.send(message) for _ in range(100_000)), "the socket buffer never filled"
     assert link.receive() is None
-    received = Link(far)
-    while (messages := received.receive()) is not None:
-        assert set(messages) <= {UncaughtError("x" * 4000)}
+    assert set(receive_messages(Link(far), 100_000)) == {message}
 
 
 def test_send_and_receive_report_a_closed_link() -> None:
@@ -129,11 +137,7 @@ def test_concurrent_sends_do_not_interleave() -> None:
     senders = [threading.Thread(target=lambda: [near.send(message) for message in sent]) for _ in range(3)]
     for sender in senders:
         sender.start()
-    received: list[LinkMessage] = []
-    while len(received) < 600:
-        messages = far.receive()
-        assert messages is not None
-        received += messages
+    received = receive_messages(far, 600)
     for sender in senders:
         sender.join()
     assert sorted(received) == sorted(3 * sent)
@@ -153,9 +157,6 @@ def test_a_listener_neither_blocks_nor_loses_messages_while_its_trainer_does_not
     listener, trainer = ListenerLink(local), Link(remote)
     sent = [UncaughtError(f"{number:0999}") for number in range(2000)]
     assert all(map(listener.send, sent))
-    received = []
-    while len(received) < len(sent):
-        received += trainer.receive()
-    assert received == sent
+    assert receive_messages(trainer, len(sent)) == sent
     listener.close()
     trainer.close()

@@ -172,7 +172,7 @@ def test_an_undecodable_frame_is_dropped(harness: Harness, caplog: pytest.LogCap
 
 def test_the_loop_reconnects_to_a_silent_lighthouse(harness: Harness) -> None:
     harness.registered()
-    while not harness.wire.reconnects:
+    while not harness.wire.reconnects and harness.clock.now < 110.0:
         harness.run_once()
     assert round(harness.clock.now - 100.0, 3) == 2.0
 

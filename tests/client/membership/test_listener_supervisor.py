@@ -298,6 +298,7 @@ def test_failing_processes_are_restarted_with_backoff(harness: Harness) -> None:
         harness.processes[-1].end()
         harness.step()
         while len(harness.processes) == count:
+            assert harness.clock.now - before <= RESPAWN_LAST_S
             harness.clock.advance(0.5)
             harness.step()
         pauses.append(harness.clock.now - before)
@@ -432,8 +433,7 @@ def test_a_listener_that_does_not_read_is_replaced(harness: Harness) -> None:
     """A full socket buffer is the only sign that the listener is stopped."""
     harness.ready()
     harness.processes[0].link._end.settimeout(0.01)
-    while harness.processes[0].link.send(UncaughtError("x" * 4000)):
-        pass
+    assert not all(harness.processes[0].link.send(UncaughtError("x" * 4000)) for _ in range(100_000))
     harness.step()
     assert (len(harness.threads), len(harness.processes)) == (2, 2)
 

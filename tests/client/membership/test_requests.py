@@ -397,7 +397,7 @@ def test_reconnects_back_off_while_the_lighthouse_is_silent() -> None:
     gaps, last = [], driver.now
     for _ in range(5):
         while not any(isinstance(effect, Reconnect) for effect in driver.advance(0.5)):
-            pass
+            assert driver.now - last <= SILENCE_LAST_S
         gaps.append(driver.now - last)
         last = driver.now
     assert gaps == [SILENCE_FIRST_S, 4, 8, SILENCE_LAST_S, SILENCE_LAST_S]

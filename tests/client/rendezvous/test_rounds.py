@@ -23,4 +23,4 @@ def test_a_loopback_master_address_is_reported_if_other_nodes_are_remote(
     nodes = tuple([Node(f"n{rank}", address, 1) for rank, address in enumerate(addresses)])
     text = unreachable_master(nodes)
     assert bool(text) is is_wrong
-    assert text.startswith("n0 ") or not is_wrong
+    assert text.startswith("n0 ") is is_wrong
