@@ -37,7 +37,7 @@ TAIL_BYTES_MAX = 16 << 20
 READ_BYTES_MAX = 4 << 20
 """The limit per poll. The next poll reads the rest."""
 LOST_LOOKS_MAX = 10
-"""How many polls to wait for a lost position to reappear, because a backup is renamed after the cut."""
+"""How many polls to wait for the backup of a truncated log, which gets its name only after the truncation."""
 CUTS_DURING_TAIL_MAX = 3
 COPIES_COUNT_MAX = 100
 """The maximum number of new backups to follow between two polls."""

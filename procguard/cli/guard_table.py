@@ -60,7 +60,7 @@ class _Column(NamedTuple):
     title: str
     right: bool
     dropped: int
-    """On a narrow terminal, the highest value is dropped first. 0 is never dropped."""
+    """On a narrow terminal, the column with the highest value is dropped first. 0 means required."""
 
 
 _COLUMNS = (

@@ -64,7 +64,7 @@ class LauncherRecord(BaseModel):
     results: tuple[CommandResult, ...] = ()
     """Command results that the guard has not confirmed."""
     environment: dict[str, str] = {}
-    """From the guard's last start command, like ``tasks``."""
+    """``environment`` and ``tasks`` come from the guard's last start command."""
     tasks: tuple[dict[str, object], ...] = ()
     restarts_due: tuple[float, ...] = ()
     """When recent restarts were due, in monotonic seconds of the boot ``boot_id``."""

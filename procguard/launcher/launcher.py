@@ -92,7 +92,7 @@ class Launcher:
 
     Raises:
         UsageError: another launcher of this worker runs here, or a setting is invalid.
-        StateError: the folder cannot be used.
+        StateError: the directory cannot be used.
     """
 
     def __init__(

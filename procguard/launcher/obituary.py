@@ -41,7 +41,7 @@ class Obituaries:
         environment: the worker's environment, which specifies the lighthouse address and the key.
 
     Raises:
-        ConfigError: a variable, or the key, cannot be read.
+        ConfigError: an environment variable is invalid, or the key cannot be read.
     """
 
     def __init__(self, environment: Mapping[str, str]) -> None:

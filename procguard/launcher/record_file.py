@@ -22,7 +22,7 @@ class RecordFile:
 
     Raises:
         UsageError: another launcher of this worker runs here.
-        StateError: the folder cannot be used.
+        StateError: the directory cannot be used.
     """
 
     def __init__(self, folder: Path, worker_id: str) -> None:

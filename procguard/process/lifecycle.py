@@ -4,10 +4,10 @@ Commands are queued and run in order, so none is rejected as busy. Starting a ru
 stopped one succeeds immediately.
 
 ==========  =========================================  ====================================================
-stage       running                                    left on
+stage       what is running                            what ends the stage
 ==========  =========================================  ====================================================
 IDLE        nothing                                    a start
-WAITING     nothing; a start is due                    the time; a start; a stop (cancels it)
+WAITING     nothing; a start is scheduled              the end of the delay; a start; a stop (cancels it)
 RUNNING     the main process                           its exit; a stop
 STOPPING    the main process, signaled                 its exit; the deadline (SIGKILL; then UNKILLABLE)
 CLEANUP     perhaps orphans of the main process        none is left; the deadline (SIGKILL; then UNKILLABLE)

@@ -9,8 +9,8 @@ worker. A process belongs to a worker if it:
 - descends from such a process.
 
 A trainer's listener is spared despite its token, because it must report the exit to the lighthouse and then
-exits on its own. So is ``torch_shm_manager``, which removes shared memory. A process that matches none of the
-rules is also spared, because it may belong to the host program.
+exits on its own. ``torch_shm_manager`` is spared because it removes shared memory. A process that matches
+none of the rules is also spared, because it may belong to the host program.
 
 The host program needs its own children's exit statuses, so nothing here waits for "any child". A zombie is
 reaped only if it was seen alive as a worker's process, or if its session shows that it was reparented: a
@@ -55,7 +55,7 @@ class OrphanSearch:
 
     Attributes:
         key: The token prefix of all its starts, so that leftovers of earlier starts are found too.
-        pid, start_ticks: Those of the main process.
+        pid, start_ticks: The PID and start time of the main process.
         adopted: The main process was not a child of this process, so neither are its orphans.
     """
 
@@ -307,10 +307,10 @@ def _set_subreaper(on: bool) -> bool:
 
 
 def is_resource_tracker(pid: int) -> bool:
-    """Whether this is the tracker of ``multiprocessing``, or of a fork such as loky. It exits immediately."""
+    """Whether this is the resource tracker of ``multiprocessing`` or loky, which exits after cleanup."""
     return TRACKER.search(read_entry(f"{pid}/cmdline") or b"") is not None
 
 
 def is_torch_manager(pid: int) -> bool:
-    """Whether this is ``torch_shm_manager``. It exits after seconds, but its segments have random names."""
+    """Whether this is ``torch_shm_manager``. Restarts need not wait for it: its segment names are random."""
     return TORCH_MANAGER.match(read_entry(f"{pid}/cmdline") or b"") is not None

@@ -25,14 +25,14 @@ LISTENER = "listener"
 """The last token of a listener, which exits on its own after reporting its trainer's exit."""
 QUIT = "quit"
 SENT_TO_ALL = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
-"""As in ``procguard.system.signals``."""
+"""The signals that a terminal or a scheduler sends to every process of a job. The reaper ignores them."""
 KEY_LENGTH = 16
 """The first half of a token identifies the worker, so a newer token replaces the previous one."""
 POLL_INTERVAL_MS = 50
 """The polling interval without pidfds. This program cannot import psutil, so it reads /proc directly."""
 ROUND_PAUSE_S = 0.02
 ROUNDS_MAX = 500
-"""Ten seconds. A process that survives this long is stuck in an uninterruptible system call."""
+"""Rounds for ten seconds. A process that survives this long is stuck in an uninterruptible system call."""
 TRACKER = re.compile(rb"\0-c\0from [\w.]+\.resource_tracker import main;")
 TORCH_MANAGER = re.compile(rb"([^\0]*/)?torch_shm_manager\0")
 """The command lines of processes that remove shared memory. See ``procguard.process.orphans``."""

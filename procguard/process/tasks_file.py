@@ -37,7 +37,7 @@ def tasks_environment(
 
 
 def _write(path: Path, text: str) -> bool:
-    """Leave an unchanged file in place, because replacing it adds a millisecond to each restart."""
+    """Write the file and return whether that worked. Skipping an unchanged file saves 1 ms per restart."""
     try:
         with suppress(FileNotFoundError, ValueError):
             if path.read_text(encoding="utf-8") == text:

@@ -49,7 +49,7 @@ _log = logging.getLogger(__name__)
 ORPHAN_SEARCH_INTERVAL_S = 0.05
 """The minimum interval between searches while known orphans are still running."""
 TRACKER_GRACE_S = 3.0
-"""How long a resource tracker outlives SIGKILL of the other orphans. Less than ``lifecycle.KILL_WAIT_S``."""
+"""How much later than other orphans a resource tracker is killed. Less than ``lifecycle.KILL_WAIT_S``."""
 TAIL_BYTES = 64 << 10
 """How much of the end of stderr is searched for the termination message."""
 NOWHERE = Path(os.devnull)
@@ -70,7 +70,7 @@ class Output:
     foreground: bool = False
     """Inherit stdin, and send the stop signal to the process group if the main process is a wrapper."""
     forker: Forker | None = None
-    """Tried first to start a foreground worker."""
+    """Starts a foreground worker by forking. If it returns None, the command is executed normally."""
 
 
 @dataclass
@@ -248,7 +248,7 @@ class Worker:
         self._step(lifecycle.OrphansFound(len(self._orphans)))
 
     def _kill_orphans(self) -> None:
-        """Resource trackers get time to remove shared memory, which they do once the others have exited."""
+        """Send SIGKILL to the orphans. Resource trackers first get time to remove shared memory."""
         now = self._context.clock()
         if self._trackers and self._kill_trackers_at == inf:
             self._kill_trackers_at = now + TRACKER_GRACE_S
@@ -451,7 +451,10 @@ class Worker:
     def _find_main_process(
         self, record: Record | None, carriers: list[tuple[str, ProcessId]]
     ) -> MainProcess | None:
-        """Return the recorded process, or else the oldest of an unrecorded start if it leads a session."""
+        """Return the recorded main process if it is running.
+
+        Otherwise, return the oldest process that has another start's token, if it is a session leader.
+        """
         if record is not None and record.pid is not None:
             if process := MainProcess.adopted(record.pid, record.start_ticks or 0):
                 return process

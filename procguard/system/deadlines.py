@@ -104,7 +104,7 @@ class Timeouts(Deadlines[K]):
             self._ends[key] = min(ends_at + 2 * lost_s, now + self._lengths[key])
 
     def remove(self, key: K) -> None:
-        """Stop the timeout, if it runs."""
+        """Cancel the timeout, if it is running."""
         if key in self._ends:
             del self._lengths[key]
             super().remove(key)
@@ -115,9 +115,9 @@ class Suspensions:
 
     def __init__(self, now: float, turn_s_max: float = 5.0) -> None:
         self._turned_at, self.turn_s_max = now, turn_s_max
-        """The loop takes a turn much more often than this while its process runs."""
+        """A longer gap between two iterations of the loop counts as a suspension."""
 
     def since_last(self, now: float) -> float:
-        """Record a turn. Returns the length of the suspension before it, or 0."""
+        """Record an iteration. Returns the length of the suspension before it, or 0."""
         gap_s, self._turned_at = now - self._turned_at, now
         return gap_s if gap_s > self.turn_s_max else 0.0

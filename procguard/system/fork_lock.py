@@ -18,7 +18,7 @@ import threading
 fork_lock = threading.RLock()
 """Process-wide and reentrant, so that its holder can fork."""
 
-assert logging  # it has registered its lock by now, so a fork takes fork_lock first
+assert logging  # imported first, so that a fork acquires fork_lock before the logging module's lock
 os.register_at_fork(
     before=fork_lock.acquire, after_in_parent=fork_lock.release, after_in_child=fork_lock.release
 )

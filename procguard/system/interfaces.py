@@ -32,10 +32,10 @@ def interface_of(address: str, interfaces: Interfaces) -> str | None:
 
 
 def select_address(names: str, interfaces: Interfaces, current: str) -> str | None:
-    """Return an address on the first matching interface, or ``current`` if that matches equally well.
+    """Return an address on the first matching interface, preferring ``current`` if it is on one.
 
     Args:
-        names: prefixes, separated by commas. A leading ``=`` asks for exact names, and ``^`` excludes them.
+        names: prefixes, separated by commas. A leading ``=`` requires exact names, and ``^`` excludes them.
     """
     excludes, is_exact = names.startswith("^"), names.removeprefix("^").startswith("=")
     patterns = [each.strip() for each in names.lstrip("^=").split(",") if each.strip()]

@@ -93,7 +93,10 @@ def _poller() -> Poller:
 
 @functools.cache
 def _pidfd_unavailable() -> OSError | None:
-    """Probe all three calls: Linux 5.3 cannot wait on a pidfd, and seccomp can block any of them."""
+    """Return the error from opening, signaling or waiting on a pidfd, or None if all three work.
+
+    Linux 5.3 cannot wait on a pidfd, and seccomp can block any of the calls.
+    """
     try:
         pidfd = _native_pidfd_open(os.getpid())
         try:

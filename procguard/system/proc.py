@@ -117,7 +117,7 @@ def find_stat(pid: int) -> ProcStat | None:
 
 
 def state_of(pid: int) -> str:
-    """Return the scheduler's letter for a process, or X if it has exited."""
+    """Return a process's state letter, such as R or T, or X if it has exited."""
     stat = find_stat(pid)
     return "X" if stat is None or stat.ended else stat.letter
 

@@ -1,7 +1,7 @@
 """Hang detection shared by the lighthouse, ``procguard-run`` and the guard. Times are monotonic seconds.
 
 A ``Watchdog`` measures how long a *world* has been idle: the ranks of a replica, the workers of a node, or
-the processes of a guard's worker. A ``Pace`` learns a suitable timeout. Neither performs I/O.
+the processes of a guard's worker. A ``Pace`` learns a timeout from step times. Neither performs I/O.
 """
 
 from __future__ import annotations
@@ -13,9 +13,9 @@ from itertools import combinations
 from statistics import median
 
 FIRST_STEPS = 3
-"""After a start, this many steps may be slow for their own reasons, such as filling caches."""
+"""After a start, this many steps may be slow because of warm-up, such as filling caches."""
 STEP_TIMES, GAP_TIMES = 10.0, 2.0
-"""A learned limit is at least this many usual steps, and this many times the longest regular gap."""
+"""The learned timeout is at least these multiples of the median step time and of the longest regular gap."""
 LONG_GAP_S, LONG_GAPS_MAX = 5.0, 32
 PERIODS_MISSED_MAX = 3
 """A long gap counts as regular from its second occurrence until it is absent for this many periods."""
@@ -26,7 +26,7 @@ class Signal(Enum):
     """The events of a ``Watchdog``. The last four concern one rank."""
 
     ARM = auto()
-    """Progress, and more is expected from now on."""
+    """Records progress and enables the timeout."""
     DISARM = auto()
     PROGRESS = auto()
     WAIT = auto()
@@ -67,7 +67,7 @@ class Watchdog:
             (self._paused.add if signal is Signal.PAUSE else self._paused.discard)(rank)
 
     def skip(self, seconds: float, now: float) -> None:
-        """Leave out time in which the observer did not run, or could not receive reports."""
+        """Exclude time in which the observer did not run, or could not receive reports."""
         self._idle_since = min(now, self._idle_since + seconds)
         self._waiting_since = min(now, self._waiting_since + seconds)
 
@@ -78,7 +78,7 @@ class Watchdog:
 
     @property
     def is_held(self) -> bool:
-        """Whether the current time does not count."""
+        """Whether the idle timer is suspended, because a rank is paused or all ranks are waiting."""
         return bool(self._paused) or self.is_waiting
 
     def idle_s(self, now: float) -> float:
@@ -95,7 +95,7 @@ class Watchdog:
 
 
 class Pace:
-    """The usual step time of a job, and its regular long gaps, such as evaluations. Never pass it a hang."""
+    """Estimates a job's step time and its recurring long gaps, such as evaluations. Do not record hangs."""
 
     def __init__(self) -> None:
         self.steps = 0
@@ -103,7 +103,7 @@ class Pace:
         self._step_times: deque[float] = deque(maxlen=SAMPLES_MAX)
         self._sample_s, self._sample_steps = 0.0, 0
         self._long_gaps: deque[tuple[float, float]] = deque(maxlen=LONG_GAPS_MAX)
-        """Their ends, in ``observed_s``, and their lengths."""
+        """For each long gap, the value of ``observed_s`` when it ended, and its duration."""
         self._regular_s = 0.0
 
     def observe(self, gap_s: float, steps: int, *, is_first: bool = False) -> None:
@@ -115,7 +115,7 @@ class Pace:
             if gap_s > LONG_GAP_S:
                 self._long_gaps.append((self.observed_s, gap_s))
         if steps and self._step_times and gap_s > STEP_TIMES * self._step_times[-1] * steps + SAMPLE_S:
-            self._add_sample(gap_s / steps)  # on its own, where the median ignores it
+            self._add_sample(gap_s / steps)  # a separate sample, so that the median ignores the outlier
             return
         self._sample_s += gap_s
         self._sample_steps += steps
@@ -132,12 +132,12 @@ class Pace:
 
     @property
     def step_s(self) -> float | None:
-        """The usual time per step."""
+        """The median time per step, or the minimum while there are fewer than three samples."""
         times = [*self._step_times]
         if self._sample_steps and len(times) < 3:
             times.append(self._sample_s / self._sample_steps)
         return median(times) if len(times) > 2 else min(times, default=None)
 
     def limit_s(self, floor_s: float) -> float:
-        """Return the longest gap that is not suspicious."""
+        """Return the learned timeout: the longest time without progress that is not treated as a hang."""
         return max(floor_s, STEP_TIMES * (self.step_s or 0.0), GAP_TIMES * self._regular_s)

@@ -13,7 +13,7 @@ class SignalRelay:
     """Calls ``received`` with the number of each signal that has a Python handler.
 
     Create and close it on the main thread. A wakeup descriptor that was set before, such as asyncio's, still
-    gets every signal. One that is set later ends the relay.
+    gets every signal. Setting another wakeup descriptor later disables the relay.
     """
 
     def __init__(self, received: Callable[[int], None]) -> None:
@@ -25,7 +25,7 @@ class SignalRelay:
         ).start()
 
     def close(self) -> None:
-        """Restore the previous descriptor. Raises ``ValueError`` on another thread, and keeps running."""
+        """Restore the previous descriptor. Off the main thread, this only raises ``ValueError``."""
         current = signal.set_wakeup_fd(-1)
         with suppress(OSError, ValueError):  # its owner has closed it
             signal.set_wakeup_fd(self._previous if current == self._writer else current)

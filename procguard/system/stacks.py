@@ -1,4 +1,4 @@
-"""Python stacks in one form, from the frames of this process or from the ``faulthandler`` dump of another.
+"""Converts live frames and other processes' ``faulthandler`` dumps to a common stack format.
 
 ``procguard-run``'s worker hook loads this file too, so it uses only the standard library.
 """
@@ -11,9 +11,9 @@ from collections.abc import Iterable, Iterator
 from types import FrameType
 
 STACK_SIGNAL = int(signal.SIGRTMIN) + 9
-"""Dumps to stderr. ``faulthandler`` allows one destination per signal."""
+"""The signal that dumps stacks to stderr. ``faulthandler`` allows one destination per signal."""
 HOOK_SIGNAL = int(signal.SIGRTMIN) + 10
-"""Dumps to the hook's file, which can be read even if stderr is a terminal."""
+"""The signal that dumps stacks to the hook's file, which can be read even if stderr is a terminal."""
 OUTER_FRAMES_MAX, INNER_FRAMES_MAX = 30, 30
 _FRAME = re.compile(r'^  File "(.*)", line (\d+),? in (.*)$', re.MULTILINE)
 _THREAD = re.compile(r"^(?:Current thread|Thread) (0x[0-9a-f]+).*$", re.MULTILINE)
@@ -33,7 +33,7 @@ def walk(frame: FrameType | None) -> Iterator[tuple[FrameType, int]]:
 
 
 def stack_of(frames: Iterable[tuple[FrameType, int]]) -> Stack:
-    """Describe the result of ``walk`` or ``traceback.walk_tb``."""
+    """Build a ``Stack`` from the result of ``walk`` or ``traceback.walk_tb``."""
     return _shortened([(frame.f_code.co_filename, line or 0, frame.f_code.co_name) for frame, line in frames])
 
 

@@ -87,6 +87,6 @@ class Webhook:
             return f"HTTP status {error.code}"
         except OSError as error:
             return str(error)
-        except (HTTPException, ValueError) as error:  # the text of these can contain the URL
+        except (HTTPException, ValueError) as error:  # their messages can contain the secret URL
             return type(error).__name__
         return ""

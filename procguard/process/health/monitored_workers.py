@@ -80,7 +80,10 @@ class Inbox:
 
 
 class MonitoredWorkers:
-    """Thread-safe, and calls no user code. With ``watches_exits``, it opens a pidfd for each process."""
+    """The workers of one monitor. Thread-safe, and calls no user code.
+
+    With ``watches_exits``, it opens a pidfd for each process.
+    """
 
     def __init__(
         self,

@@ -159,7 +159,7 @@ class NotifySocket:
             ) from None
 
     def repair(self, loop: EventLoop, read: Callable[[], None]) -> bool:
-        """Return whether the socket's file was deleted, as by a cleaner, and try to create it again."""
+        """Try to recreate the socket file if it was deleted, and return whether it was missing."""
         if os.path.lexists(self.path):
             return False
         old = self._socket

@@ -104,10 +104,10 @@ def ancestors(pid: int) -> tuple[int, ...]:
 
 
 def _output(root: int, children: list[int]) -> tuple[int, ...]:
-    """Numbers that change when a process of the tree writes output.
+    """Return numbers that change when a process of the tree writes output.
 
-    Files count with their modification time, because rotation can restore an earlier size. If the root
-    writes to a pipe or device, all bytes that it has written count too.
+    They include each file's modification time, because rotation can restore an earlier size. If the root
+    writes to a pipe or device, they also include the total number of bytes that it has written.
     """
     root_files = _output_files(root)
     files = {*root_files, *(file for pid in children for file in _output_files(pid))}

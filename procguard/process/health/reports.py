@@ -46,7 +46,10 @@ def machine() -> dict[str, Any] | None:
 
 
 class FailureReports:
-    """The newest ``count_max`` reports in ``directory``. With None, each worker's last one, in memory."""
+    """Keeps the newest ``count_max`` reports in ``directory``.
+
+    Without a directory, it keeps each worker's latest report in memory.
+    """
 
     def __init__(self, directory: Path | None, count_max: int = REPORTS_COUNT_MAX) -> None:
         self._directory = directory

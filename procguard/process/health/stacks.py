@@ -109,7 +109,7 @@ def _by_py_spy(tool: str, pid: int) -> str:
 
 
 def _output_of(command: list[str], timeout_s: float) -> str:
-    """Return a command's output, or "" if it fails. ``subprocess.run`` would hold the lock until it exits."""
+    """Return a command's output, or "" if it fails. Uses ``Popen``, to hold ``fork_lock`` only briefly."""
     null = subprocess.DEVNULL
     with fork_lock:
         process = subprocess.Popen(command, stdin=null, stdout=subprocess.PIPE, stderr=null)

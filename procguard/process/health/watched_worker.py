@@ -54,7 +54,7 @@ class WatchedWorker:
         self._stack_signals: dict[int, int] = {}
         self._unsupported: set[str] = set()
         self._measurements: deque[_Measurement] = deque(maxlen=2)
-        """At least ``CPU_WINDOW_S_MIN`` apart, so that one query cannot shorten another's window."""
+        """The last two, at least ``CPU_WINDOW_S_MIN`` apart so that frequent queries stay accurate."""
 
     def process_started(self, pid: int | None, at: float) -> None:
         """Record the start of a new process."""
@@ -65,7 +65,7 @@ class WatchedWorker:
 
     @property
     def running_pid(self) -> int | None:
-        """``pid`` while that process runs."""
+        """The PID of the running process, or None."""
         return self.pid if self.alive else None
 
     def process(self) -> ProcessStart | None:

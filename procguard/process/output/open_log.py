@@ -39,7 +39,7 @@ class OpenLog:
         self._fd = os.open(source, os.O_RDWR | os.O_NONBLOCK)
         status = os.fstat(self._fd)
         self.delivered = status.st_size if status.st_nlink else 0
-        """How many leading bytes have been available at the configured path."""
+        """How many leading bytes were written while the file was attached, or were copied since."""
         self._archived: int | None = None
         """How many leading bytes stay in a renamed file. None while the file is attached."""
         own(self)
