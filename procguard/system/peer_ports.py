@@ -8,8 +8,10 @@ import socket
 from collections.abc import Sequence
 from contextlib import suppress
 
-from procguard.env import PORT_MAX, Variable
 from procguard.errors import UsageError
+
+VARIABLE = "PROCGUARD_PORT_RANGE"
+PORT_MAX = 65535
 
 
 def _parse_range(text: str) -> range:
@@ -19,12 +21,11 @@ def _parse_range(text: str) -> range:
     return range(int(first), int(last) + 1)
 
 
-PORT_RANGE = Variable("PROCGUARD_PORT_RANGE", _parse_range)
-
-
 def candidate_ports(port: int = 0) -> Sequence[int]:
     """Return the ports to try: the given one, else the configured range, else 0 for any free port."""
-    ports = None if port else PORT_RANGE.read(os.environ)
+    from procguard.env import Variable  # imported lazily, because most listener processes never need it
+
+    ports = None if port else Variable(VARIABLE, _parse_range).read(os.environ)
     return ports if isinstance(ports, range) else [port]
 
 
@@ -48,7 +49,7 @@ def listen(address: str, port: int, backlog: int, preferred: int = 0) -> socket.
                     f"cannot listen on port {candidate} ({error}); choose another port, or 0 for any free one"
                 ) from error
     raise UsageError(
-        f"no free port in {PORT_RANGE.name}={ports[0]}-{ports[-1]}; allow three ports per rank on a host"
+        f"no free port in {VARIABLE}={ports[0]}-{ports[-1]}; allow three ports per rank on a host"
     )
 
 
