@@ -139,7 +139,7 @@ class State(NamedTuple):
 
     head: Frame
     body: bytes
-    """All that follows the header and its checksum."""
+    """The bytes after the header and its checksum."""
 
 
 def states() -> Iterator[Any]:
@@ -290,7 +290,7 @@ def try_some(seed: int, first: int, count: int) -> Chunk:
         before = time.thread_time()  # wall time would depend on the machine's load
         try:
             (taken if _TRIED[name].judge(payload) else refused)[name] += 1
-        except BaseException as error:  # noqa: BLE001  whatever a decoder raises is what is looked for
+        except BaseException as error:  # noqa: BLE001  any exception from a decoder is a finding
             failures.append(Failure(number, name, f"{type(error).__name__}: {error}"[:ERROR_CHARACTERS_MAX]))
         took_s = time.thread_time() - before
         if took_s > slowest_s:

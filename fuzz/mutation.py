@@ -91,7 +91,7 @@ class Frame(NamedTuple):
 
 
 def frame_of(payload: bytes) -> Frame:
-    """Find the values of a frame. It must be msgpack, and without maps."""
+    """Locate the values in a msgpack frame, which must not contain maps."""
     unpacker = msgpack.Unpacker()
     unpacker.feed(payload)
     places: list[tuple[int, int]] = []
@@ -115,7 +115,7 @@ def frames_of(codec: Codec[Any], kinds: Iterable[type], rng: Random, each: int) 
 
 
 def sample(kind: Any, rng: Random) -> Any:
-    """A value that an annotation of ``messages`` allows."""
+    """Return a random value that is valid for a field annotation in ``messages``."""
     bounds = Meta()
     if get_origin(kind) is Annotated:
         kind, bounds = get_args(kind)

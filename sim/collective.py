@@ -127,8 +127,8 @@ class SimGroup:
     """A trainer's simulated process group.
 
     Attributes:
-    aborting: Called before each abort that the fence orders.
-    configuring: Called before each quorum is configured.
+        aborting: Called before each abort that the fence orders.
+        configuring: Called before each quorum is configured.
     """
 
     checks_steps = accepts_probes = True

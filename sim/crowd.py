@@ -62,8 +62,8 @@ class Crowd:
     """``size`` members that joined at time 0, in as many jobs as needed.
 
     Attributes:
-    events: The number of events that the core has processed.
-    notices: The notifications published so far.
+        events: The number of events that the core has processed.
+        notices: The notifications published so far.
     """
 
     def __init__(self, size: int, settings: Settings) -> None:
@@ -158,7 +158,7 @@ class Luck:
     A packet is lost with probability ``loss``. It is retransmitted after 200 ms, then 400 ms, and so on, and
     blocks later packets on its connection. On average every ``pause_every_s``, a process pauses for 300 ms,
     which blocks both of its connections. The maximum of delay and jitter (20 ms, plus or minus 20) is added
-    to each loss. Otherwise they are smaller than the tick by which ``Crowd`` shortens each lease.
+    to each loss. Other packets need no delay, because ``Crowd`` already shortens each lease by a whole tick.
     """
 
     def __init__(self, random: Random, loss: float, pause_every_s: float, tick_s: float) -> None:

@@ -54,12 +54,12 @@ class Condition:
         self.bad_batch: int | None = None
 
     def of(self, name: str) -> Ailment | None:
-        """Return what is wrong with this replica now."""
+        """Return the gray failure that currently affects this replica, if any."""
         fault = self.fault
         return fault.ailment if fault is not None and self.is_active and fault.victim == name else None
 
     def is_bad(self, batch: int) -> bool:
-        """Return whether a batch fails. The first one that is asked about does."""
+        """Return whether a batch fails. The first batch passed to this method becomes the bad one."""
         if self.bad_batch is None:
             self.bad_batch = batch
         return batch == self.bad_batch
@@ -85,7 +85,7 @@ class Condition:
         )
 
     def may_quarantine(self, name: str, quorum_size: int) -> bool:
-        """Return whether this failure can justify a quarantine. Of two replicas, either explains a cut."""
+        """Return whether this failure can justify a quarantine. With two replicas, either may be blamed."""
         fault = self.fault
         return fault is not None and (
             name in fault.culprits or (fault.ailment in NETWORK and quorum_size <= 2)

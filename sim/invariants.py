@@ -188,8 +188,10 @@ class RightMembers:
 
 
 class FairQuarantine:
-    """A replica with no fault of its own or on its links is never quarantined. Nor is one without which the
-    quorum would lose more than the step that only it has committed."""
+    """A replica is quarantined only if it or one of its links is faulty.
+
+    A replica that is more than one step ahead of the remaining quorum is never quarantined.
+    """
 
     def __init__(self, findings: Findings, condition: Condition) -> None:
         self._findings = findings
@@ -273,7 +275,7 @@ class Standing:
 
 
 class NothingLost:
-    """A gentle schedule loses no step.
+    """A gentle schedule (see ``sim.schedule``) loses no step.
 
     Once a replica has trained, none of its steps fails or waits for the lighthouse. A joining replica is
     admitted promptly, whatever its peers are doing.

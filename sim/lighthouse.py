@@ -55,8 +55,8 @@ class Lighthouse:
     """A lighthouse across all of its restarts.
 
     Args:
-    watch: Called for each step of the core.
-    seen: Called at the end of each loop iteration.
+        watch: Called for each step of the core.
+        seen: Called at the end of each loop iteration.
     """
 
     def __init__(

@@ -160,8 +160,8 @@ class SimListener:
     """A session and its loop, in a separate process or in a thread of the trainer.
 
     Args:
-    heard: Called when the trainer's end of the link becomes readable.
-    open_server: Opens the group's server, given a callback for input.
+        heard: Called when the trainer's end of the link becomes readable.
+        open_server: Opens the group's server, given a callback for input.
     """
 
     def __init__(
@@ -303,7 +303,7 @@ class AtOnce:
         return Future()
 
     def close(self, timeout_s: float) -> None:
-        """Nothing is left to do."""
+        """Do nothing, because no job is ever pending."""
 
 
 class SimListenerKeeper(ListenerKeeper):

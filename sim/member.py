@@ -133,8 +133,8 @@ class World:
     """The state that all trainers of a job share.
 
     Args:
-    fabrics: One per group rank, because a rank communicates only with the same rank of its peers.
-    places: The servers of groups with several ranks.
+        fabrics: One per group rank, because a rank communicates only with the same rank of its peers.
+        places: The servers of groups with several ranks.
     """
 
     def __init__(
@@ -405,9 +405,9 @@ class TrainerProcess:
     """One trainer process, from start to exit.
 
     Attributes:
-    key: The replica's name, plus the rank in a group of several.
-    given_up: Whether it was notified of its eviction, its exclusion or an abort.
-    weights: The model, as one number.
+        key: The replica's name, plus the rank in a group of several.
+        given_up: Whether it was notified of its eviction, its exclusion or an abort.
+        weights: The model, as one number.
     """
 
     def __init__(
@@ -524,7 +524,7 @@ class TrainerProcess:
             self.world.clock.after(delay_s, self._show_death, cause)
 
     def kill_listeners(self) -> None:
-        """SIGKILL to the listener processes."""
+        """Simulate SIGKILL of the listener processes."""
         self.machine.listener_died()
         for listener in self.listeners:
             if listener.pid is not None and not listener.is_over:

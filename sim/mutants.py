@@ -71,7 +71,7 @@ def _mass_death() -> list[Violation]:
 
 
 def _only_replica_is_cut_off() -> list[Violation]:
-    """One of its two nodes cannot reach the lighthouse for longer than the keep-alive timeout."""
+    """Cut one of the only replica's two nodes off from the lighthouse for longer than the keep-alive."""
     partition = plan.Fault(plan.Kind.PARTITION, step=2, length_s=30.0)
     job = plan.JobPlan(1, replicas=1, nodes=2, script=plan.Script(steps=60), faults=(partition,))
     return cluster.run(job).violations
@@ -87,7 +87,7 @@ def _one_hangs() -> list[Violation]:
 
 
 def _gray(ailment: Ailment) -> list[Violation]:
-    """The join timeout is long, so that a late replica is not simply left out."""
+    """Inject a gray failure. The join timeout is long, so that a late replica is not simply excluded."""
     calm = undisturbed(4)
     patient = replace(calm, settings=calm.settings._replace(join_timeout_s=15.0))
     return run(with_gray(patient, ailment, Random(1))).violations
@@ -152,7 +152,7 @@ def _out_of_reach() -> list[Violation]:
 
 
 def _forgotten() -> list[Violation]:
-    """The lighthouse loses its state while members are out of its reach, and forms a quorum without them."""
+    """Restart the lighthouse without its state during a partition, so that it forms a second quorum."""
     apart = out_of_reach(20.0)
     amnesia = Fault(9.0, Kind.LIGHTHOUSE_KILL, (), 0.1, 0.0, "at once, none state")
     return run(replace(apart, faults=(*apart.faults, amnesia))).violations

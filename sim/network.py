@@ -1,18 +1,16 @@
-"""The network between one lighthouse and its members, as TCP under ZeroMQ behaves.
+"""The simulated network between one lighthouse and its members. It behaves like ZeroMQ over TCP.
 
-- Frames of one connection arrive in order or not at all; frames of two overtake each other freely.
-- A lost packet is not a lost frame: it is sent again after 200 ms, then 400, and so on, and what was sent
-  after it waits behind it. So does all that meets a partition, which has a direction and may flap.
-- One connection can be held up for a while, and the others of its machine not: one of several ways through
-  the network drops what is sent.
-- A connection can be cut. What was under way in it is lost, in both directions, and so is what the
-  lighthouse's socket had accepted and nobody had read. The member connects anew by itself and is not told.
-- What is published may be lost on its way to any one subscriber, and is not heard before the subscription
-  has reached the other side.
-- A process that dies hangs up; a machine that vanishes does not.
+- Frames on one connection arrive in order or not at all. Frames on different connections may be reordered.
+- A lost packet is retransmitted after 200 ms, then 400 ms, and so on, and blocks the frames behind it. A
+  partition drops packets in the same way. It may affect only one direction, and may flap.
+- One connection can be blocked while the machine's other connections work, as when one of several routes
+  drops packets.
+- A connection can be cut. That loses the frames in flight in both directions, and those that the lighthouse
+  has received but not read. The member's socket reconnects automatically, without notifying its owner.
+- Each subscriber may miss a published frame, and receives none until its subscription has arrived.
+- A process that dies closes its connections, but a machine that vanishes does not.
 
-Frames are opaque here. The two ends satisfy ``transport/base``, so the real service and the real client run
-over them.
+Frames are opaque here. Both ends implement ``transport/base``, so the real service and client run over them.
 """
 
 from __future__ import annotations
@@ -48,9 +46,9 @@ class Path:
     """The route between a machine and the lighthouse. ``UP`` is toward the lighthouse.
 
     Attributes:
-    blocked: The number of active partitions in each direction.
-    vanished: Whether the machine is gone, so that all traffic is silently dropped.
-    disturb: Called when a stream exceeds the delay bound.
+        blocked: The number of active partitions in each direction.
+        vanished: Whether the machine is gone, so that all traffic is silently dropped.
+        disturb: Called when a stream exceeds the delay bound.
     """
 
     def __init__(self, delay_s: float, jitter_s: float, loss: float, random: Random) -> None:
@@ -227,7 +225,7 @@ class LighthouseEnd:
     """A ``LighthouseTransport`` for one lighthouse process.
 
     Args:
-    on_input: Called when new input arrives.
+        on_input: Called when new input arrives.
     """
 
     port = DEFAULT_PORT
@@ -337,8 +335,8 @@ class MemberSocket:
     """A member's socket, which reconnects automatically and queues frames while disconnected.
 
     Args:
-    greeting: The frames to send first on each new connection.
-    on_input: Called for each frame that arrives.
+        greeting: The frames to send first on each new connection.
+        on_input: Called for each frame that arrives.
     """
 
     def __init__(
@@ -438,7 +436,7 @@ class MemberEnd:
     """A ``MemberTransport`` with a request socket and, on demand, a notification socket.
 
     Args:
-    on_input: Called when a frame or a notification arrives.
+        on_input: Called when a frame or a notification arrives.
     """
 
     def __init__(self, network: Network, path: Path, on_input: Callable[[], None]) -> None:

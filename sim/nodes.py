@@ -110,7 +110,7 @@ class SimNode:
             self._clock.after(delay_s, self._show_death)
 
     def stop(self) -> None:
-        """SIGSTOP."""
+        """Simulate SIGSTOP."""
         self.is_stopped = True
         self.computer.stop()
 

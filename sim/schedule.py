@@ -109,9 +109,9 @@ class Fault(NamedTuple):
     """One injected fault.
 
     Attributes:
-    length_s: Its duration, or the delay before the killed process restarts.
-    amount: A fraction, a frame count or a period, depending on the kind.
-    mode: The variant of the kind.
+        length_s: Its duration, or the delay before the killed process restarts.
+        amount: A fraction, a frame count or a period, depending on the kind.
+        mode: The variant of the kind.
     """
 
     at: float

@@ -26,9 +26,9 @@ class Killed(BaseException):
 
 
 class _Thread:
-    """A thread that runs one task after another, for as long as the program lives."""
+    """A pooled thread that runs one task after another until the program exits."""
 
-    idle: list[_Thread] = []  # noqa: RUF012  # shared on purpose: 150 us to start one, and a schedule needs dozens
+    idle: list[_Thread] = []  # noqa: RUF012  # a shared pool, because starting a thread takes 150 us
 
     def __init__(self) -> None:
         self.go = _thread.allocate_lock()
@@ -220,7 +220,7 @@ class TaskWorker:
         return future
 
     def close(self, timeout_s: float) -> None:
-        """Its task ends with its process."""
+        """Do nothing, because the task ends with its process."""
 
     def _run(self) -> None:
         assert self._task is not None

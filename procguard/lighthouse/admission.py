@@ -79,7 +79,8 @@ def _admit_newcomer(hello: Hello, live: Member | None) -> Admission:
     gathering = bool(live.slots) and not live.has_asked  # a group that has requested a quorum was complete
     is_same_run = live.group_run == hello.group_run
     if gathering and hello.group_rank not in live.slots:
-        # Ranks that have trained together never combine with a new process. They differ by one round at most.
+        # Ranks that have trained never combine with a new process. A group's ranks are at most one round
+        # apart.
         if live.rounds and not hello.rounds and (live.rounds > 1 or not is_same_run):
             return Admission.SUPERSEDE_AND_JOIN
         if is_same_run and (live.rounds or hello.rounds <= 1):

@@ -55,7 +55,7 @@ class BatchEnded(Struct, frozen=True):
 
 
 class TurnEnded(Struct, frozen=True):
-    """The loop has read its inbox: deadlines are checked, notices published, quorums decided."""
+    """The inbox was read, so the core checks deadlines, publishes notifications and decides quorums."""
 
 
 class LoopStalled(Struct, frozen=True):
@@ -95,7 +95,7 @@ class Log(Struct, frozen=True):
     job_id: str = ""
     replica_id: str = ""
     event: dict[str, object] | None = None
-    """Also post this to the webhook."""
+    """The incident to post to the webhook, if any."""
 
 
 Effect = SendMessage | Publish | PersistEpoch | Log
@@ -139,7 +139,7 @@ class Outbox:
     def later(self, work: Callable[..., None], *arguments: Any) -> None:
         """Defer work until the next step, so that it delays no member.
 
-        A step that publishes the results of a message batch defers it further.
+        If that step publishes the results of a message batch, the work waits for the one after it.
         """
         self.put_off.append((work, arguments))
 

@@ -140,7 +140,7 @@ class JoinRequests:
     def _new_member(self, hello: Hello, now: float) -> Member:
         """Add a member with its claimed incarnation, or with a new one if there is no claim."""
         incarnation = hello.claim.incarnation if hello.claim else Incarnation(*self._ids.next())
-        # Its other ranks must reconnect.
+        # A group that reconnects is suspect until all of its ranks have reconnected.
         awaits_ranks = hello.claim is not None and hello.group_world_size > 1
         state = MemberState.SUSPECT if awaits_ranks else MemberState.ALIVE
         member = Member(hello.job_id, hello.replica_id, incarnation, state, now)
@@ -189,7 +189,8 @@ class JoinRequests:
     def _take_back(self, slot: Slot) -> None:
         """Restore an earlier listener of a rank, if one is still subscribed.
 
-        Two listeners are started when one dies, and the Hello of the one that stays may arrive first.
+        When a listener dies, a temporary thread and a new process replace it. The Hello of the process may
+        arrive before that of the thread.
         """
         while slot.earlier:
             speaker = slot.earlier.pop()

@@ -163,8 +163,8 @@ class Leases:
     def _release(self, job: Job, now: float) -> None:
         """Extend the leases of a standing quorum's ranks, because one of them has reconnected.
 
-        The others may take as long again as they were cut off, since their retransmission and reconnect
-        intervals have grown in the meantime.
+        The others may need as much time to reconnect as they were cut off, since their retransmission and
+        reconnect intervals have grown in the meantime.
         """
         assert job.standing is not None
         job.standing.is_held = False
@@ -199,7 +199,7 @@ class Leases:
         self._timers.leases.start(slot, now, max(length_s, slot.min_timeout_s) + more_s)
 
     def _recover(self, slot: Slot, trigger: Trigger, now: float) -> None:
-        """Clear a rank's suspicion.
+        """Mark a rank as no longer suspect.
 
         Its member is alive again once none of its ranks is suspect or missing.
         """

@@ -124,7 +124,7 @@ class MemberList:
         self._outbox.acknowledge(peer, Ack(KIND_OF[Leave], leave.token))
 
     def blocked(self, peer: bytes, blocked: Blocked, now: float) -> None:
-        """Handle ``Blocked``. The eviction only serves to free other replicas."""
+        """Handle ``Blocked``: evict the sender's replica if that can unblock other replicas."""
         slot = self.by_token.get(blocked.token)
         if slot is None or not slot.member.live or slot.member.incarnation != blocked.incarnation:
             return

@@ -240,7 +240,7 @@ class Member:
         self.request_peer = b""
         """The connection of the last quorum request, to which the answer is sent."""
         self.has_asked = False
-        """It has requested a quorum at least once."""
+        """Whether it has requested a quorum at least once."""
         self.idle_since = now
         """When it last had a pending request or was seen to take a step. Only valid without a request."""
         self.longest_step_s = 0.0
@@ -263,13 +263,13 @@ class Member:
         self.has_auto_timeout = False
         self.request_expires_at = inf
         self.rounds = 0
-        """From its first rank's ``Hello``."""
+        """The number of quorum requests that its first rank had made when it sent its ``Hello``."""
         self.provenance: Provenance | None = None
         self.launch: Launch | None = None
         self.has_exited = False
-        """A rank has exited or left for certain. A member that merely failed may still hold its state."""
+        """Whether a rank is known to have exited or left. An evicted member may still hold its state."""
         self.is_condemned = False
-        """One of its nodes was evicted, so its agents are about to restart it."""
+        """Whether one of its nodes was evicted, so that its agents are about to restart it."""
 
     @property
     def group(self) -> str:
@@ -292,12 +292,12 @@ class Member:
 
     @property
     def live(self) -> bool:
-        """Alive or suspect: neither failed nor left."""
+        """Whether it is alive or suspect, as opposed to failed or left."""
         return self.state <= _SUSPECT
 
     @property
     def complete(self) -> bool:
-        """All its ranks have joined."""
+        """Whether all of its ranks have joined."""
         return len(self.slots) == self.group_world_size
 
     def transition(self, trigger: Trigger, now: float) -> None:
@@ -371,7 +371,7 @@ class Job:
         self.waiting: Waiting | None = None
         """What the next quorum waits for, as last decided."""
         self.requests_missing = 0
-        """How many more requests are needed before requests alone can change the last decision.
+        """The number of further requests that must arrive before the quorum is decided again.
 
         A thousand requests that arrive one by one therefore cost three decisions, not a thousand.
         """

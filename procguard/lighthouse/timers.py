@@ -83,7 +83,7 @@ class Timers:
         return (timer, subject) in self.others
 
     def run_while(self, wanted: bool, timer: Timer, subject: Any, now: float, length_s: float) -> None:
-        """Keep a timer running while ``wanted`` is true, so that it expires only if that holds throughout."""
+        """Run a timer while ``wanted`` is true, so that it expires only if ``wanted`` stays true."""
         if not wanted:
             self.stop(timer, subject)
         elif not self.runs(timer, subject):

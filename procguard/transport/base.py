@@ -92,7 +92,7 @@ Inbound = (
 
 
 class LighthouseTransport(Protocol):
-    """The lighthouse's end."""
+    """The lighthouse's side of the transport."""
 
     @property
     def port(self) -> int:
@@ -162,7 +162,7 @@ class RankServer(Protocol):
 
 
 class MemberTransport(Protocol):
-    """A member's end: a request connection, and optionally a second one for notifications."""
+    """A member's side: a request connection, and optionally a second one for notifications."""
 
     def send(self, frame: bytes) -> bool:
         """Queue a frame for the lighthouse, connected or not; False when the bounded queue is full."""

@@ -12,7 +12,7 @@ from procguard.wire.progress_messages import PIPE_VARIABLE, PREFIX, VARIABLE, Re
 
 
 class ProgressChannel:
-    """Never blocks or raises. It holds no connection, so it reaches a supervisor that has been restarted."""
+    """Sends reports without blocking or raising. Being connectionless, it survives supervisor restarts."""
 
     def __init__(self, environ: Mapping[str, str] = os.environ) -> None:
         self._path, self._pipe = environ.get(VARIABLE, ""), environ.get(PIPE_VARIABLE, "")

@@ -53,7 +53,7 @@ class Diagnosis(NamedTuple):
 
 
 class Abort(NamedTuple):
-    """Frees a rank from a step that cannot complete. Repeated until its replica requests a quorum."""
+    """Tells a rank to abort a step that cannot complete. Repeated until its replica requests a quorum."""
 
     quorum_id: QuorumId
     reason: Text

@@ -259,7 +259,7 @@ class Hello(NamedTuple):
     rounds: UInt63 = 0
     """The number of quorum requests that this rank has begun. If not 0, it rejoins without a restart."""
     has_auto_timeout: bool = False
-    """``progress_timeout`` is "auto". Only an earlier lighthouse then enforces ``progress_timeout_s``."""
+    """Whether ``progress_timeout`` is "auto". ``progress_timeout_s`` is then for older lighthouses only."""
 
 
 class StopScope(IntEnum):
@@ -295,7 +295,7 @@ class Rank(NamedTuple):
 
 
 class Failure(IntEnum):
-    """Why a step failed on one rank. A greater value says more about the cause."""
+    """Why a step failed on one rank. A greater value is more specific about the cause."""
 
     NONE = 0
     PEER = 1
@@ -360,7 +360,7 @@ class Participant(NamedTuple):
     stop_reason: Text = ""
     """A human-readable reason for the stop, or empty."""
     report: StepReport | None = None
-    """Only in a request. None from an earlier release."""
+    """Set only in a request, not in a quorum. Earlier releases send None."""
 
     @property
     def gave_up_step(self) -> bool:

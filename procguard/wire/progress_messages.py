@@ -15,7 +15,7 @@ PREFIX = "X_PROCGUARD_PROGRESS="
 
 
 class Report(msgspec.Struct, frozen=True, omit_defaults=True):
-    """Each report of a trainer carries its whole state, so a lost one is made up for by the next.
+    """Each report of a trainer carries its whole state, so the next one replaces a lost one.
 
     Attributes:
         step: this step has completed.

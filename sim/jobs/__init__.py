@@ -1,5 +1,6 @@
-"""Whole jobs of ``procguard-run --replicas``: launchers, agents, trainers and the lighthouse together.
+"""Simulates whole ``procguard-run --replicas`` jobs: launchers, agents, trainers and the lighthouse.
 
 ``plan`` derives a job and its faults from a seed, and ``cluster`` runs it. ``launcher``, ``agent`` and
-``rank`` are the processes, on the operating system in ``system``. ``invariants`` judges them.
+``rank`` are the simulated processes, ``system`` replaces the operating system, and ``invariants`` checks the
+run.
 """

@@ -1,7 +1,7 @@
-"""One replica group's agent on one node.
+"""A simulated elastic agent, which runs one replica group's workers on one node.
 
-Its core, rendezvous, restart budget and link to the launcher are the real ones. The loop between them follows
-``LocalElasticAgent``.
+It uses the real agent core, rendezvous, restart budget and launcher link. The loop that connects them is a
+copy of the one in ``LocalElasticAgent``.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ _NO_EVENTS: Any = SimpleNamespace(duration=lambda name: nullcontext())
 
 
 class _NodeMembership:
-    """The agent as a member of its run, with a real listener."""
+    """The agent's lighthouse membership, with the real client and listener."""
 
     def __init__(self, agent: Agent, observer: FailureObserver) -> None:
         cluster, self._agent, self._observer = agent.cluster, agent, observer
@@ -133,7 +133,7 @@ class Agent:
         self._sockets.append(Socket(self.cluster.network, self.launcher.path))
         return self._sockets[-1]
 
-    # --- what happens to it
+    # --- External events ---
 
     def receive_signal(self, number: int) -> None:
         def deliver() -> None:
@@ -145,7 +145,7 @@ class Agent:
         self.cluster.clock.after(0.0, self.computer.do, deliver)
 
     def die(self, code: int = -signal.SIGKILL, *, vanished: bool = False) -> None:
-        """Exit, with a negative code for a signal. The kernel kills its workers."""
+        """Exit and kill the workers. A negative ``code`` stands for a signal."""
         if not self.is_alive:
             return
         self.cluster.line(f"{self.name}: exits with {code}")
@@ -169,7 +169,7 @@ class Agent:
     def worker_ended(self, worker: TrainerProcess) -> None:
         self._inbox.put(worker)
 
-    # --- its main thread
+    # --- Main thread ---
 
     def _run(self) -> None:
         self._task.sleep(self.cluster.random.uniform(0.1, 0.4))

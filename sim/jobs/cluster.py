@@ -31,7 +31,7 @@ from sim.network import Network, Path
 from sim.tasks import Computer
 
 EXIT_S = 8 * QUORUM_TIMEOUT_S
-"""Every launcher exits this soon after the last fault. Without a lighthouse, each restart takes a timeout."""
+"""The deadline for launchers to exit after the last fault. Without a lighthouse, each restart times out."""
 Process = Launcher | Agent | Rank
 
 
@@ -50,12 +50,12 @@ class Cluster:
         self.lighthouse = Lighthouse(self.clock, self.network, plan.settings, 1, self._stepped, self._turned)
         self.checkpoint: Checkpoint | None = None
         self.launchers: list[Launcher] = []
-        """All that were ever started."""
+        """All launchers that were started, including those that have exited."""
         self._paths = [self._path() for _ in range(plan.nodes)]
         self._faults = list(plan.faults)
         self._launches = self._pending_starts = 0
         self._pauses: Counter[Computer | None] = Counter()
-        """By process. None stands for the lighthouse."""
+        """The number of active pauses per process. The key None stands for the lighthouse."""
         self._quiet_at = 0.0
 
     def run(self) -> Result:
@@ -70,7 +70,7 @@ class Cluster:
                 self.clock.run_until(max(self._quiet_at, self.clock.now + self.random.choice([0.1, 20.0])))
                 self.judge.begin_launch(must_finish=True)
                 self._launch()
-        except Exception as error:  # noqa: BLE001  # a bug, with the seed that shows it
+        except Exception as error:  # noqa: BLE001  # any exception is a bug, reported with its seed
             self.judge.bug(error)
         findings, clock, ranks = self.findings, self.clock, self.plan.replicas * self.plan.ranks
         result = Result(
@@ -213,7 +213,7 @@ class Cluster:
                 launcher.restart_lighthouse()
 
     def _pause(self, fault: Fault, victims: Sequence[Process], *, by_signal: bool) -> None:
-        """SIGSTOP leaves the listeners running. A suspended node, or a frozen container, stops them too."""
+        """Pause processes. SIGSTOP leaves their listeners running, but freezing a node does not."""
         is_node = fault.kind in (Kind.PAUSE_NODE, Kind.PAUSE_ALL_NODES, Kind.PAUSE_EVERYTHING)
         by_signal = by_signal and not is_node
         has_host = any(isinstance(each, Launcher) and each.hosts_lighthouse for each in victims)
@@ -247,7 +247,7 @@ class Cluster:
                 computer.go_on() if computer else self.lighthouse.go_on(0.0)
 
     def _disconnect(self, fault: Fault, node: Launcher) -> None:
-        """An embedded lighthouse stays reachable from its own node."""
+        """Cut nodes off from the lighthouse. An embedded lighthouse stays reachable from its own node."""
         is_outage = fault.kind is not Kind.PARTITION or node.hosts_lighthouse
         node_ranks = range(self.plan.is_embedded, self.plan.nodes) if is_outage else [node.node_rank]
         paths = [self._paths[node_rank] for node_rank in node_ranks]

@@ -1,4 +1,10 @@
-"""``last-copy`` and ``true-exit``. They see what the processes do, and never the lighthouse's record."""
+"""The invariants of whole jobs, checked against what the processes do and not the lighthouse's record.
+
+- ``last-copy``: ProcGuard never terminates a replica that holds the only up-to-date state or could rejoin
+  without a restart, and a launcher reports every rollback that it can know about.
+- ``true-exit``: each launcher exits with the code for the job's actual outcome, and no replica trains or
+  overwrites the final checkpoint after the job has finished.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +25,9 @@ if TYPE_CHECKING:
     from sim.jobs.launcher import Launcher
 
 TURN_S = 0.6
-"""A launcher reports an exit in the turn after it, and an answer that it reads may be a turn old."""
+"""One iteration of a launcher's loop. Its reports and the answers that it reads may each be this old."""
 BRIEF_S = 6.0
-"""If a part of a replica is absent for less than this, no timeout expires even with the time to reconnect."""
+"""Part of a replica can be paused or cut off for this long, and reconnect, before any timeout expires."""
 
 
 @dataclass
@@ -29,8 +35,8 @@ class Attempt:
     """The ranks of a replica that were started together.
 
     Attributes:
-        is_doomed: a fault, a request or an earlier decision ends it.
-        absent_s: how long faults kept some, but not all, of its processes away.
+        is_doomed: a fault, a signal or an earlier decision is already terminating it.
+        absent_s: how long some, but not all, of its processes were paused or cut off.
     """
 
     ranks: list[Rank] = field(default_factory=list)
@@ -52,7 +58,7 @@ class Attempt:
 
 
 class Judge:
-    """Follows the true state of the current launch."""
+    """Tracks the ground truth of the current launch, and reports violations of the invariants."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster, self._clock = cluster, cluster.clock
@@ -112,7 +118,7 @@ class Judge:
             self._informed.setdefault(agent.launcher, self._clock.now)
 
     def launcher_hears(self, launcher: Launcher, epoch: int) -> None:
-        """A launcher has exchanged a report for an answer of the lighthouse with this epoch."""
+        """Record that the lighthouse with this epoch has answered a launcher's report."""
         core, now = self._cluster.lighthouse.core, self._clock.now
         delivers = now > self._informed.get(launcher, inf) + TURN_S / 2
         self._was_delivered = self._was_delivered or delivers
@@ -125,7 +131,7 @@ class Judge:
             self._informed.setdefault(launcher, now)
 
     def has_delivered(self, launcher: Launcher) -> bool:
-        """Return whether only its exit remains. Starting it again then equals a deliberate second launch."""
+        """Return whether a launcher is done and about to exit. A restart would be a second launch."""
         return launcher in self._informed and not any(agent.is_alive for agent in launcher.agents.values())
 
     def lighthouse_hears_leave(self, token: bytes) -> None:
@@ -150,7 +156,7 @@ class Judge:
         self.terminates(rank, f"{type(error).__name__}: {error}")
 
     def terminates(self, rank: Rank, why: str) -> None:
-        """ProcGuard ends a rank, and with it the state of its replica."""
+        """Check that ProcGuard may terminate this rank, which destroys the state of its replica."""
         attempt = self._attempts.get(rank.attempt)
         if attempt is None or attempt.is_doomed or not attempt.is_intact:
             return

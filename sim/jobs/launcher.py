@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from sim.jobs.cluster import Cluster
 
 LOOK_INTERVAL_S = 0.5
-"""Longer than the real one, which keeps a run cheap."""
+"""The polling interval. It is longer than the real launcher's, to speed up the simulation."""
 
 
 class Launcher:
@@ -60,7 +60,7 @@ class Launcher:
         self.cluster.clock.after(CHECK_S, self.computer.do, self.cluster.lighthouse.start)
 
     def die(self, *, vanished: bool = False) -> None:
-        """Exit. The kernel kills its agents and its lighthouse."""
+        """Exit, and kill the launcher's agents and its embedded lighthouse."""
         if not self.is_alive:
             return
         self.computer.die()

@@ -11,11 +11,11 @@ from typing import NamedTuple
 from procguard.wire.messages import Settings
 
 QUORUM_TIMEOUT_S = 120.0
-"""This and the other configurable timeouts are shorter than their defaults, which keeps a run cheap."""
+"""Like the other timeouts here, it is shorter than the default to speed up the simulation."""
 LAYOUTS = {(2, 1): 5, (3, 1): 2, (1, 1): 1, (2, 2): 5, (3, 3): 1, (1, 2): 2, (2, 4): 3}
-"""Weights by the number of replicas and of nodes."""
+"""Sampling weights by (replicas, nodes)."""
 LENGTHS_S = {(0.2, 4.0): 62, (4.0, 12.0): 22, (12.0, 35.0): 12, (35.0, 0.8 * QUORUM_TIMEOUT_S): 4}
-"""Weights by the range of a fault's length."""
+"""Sampling weights by the (minimum, maximum) duration of a fault."""
 
 
 class Kind(Enum):
@@ -45,11 +45,11 @@ WEIGHTS |= {Kind.STOP_JOB: 1, Kind.SIGNAL: 1, Kind.KILL_LAUNCHER: 1, Kind.KILL_N
 
 
 class Fault(NamedTuple):
-    """Begins ``delay_s`` after the first commit of ``step``, or after the start for step 0.
+    """A fault that begins ``delay_s`` after the first commit of ``step``, or after the launch if that is 0.
 
     Attributes:
-        length_s: how long it lasts, or the time until a killed launcher or lighthouse is started again.
-        target: seeds the choice of its victims.
+        length_s: how long it lasts, or the time until a killed launcher or lighthouse is restarted.
+        target: the seed for choosing the affected processes.
     """
 
     kind: Kind
@@ -63,16 +63,16 @@ class Fault(NamedTuple):
 
 
 class Script(NamedTuple):
-    """A training script that follows the manual.
+    """The behavior of a simulated training script, which uses the API as documented.
 
     Attributes:
-        stops_early_at: it breaks out of its loop after committing this step. 0: never.
-        save_every: it saves a checkpoint this often, and resumes from it. 0: only at the end.
+        stops_early_at: the step after which it breaks out of its loop, or 0 for none.
+        save_every: the steps between checkpoints, from which it resumes. 0 saves only at the end.
         start_s: the longest time before it creates its Manager.
         save_s: the time to save the final checkpoint, before ``shutdown()``.
         exit_s: the longest time between ``shutdown()`` and its exit.
-        stop_scope: what stops on SIGTERM. Empty: the signal terminates the process.
-        stopped_exit_code: after a requested stop.
+        stop_scope: "group" or "job" to stop gracefully on SIGTERM, or empty to be terminated by it.
+        stopped_exit_code: its exit code after a requested stop.
     """
 
     steps: int = 8
@@ -88,10 +88,10 @@ class Script(NamedTuple):
 
 @dataclass(frozen=True)
 class JobPlan:
-    """All that a run depends on. It also serves as the trainers' ``member.Plan``.
+    """All inputs of a simulated job. It also implements ``member.Plan`` for the trainers.
 
     Attributes:
-        workers: per replica and node.
+        workers: the number of workers per replica on each node.
         is_embedded: the launcher of node 0 runs the lighthouse.
         shares_launch_id: the scheduler gives all nodes of a launch one ID.
         launches_again: the job is started a second time after its end, with an empty checkpoint directory.

@@ -1,4 +1,4 @@
-"""One worker: the real ``Replica`` under a training script that follows the manual."""
+"""A simulated worker: a training script that drives the real ``Replica`` as documented."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class Checkpoint(NamedTuple):
 
 
 class Rank(TrainerProcess):
-    """One process of the script.
+    """One process of the training script.
 
     Attributes:
         attempt: equal on all ranks that were started together.
@@ -57,7 +57,7 @@ class Rank(TrainerProcess):
             super().die(cause, vanished=vanished)
 
     def receive_signal(self, number: int) -> None:
-        """Deliver a signal once the process runs."""
+        """Deliver a signal. A paused process receives it when it resumes."""
 
         def deliver() -> None:
             if number == signal.SIGTERM and self._handles_signals:

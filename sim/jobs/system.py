@@ -1,4 +1,4 @@
-"""What the launcher's and the agent's own code needs from the operating system, in virtual time."""
+"""Virtual-time replacements for the files, threads and sockets that the launcher and the agent use."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ class _JobThread:
         Task(current_task().computer, self._run, _reraise)
 
     def close(self, timeout_s: float) -> None:
-        """Its task ends with its process."""
+        """Do nothing, because the task ends with its process."""
 
     def _run(self) -> None:
         while True:
@@ -142,7 +142,7 @@ class _JobThread:
 
 
 class _Conversation(Conversation):
-    """Takes the turns of the rendezvous thread on the clock."""
+    """Runs the loop of the rendezvous thread from the virtual clock instead of a thread."""
 
     def __init__(self, session: NodeSession, transport: Socket) -> None:
         self.session, self.called_off, self.callbacks = session, "", []

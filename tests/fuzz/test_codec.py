@@ -75,7 +75,7 @@ def caught(
         _, payload = payload_of(only, SEED, number, rng)
         try:
             judge(payload)
-        except Exception as error:  # noqa: BLE001  whatever it is, it is what was looked for
+        except Exception as error:  # noqa: BLE001  any exception is a finding
             return f"{type(error).__name__}: {error}"
     return ""
 

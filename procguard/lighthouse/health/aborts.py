@@ -53,5 +53,5 @@ def _abort(job: Job, members: Sequence[Member], reason: str, outbox: Outbox) -> 
     abort = Abort(job.health.quorum.quorum_id, clipped(reason))
     later = QuorumId(abort.quorum_id.epoch, abort.quorum_id.number + 1)
     for member in members:
-        for slot in () if member.request else member.slots.values():  # earlier releases lack Abort
+        for slot in () if member.request else member.slots.values():  # earlier releases do not know Abort
             outbox.send(slot.listener_peer, abort if member.health.report else Excluded(slot.token, later))

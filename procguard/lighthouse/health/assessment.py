@@ -26,7 +26,7 @@ class Assessment(NamedTuple):
     reason: str = ""
     waited_for: tuple[str, ...] = ()
     is_excused: bool = False
-    """The current time does not count toward a stall."""
+    """Whether time in this state is excluded from stall detection."""
 
 
 def quorum_members(job: Job) -> list[Member]:

@@ -17,7 +17,7 @@ from procguard.system.text import listed, span
 from procguard.wire.messages import NAMED_MAX, Failure, StepReport
 
 LATE_SHARE = 0.75
-"""A replica is late if it computed longer than a peer that timed out, by this share of the peer's timeout."""
+"""A replica is late if its compute time exceeds a timed-out peer's by this fraction of the peer's timeout."""
 EXACT_COVER_MAX = 12
 """Above this number of replicas on failed links, the set is chosen greedily and may not be minimal."""
 
@@ -59,7 +59,7 @@ def attribute(
         reports: what the replicas reported about this step. Earlier releases report nothing.
         replicas: all members of the step's quorum. Among equal explanations, the last ones are blamed.
         failed_probes: links on which a probe failed.
-        up_to_date: replicas that hold the current state. A link is not blamed on all of them.
+        up_to_date: replicas that hold the current state. At least one of them is never blamed for a link.
     """
     errors = {name: report.error for name, report in reports.items() if report.failure is Failure.LOCAL}
     if errors:

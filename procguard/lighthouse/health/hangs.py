@@ -32,7 +32,7 @@ def leave_behind(job: Job, members: Sequence[Member], member_list: MemberList, n
     late = [member for member, seconds in zip(members, idle_s, strict=True) if seconds >= FLOOR_S]
     live = [member for member in job.live() if member.health.quarantine is None] if late else []
     for member in late:
-        # Only a peer with the same state can replace it. In one quorum, a heartbeat may lag by a step.
+        # Only an up-to-date peer can replace the member. Within a quorum, heartbeats may lag by one step.
         lowest = max(member.step - 1, min(member.step, 1))
         peers = [
             peer for peer in live if peer.step >= (lowest if peer.answer is member.answer else member.step)
@@ -42,14 +42,16 @@ def leave_behind(job: Job, members: Sequence[Member], member_list: MemberList, n
         limit_s = max(progress.pace.limit_s(FLOOR_S), progress.shared_delay_s)
         if is_starting := progress.commits < member.health.first_commit + FIRST_STEPS:
             limit_s = max(limit_s, member.health.first_steps_s)
-        if len(live) - 1 < job.min_replicas:  # this only serves to restart it before its peers time out
+        # If the job needs this member, evicting it only helps to restart it before its peers time out.
+        if len(live) - 1 < job.min_replicas:
             limit_s = max(limit_s, member.slots[0].progress_timeout_s / 2)
         first = member.slots[0]
         is_awaited = any(peer.watchdog.is_waiting for peer in live)
         if first.saved and is_awaited and member.watchdog.idle_s(now) >= first.progress_timeout_s:
-            waited_s, limit_s = first.progress_timeout_s, 0.0  # no peer has its state, but its snapshot does
+            waited_s, limit_s = first.progress_timeout_s, 0.0  # its state can be restored from its snapshot
         if member.has_auto_timeout and waited_s >= limit_s:
-            member.health.first_steps_s *= 2 if is_starting else 1  # or it might never complete them
+            # Allow more time after each eviction, or slow first steps might never complete.
+            member.health.first_steps_s *= 2 if is_starting else 1
             text = f"left behind after its peers had waited for {span(waited_s)}"
             cause = Cause(CauseKind.STALLED, text=f"{text}; wrap long operations in pause_progress()")
             if len(busy := busy_ranks(member)) == 1:
@@ -59,7 +61,7 @@ def leave_behind(job: Job, members: Sequence[Member], member_list: MemberList, n
 
 
 def _time_healing(job: Job, now: float) -> None:
-    """A rank in a state transfer counts as waiting only while a peer may be receiving from it."""
+    """Count a rank in a state transfer as waiting only while a peer may be receiving from it."""
     slots = [s for m in job.members.values() if m.live for s in m.slots.values() if s.phase is Phase.HEAL]
     lowest = min((slot.member.step for slot in slots), default=0)
     moving = set(healing(job, [slot.member for slot in slots], now))

@@ -52,9 +52,9 @@ from procguard.wire.snapshot_messages import HealthIncidentKind, HealthState
 BLOCKED_S = 0.4
 """The data path is probed when all replicas are waiting and nothing has happened for this long."""
 OVERDUE_S, OVERDUE_STEP_TIMES = 2.0, 3.0
-"""Otherwise it is probed once a step is overdue. A rank that waits for its GPU appears to compute."""
+"""The data path is also probed when a step is overdue, since a rank that waits for its GPU appears busy."""
 PROBE_ROUNDS_MAX = 8
-"""Per step. A rank does not accept connections during a collective, and its backlog must not fill up."""
+"""The limit per step. A rank accepts no connections during a collective, so probes could fill its backlog."""
 PROBE_PAUSE_S = 0.5
 TRANSFER_S = 1.0
 """A transfer that made progress within this time may saturate the network, so it is not probed."""
@@ -153,7 +153,7 @@ class HealthMonitor:
             source_step = max([member.step for member in members if member not in healers], default=-1)
             for member in healers:
                 member.health.must_heal = member.step <= source_step
-        # A replica whose step was committed in no quorum counts as behind its peers, and heals.
+        # With ``committed_in=0``, a replica counts as behind its peers, which forces it to heal.
         return [
             member.request._replace(committed_in=0) if member.health.must_heal else member.request
             for member in members
@@ -175,7 +175,7 @@ class HealthMonitor:
         health, last = job.health, job.health.quorum
         step = max([participant.step for participant in quorum.participants])
         if quorum.directive is not None and quorum.directive.is_late:
-            return  # its members exit
+            return  # the job has ended, so its members exit without training
         has_failed = last is not None and any(
             each.gave_up_step and each.step == step and job.members[each.replica_id].answer is last
             for each in quorum.participants
@@ -187,7 +187,7 @@ class HealthMonitor:
                 member.health.first_commit = health.progress.joined_at = health.progress.commits
             if member.health.must_heal or member.health.readmitted_at >= health.formed_at:
                 for slot in member.slots.values():
-                    slot.nonfinite_steps = 0  # the count applied to the state that it now replaces
+                    slot.nonfinite_steps = 0  # healing replaces the state that caused them
         health.quorum, health.formed_at = quorum, now
         health.is_reviewed = health.is_aborted = False
         if has_failed and job in self._probing:

@@ -49,7 +49,7 @@ def reliable(failed: frozenset[Link], failed_before: frozenset[Link]) -> frozens
     """Return the failed links that can be attributed.
 
     Ranks do not probe at exactly the same time. A cut that begins or ends meanwhile can look like one bad
-    link, so a lone failure in one direction only counts when the next round shows it too.
+    link, so an isolated one-way failure counts only if it occurs in two consecutive rounds.
     """
     peers: dict[str, set[str]] = defaultdict(set)
     for a, b in failed:

@@ -66,7 +66,7 @@ class Progress:
         committed_at: when the last commit was seen.
         has_committed: whether the current run has committed a step.
         failed_steps: attempts that did not commit.
-        failed_in_a_row: those since the last commit.
+        failed_in_a_row: failed attempts since the last commit.
         replicas: size of the current quorum.
         full_size: replicas that the job has when none is missing.
         joined_at: ``commits`` when a replica last joined.

@@ -9,7 +9,7 @@ committing. Their reports, and a probe of the data path, decide whether it is re
 doubles the wait for the next one. After the last, the replica is told to exit.
 
 A loop may report errors to skip batches. A replica quarantined for errors therefore needs only one clean
-trial step, and must exit only if it fails all probes of a single stay, and fails again after healing.
+trial step, and must exit only if it fails all probes of one quarantine period and fails again after healing.
 """
 
 from __future__ import annotations
@@ -81,7 +81,8 @@ def held(job: Job) -> list[Member]:
 def cleared_by(job: Job, name: str) -> list[Member]:
     """Return the members that are in quarantine only because they cannot exchange data with this replica.
 
-    Either end explains one bad link. If the same replica then fails with another peer, it was the wrong end.
+    A single bad link can be blamed on either end. If the end that stayed in the quorum then fails with
+    another peer, the wrong end was quarantined.
     """
     return [
         member
@@ -94,7 +95,7 @@ def cleared_by(job: Job, name: str) -> list[Member]:
 def explain(job: Job, members: Sequence[Member], reports: Mapping[str, StepReport]) -> dict[str, Blame]:
     """Attribute a failed step of these members, given the probes and the bad links seen earlier."""
     cleared = {member.replica_id: cleared_by(job, member.replica_id) for member in members}
-    names = sorted(cleared, key=lambda name: len(cleared[name]))  # ties are decided against the last
+    names = sorted(cleared, key=lambda name: len(cleared[name]))  # among ties, the last is blamed
     current = [member for member in chain(members, *cleared.values()) if member.health.is_current]
     return attribute(
         reports, names, [link for link in job.health.cut if set(link) <= set(names)], _names(current)
@@ -186,7 +187,7 @@ class Quarantines:
             return
         others = [m for m in job.members.values() if m.live and m.health.quarantine is None]
         if others and not any(other.request for other in others):
-            return  # they may be about to finish, too
+            return  # the others may be about to finish training
         missing = max(1, job.min_replicas) - len(others)
         candidates = [m for m in members if not _is_final(m) and not _has_finished_without(job, m)]
         if 0 < missing <= len(candidates):
@@ -224,10 +225,12 @@ class Quarantines:
                 self._probes.start(pairs, partial(self._probed, job, member, quarantine), now)
 
     def _may_be_corrupt(self, job: Job, member: Member) -> bool:
-        """Return whether to let a member heal instead of failing its probe. Trial steps use its own state.
+        """Return whether a member should heal instead of failing its probe, because its state may be corrupt.
 
-        Its non-finite gradients are excluded from the average, so each such probe heals it. Its errors would
-        cost the job steps, so it heals only once: at the last probe, or at the first if they are non-finite.
+        Trial steps use the member's own state. Non-finite gradients are excluded from the average and cost no
+        steps, so a member quarantined for them heals at every probe. Errors do cost steps, so a member
+        quarantined for errors heals only once: at its last probe, or at the first if its gradients are also
+        non-finite.
         """
         quarantine = member.health.quarantine
         assert quarantine is not None

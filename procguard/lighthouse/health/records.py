@@ -63,7 +63,7 @@ class Quarantine:
     clean_steps: int = 0
     """Consecutive trial steps without a fault."""
     has_passed_trial: bool = False
-    """At least one trial step was without a fault."""
+    """Whether at least one trial step ran without a fault."""
     strikes: int = 0
     """The member's strikes during this period."""
     trial_failed: bool = False
@@ -79,27 +79,27 @@ class MemberHealth:
     request: Participant | None = None
     """Its most recent quorum request."""
     report: StepReport | None = None
-    """From that request. None: the replica runs an earlier release, and is never quarantined."""
+    """The report in ``request``. A replica of an earlier release sends none, and is never quarantined."""
     asked_at: float = 0.0
     is_current: bool = False
-    """It holds the job's newest state, or the one before a step that only some of its quorum committed."""
+    """Whether it holds the job's newest state, or is only behind by a step that some peers committed."""
     score: float = 0.0
     """Rises with each failed step that it causes without reporting an error, and falls with each commit."""
     errors: int = 0
-    """The number of additional errors that are tolerated, because it has recovered from errors before."""
+    """The number of errors that it has reported since its last commit."""
     extra_errors: int = 0
-    """How many more of them are tolerated, because it has recovered from such errors before."""
+    """The number of additional errors that are tolerated, because it has recovered from errors before."""
     is_at_fault: bool = False
     """Whether its errors are known not to be caused by the data."""
     missed: tuple[int, StepReport] | None = None
-    """A quorum whose other members continued without it, and the report of one that had timed out."""
+    """The packed ID of a quorum whose step it missed, and the report of a peer that timed out."""
     strikes: int = 0
     has_error_strikes: bool = False
-    """Its last quarantine was for reported errors, so a commit clears its strikes."""
+    """Whether its last quarantine was for reported errors, in which case a commit clears its strikes."""
     has_healed_for_errors: bool = False
-    """It was readmitted in order to heal, and has not committed a step since."""
+    """Whether it was readmitted in order to heal, and has not committed a step since."""
     must_heal: bool = False
-    """It cannot be quarantined, so quorums make it load a peer's state instead, until it has done so."""
+    """Whether quorums force it to load a peer's state, because the job cannot afford to quarantine it."""
     forced_heal_at: float = -inf
     readmitted_at: float = -inf
     quarantine: Quarantine | None = None
@@ -109,7 +109,7 @@ class MemberHealth:
     eviction: Blame | None = None
     """Why it is to be quarantined when the next quorum forms."""
     first_commit: float = -inf
-    """The job's commit count at its first quorum, unless that was before the lighthouse restarted."""
+    """The job's commit count when the member entered its first quorum, if this lighthouse formed it."""
     first_steps_s: float = FIRST_STEPS_S
     """How long its peers wait for each of its first steps. Kept when it rejoins without a restart."""
 
@@ -137,9 +137,9 @@ class JobHealth:
     """The last quorum that this lighthouse formed."""
     formed_at: float = 0.0
     is_reviewed: bool = True
-    """The reports about that quorum's last step have been counted."""
+    """Whether the reports about the last step of ``quorum`` have been evaluated."""
     is_aborted: bool = False
-    """Its members were told that one of them had failed the step."""
+    """Whether the members of ``quorum`` were told to abort because one of them failed the step."""
     reviewed_commits: int = 0
     form_at: float = -inf
     """The end of the backoff after steps that no quarantine can fix."""

@@ -29,7 +29,7 @@ _NO_STEP = StepReport()
 
 
 def nonfinite_blames(streaks: Mapping[str, int], limit: int) -> dict[str, Blame]:
-    """Blame replicas with ``limit`` non-finite steps in a row, if at least half of all have none."""
+    """Blame replicas with ``limit`` non-finite steps in a row, if at least half of the replicas have none."""
     if 2 * sum(not streak for streak in streaks.values()) < len(streaks):
         return {}
     return {
@@ -88,7 +88,7 @@ class Review:
         for member in members:
             record = member.health
             record.score = max(0.0, record.score - FORGIVEN_PER_COMMIT * commits)
-            has_committed = record.request is not None and record.request.step > first_step  # beyond healing
+            has_committed = record.request is not None and record.request.step > first_step  # not just healed
             if has_committed or (record.report is not None and record.report.failure is Failure.NONE):
                 self._forgive_errors(record)
             record.is_at_fault = record.errors > 0 and (record.is_at_fault or member.replica_id in at_fault)
@@ -129,7 +129,7 @@ class Review:
             for member in job.members.values():
                 if waiter is not None and member.answer is last and member.request is None:
                     member.health.missed = last.quorum_id.packed, waiter
-        if _has_healed_another(job, returned):  # a busy source makes the others wait their turn
+        if _has_healed_another(job, returned):  # the source was busy, so the others could not heal yet
             blamed = {name: blame for name, blame in blamed.items() if blame.fault is not Fault.CANNOT_HEAL}
         self._describe(job, reports, blamed, now)
         convicted = {}

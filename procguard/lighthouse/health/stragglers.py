@@ -18,7 +18,7 @@ SPEEDUP_MIN = 1.1
 def find_stragglers(
     compute_s: Mapping[str, float], step_s: float, known: Collection[str] = ()
 ) -> dict[str, StragglerView]:
-    """Return the stragglers among replicas with these compute times. ``known`` ones need to recover fully."""
+    """Return the stragglers, given each replica's compute time. ``known`` ones have a lower threshold."""
     if len(compute_s) < 2:
         return {}
     usual_s = median_low(compute_s.values())

@@ -213,7 +213,7 @@ class IncidentLog:
         return self._observed_s + (0.0 if self._since is None else self._clock(now) - self._since)
 
     def _kept(self, now: float) -> float:
-        """Return the time that is not known to be lost."""
+        """Return the observed time minus the time that is known to be lost."""
         return self._observed(now) - self._seconds_lost
 
     def _drop(self, incident: Incident) -> None:

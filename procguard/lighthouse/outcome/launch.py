@@ -31,13 +31,14 @@ class Launch:
     Attributes:
         members: the latest member of each replica group.
         holders: the members of the last quorum by replica ID, or the members that they rejoined as.
-        synced: the holders that were up to date once, and have been in every quorum since.
-        companions: those of them that a finisher has left behind. They may repeat its last steps.
-        nodes: by node rank.
-        informed: the node rank and the groups of each launcher that exits knowing that the job has ended.
-        has_trained: this lighthouse has formed a quorum for it.
+        synced: the holders that were up to date at some point and have been in every quorum since.
+        companions: the value of ``synced`` when a replica finished. They may still repeat its last steps.
+        nodes: the last report of each launcher, by node rank.
+        informed: the (node rank, group) pairs whose launcher exits knowing that the job has ended.
+        has_trained: whether this lighthouse has formed a quorum for the launch.
         previous_step: the step at which the previous launch finished, until this one trains.
-        prequel: the record of the previous launch, if its replicas began this one without a restart.
+        prequel: the record of the previous launch, if the same processes began this one, as in a script that
+            trains in several phases.
     """
 
     def __init__(self, previous: Launch | None = None) -> None:

@@ -36,7 +36,7 @@ class Launchers:
         if report.known is not None and report.epoch < self._ids.epoch:
             record.restore(report.known, has_trained=launch.has_trained)
         for group in report.groups:
-            is_outdated = launch.prequel and group.exit_code is None  # may predate this launch
+            is_outdated = launch.prequel and group.exit_code is None  # may be about the previous phase
             record.report(group._replace(departure=None) if is_outdated else group)
             if (
                 group.exit_code is not None
@@ -59,7 +59,7 @@ class Launchers:
         )
 
     def _launch_of(self, report: LaunchReport, now: float) -> Launch | None:
-        """Return a launcher's launch, or None while the node may be late or begin a second run."""
+        """Return a launcher's launch, or None while it is unclear whether it is late or starts a new one."""
         launches, latest = self._launches, self._launches.latest.get(report.job_id)
         named = launches.find(report.job_id, report.launch_id)
         if named is not None and report.known is None and _is_requeued(named, now):
@@ -85,7 +85,7 @@ class Launchers:
         member = launch.members.get(group.group)
         if member is None:  # it may still be starting, and will then get JobFinished
             return group.is_restart or now - launch.ended_at > self._join_timeout_s
-        if not launch.is_holder(member):  # unless it has loaded the last step, and needed no quorum
+        if not launch.is_holder(member):  # obsolete unless it resumed at the last step without a quorum
             return launch.has_trained or not member.live or member.step < view.step
         if not member.live and now - max(member.state_since, launch.ended_at) > SUSPICION_S:
             return True  # it was evicted at the last step, and has had time to save
@@ -118,13 +118,13 @@ def _has_left(record: JobRecord, group: GroupReport) -> bool:
 
 
 def _exits_informed(view: OutcomeView, report: LaunchReport, others_run: bool) -> bool:
-    """Return whether a launcher has seen the job to its end. Otherwise its replacement is late."""
+    """Return whether a launcher exits knowing that the job has ended. If not, its replacement is late."""
     is_settled = not others_run or any(each.exit_code == DONE for each in view.departures)
     return view.is_final and is_settled and all(group.exit_code is not None for group in report.groups)
 
 
 def _is_requeued(launch: Launch, now: float) -> bool:
-    """Return whether a new launcher with this launch's ID resumes the job. A scheduler keeps the ID."""
+    """Return whether a new launcher with this ID resumes a stopped job. A requeue keeps the ID."""
     is_stopped = launch.current_record().outcome(is_running=True) is JobOutcome.STOPPED
     return is_stopped and not launch.is_running(now)
 

@@ -38,7 +38,7 @@ RECONNECT_S = 12.0
 """A listener that has lost its connection tries to reconnect at least every 10 s."""
 _UNKNOWN = Provenance()
 _UNSTATED = (LeaveReason.FINISHED, LeaveReason.STOPPED, LeaveReason.JOB_STOPPED)
-"""What an unstated reason means, by ``StopScope``."""
+"""The reason assumed for a replica that states none, indexed by its ``StopScope``."""
 
 
 class Start(NamedTuple):
@@ -141,7 +141,7 @@ class Launches:
         if was_holder and reason is not LeaveReason.FAILED and member.step == record.step - 1:
             ahead = [each for each in launch.holders.values() if each.step == record.step]
             if not record.is_final and all(each.has_exited for each in ahead):
-                # A peer committed one more step while it failed. That step never reached the others.
+                # A peer committed one more step and then exited. No other replica has that step.
                 launch.holders = {name: each for name, each in launch.holders.items() if each not in ahead}
                 record.resumed(member.step)
         if was_holder and reason is LeaveReason.FINISHED:
@@ -252,9 +252,10 @@ def _begins_next_launch(launch: Launch, group: str, origin: Provenance) -> bool:
 
 
 def _is_phase_behind(launch: Launch, last: Departure) -> bool:
-    """Return whether a restarted script healed into a later phase, so that its next phase is an old one.
+    """Return whether a restarted script healed from its first training phase into a later one.
 
-    A replica that ran both phases begins the next one, if there is any.
+    The phase that it starts next has then already finished, so it must not begin a new launch. Only a replica
+    that ran both phases can do that.
     """
     attempts = [(each.group, each.attempt) for each in launch.record.finishers]
     attempts += [

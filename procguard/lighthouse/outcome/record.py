@@ -24,8 +24,8 @@ class JobRecord:
     Attributes:
         step: the newest committed step.
         replicas: the number of replica groups, or 0 if no launcher has reported it.
-        has_members: trainers have joined the lighthouse. Otherwise only launchers know the steps.
-        departures: the last one of each replica group.
+        has_members: whether trainers have joined the lighthouse. If not, only launchers know the steps.
+        departures: the last departure of each replica group.
     """
 
     def __init__(self) -> None:
@@ -36,7 +36,7 @@ class JobRecord:
         self.last_loss = ""
         self.departures: dict[str, Departure] = {}
         self._stopped_at = -1
-        """The step at which the whole job stopped. The peers of a drained replica continue instead."""
+        """The step at which the whole job stopped, or -1. Draining a single replica does not set it."""
 
     # --- events
 
@@ -97,7 +97,7 @@ class JobRecord:
     def resumed(self, step: int, lost: int = 0, why: str = "") -> None:
         """Record a quorum that trains from ``step``, and the committed steps that it has to repeat."""
         if self.is_final and step < self.step and not lost:
-            return  # they repeat the last step, which only a peer had committed
+            return  # the quorum repeats the last step, which only the finished replica had committed
         if step < self.step:  # an early departure must not count once the job is behind it again
             self._stopped_at = -1
             self.departures = {
@@ -110,7 +110,7 @@ class JobRecord:
             self.last_loss = clipped(f"went back from step {step + lost} to step {step}: {why}")
 
     def restore(self, known: OutcomeView, *, has_trained: bool = False) -> None:
-        """Merge an earlier copy. ``has_trained``: a quorum has formed since, so its step is outdated."""
+        """Merge an earlier copy of the record. Its step is ignored if a quorum has formed since."""
         if not has_trained:
             self.step = max(self.step, known.step)
         if known.lost_steps > self.lost_steps:
@@ -124,7 +124,7 @@ class JobRecord:
 
     @property
     def finishers(self) -> list[Departure]:
-        """The departures that finish the job. Without a step, only a successful exit does."""
+        """The departures that finish the job. One at step 0 counts only if it exited successfully."""
         finished = [each for each in self.departures.values() if each.reason is LeaveReason.FINISHED]
         if 0 < self.replicas <= sum(each.exit_code == DONE for each in finished):
             return finished
@@ -136,7 +136,8 @@ class JobRecord:
     def is_final(self) -> bool:
         """Whether replicas that come back must not train.
 
-        Only a launcher's job stays stopped. Elsewhere, a scheduler resumes it by restarting its replicas.
+        A stop is final only if a launcher runs the job. Without one, a scheduler resumes a stopped job by
+        restarting its replicas.
         """
         if self.finishers:
             return self.step > 0

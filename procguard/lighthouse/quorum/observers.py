@@ -2,7 +2,7 @@
 
 An observer's request is kept apart from the quorum rules, so no quorum ever waits for it or counts it. When
 the replicas that are ahead reach a step boundary, they and the observers get a transfer quorum, in which no
-step runs. The former then request their quorum again.
+step runs. The replicas that served their state then request their regular quorum again.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Observers:
         self._records: WeakKeyDictionary[Job, _Record] = WeakKeyDictionary()
 
     def take(self, job: Job, member: Member, peer: bytes, request: QuorumRequest, now: float) -> bool:
-        """Handle an observer's request, or a repetition of an answered one. Returns False for any other."""
+        """Handle a request from an observer or for a past transfer quorum. Return False otherwise."""
         asks = request.participant
         observes = asks.report is not None and asks.report.observes
         record = self._records.setdefault(job, _Record()) if observes else self._records.get(job)
@@ -74,7 +74,7 @@ class Observers:
         elif observes and not member.has_asked:
             member.request_peer = peer
             record.waiting[member] = _Request(asks, earlier.asked_at if earlier else now, now + request.ttl_s)
-            self._members.changed(job.job_id)  # its repetitions also serve as the timer of the wait
+            self._members.changed(job.job_id)  # repeated requests also trigger the timeout check
             if earlier is not None:
                 self._outbox.send(peer, QuorumWaiting(Reason.QUORUM_STANDS, 0, 1, ()))
         return observes
@@ -91,7 +91,7 @@ class Observers:
         return record is not None and any(_ahead_of(job, *each) for each in record.waiting.items())
 
     def answer(self, job: Job, now: float, *, could_form: bool) -> list[Member]:
-        """Answer the observers that can be answered. Returns the other members whose requests that used up.
+        """Answer the observers that can be served. Return the sources, whose requests are answered too.
 
         Args:
             could_form: the next quorum would not wait for the members that have not requested it.
@@ -111,7 +111,7 @@ class Observers:
                 served.append(member)
                 sources |= ready
             elif not ahead or job.shrink_only or self._has_waited(job, request, now):
-                # Without their ranks, they only show that the job continues.
+                # List the busy replicas without their ranks, so that the observer only learns their step.
                 busy = [each.health.request._replace(ranks=()) for each in ahead if each.health.request]
                 self._send(job, record, [member], {}, busy)
         newest = max([(each.step, each.committed_in) for each in sources.values()], default=None)

@@ -93,7 +93,7 @@ class QuorumRequests:
         if self._observers.take(job, member, peer, request, now):
             return
         is_outdated = asks.round < (member.request.round if member.request else member.answered_round)
-        if not is_outdated:  # or a delayed copy would redirect answers to a closed connection
+        if not is_outdated:  # a delayed request must not redirect answers to a closed connection
             member.request_peer = peer
         if asks.round == member.answered_round and member.answer is not None:
             to = peer, self._ids.epoch
@@ -186,7 +186,7 @@ class QuorumRequests:
     # --- decisions
 
     def decide(self, job: Job, now: float) -> None:
-        """Form the quorum of a job if it can be formed, or note what it waits for."""
+        """Form a job's next quorum if possible, or record what it waits for."""
         standing = job.standing
         conditions = Conditions(
             job.min_replicas,

@@ -19,7 +19,7 @@ MISSING_NAMED_MAX = 8
 
 
 class MemberStatus(Struct, frozen=True):
-    """What the decision needs to know of one live member."""
+    """The inputs to the quorum decision from one live member."""
 
     replica_id: str
     incarnation: Incarnation
@@ -30,7 +30,7 @@ class MemberStatus(Struct, frozen=True):
 
 
 class Conditions(Struct, frozen=True):
-    """What the decision needs to know of the job."""
+    """The job-wide inputs to the quorum decision."""
 
     min_replicas: int
     settling: bool
@@ -44,7 +44,7 @@ class Conditions(Struct, frozen=True):
 
 
 class Formed(Struct, frozen=True):
-    """A quorum forms."""
+    """The decision that a quorum forms."""
 
     participants: tuple[Participant, ...]
     excluded: tuple[str, ...]

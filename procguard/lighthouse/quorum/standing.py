@@ -48,8 +48,8 @@ class StandingQuorum:
 
     Attributes:
         is_over: no step can complete, because a member requested another quorum or has definitely exited.
-        is_told: a failure notification names a member, so its recipients request a quorum unprompted.
-        is_held: all members went silent together, and none is marked as failed for that.
+        is_told: a member's failure or departure was published, so the others request a new quorum anyway.
+        is_held: all members went silent together, so none of them is marked as failed yet.
         regroup: the last ``Regroup`` published for this quorum.
     """
 

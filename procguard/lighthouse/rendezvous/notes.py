@@ -11,7 +11,7 @@ from procguard.wire.rendezvous_messages import NOTES_PREFIX, StoreAnswer, StoreR
 
 TOPICS_MAX = 4
 BYTES_MAX = FRAME_BYTES_MAX * 3 // 4
-"""Per topic, so that all of its notes fit into one answer."""
+"""The limit per topic, so that all of its notes fit into one answer."""
 
 
 class Notes:
@@ -30,7 +30,7 @@ class Notes:
         notes = self._topics.setdefault(request.keys[0], {})
         if len(self._topics) > TOPICS_MAX:
             del self._topics[next(iter(self._topics))]
-        if request.serial >= notes.get(node, (0, b""))[0]:  # otherwise it was delayed
+        if request.serial >= notes.get(node, (0, b""))[0]:  # ignore a delayed request
             others = sum(len(note) for name, (_, note) in notes.items() if name != node)
             fits = others + len(request.values[0]) <= BYTES_MAX
             notes[node] = request.serial, request.values[0] if fits else b""

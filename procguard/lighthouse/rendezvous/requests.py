@@ -126,7 +126,7 @@ class RendezvousRequests:
         self._members.changed(run.job_id)
 
     def judge(self, run: Run) -> None:
-        """Handle the expiry of the wait that shows whether a lost node caused a worker failure."""
+        """Blame a worker failure on the workers, because no lost node was detected in the meantime."""
         run.is_judged = True
         self._members.changed(run.job_id)
 
@@ -148,7 +148,7 @@ class RendezvousRequests:
         return self._spares(replica, now - slot.heartbeat_at, is_outage=not has_witness)
 
     def _spares(self, replica: HostedReplica | None, silent_s: float, *, is_outage: bool = False) -> bool:
-        """Return whether to keep waiting for a node. If not, its replica no longer counts as a copy."""
+        """Return whether to keep waiting for a node. If not, mark its replica as about to restart."""
         launch = self._members.launches.latest.get(replica.job_id) if replica else None
         holder = launch.members.get(replica.group) if launch and replica else None
         if silent_s < max(OUTAGE_S, replica.quorum_timeout_s if replica else 0.0):

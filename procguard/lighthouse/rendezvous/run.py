@@ -240,7 +240,7 @@ class Run:
         return any(not _is(node, live.get(node.name)) and node.name not in ended for node in nodes)
 
     def form(self, live: Mapping[str, LiveNode], epoch: int, *, settling: bool) -> Round | RoundWaiting:
-        """Form the next round if it can be formed, or say what it waits for."""
+        """Form the next round if possible, or return what it waits for."""
         self.waiting = NOBODY_WAITS
         has_waited, self.has_waited = self.has_waited, False
         asking = {name: node.offer for name, node in self.nodes.items() if node.offer is not None}

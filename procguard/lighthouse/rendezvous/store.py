@@ -18,7 +18,7 @@ DIGITS_MAX = 19
 
 
 class Store:
-    """Values by key, and the nodes that wait for some."""
+    """The values by key, and the nodes that are blocked on missing keys."""
 
     def __init__(self, round_number: int) -> None:
         self.round = round_number

@@ -96,7 +96,7 @@ class ZmqLighthouseTransport:
     """The lighthouse's end: a ROUTER on ``port``, and the notification publishers on the next port.
 
     Args:
-        bind: an address of this machine, ``*`` for all, or a name or an interface that stands for one.
+        bind: an address of this machine, ``*`` for all, or a host name or interface name.
         port: 0 picks two free ports, adjacent if possible.
         keys: None disables authentication.
 

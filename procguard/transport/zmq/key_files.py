@@ -5,7 +5,7 @@
     DIR/                   0700
       lighthouse.key       0600   the lighthouse's key pair
       allowed              0600   a line for each public key that may connect: role, name, key
-      members/NAME.key     0600   a member's key pair and the lighthouse's public key: all that it needs
+      members/NAME.key     0600   a member's key pair and the lighthouse's public key
       operators/NAME.key   0600   the same for an operator, who may evict replicas
 
 The lighthouse needs the first two files, and a member needs only its own. A secret file that other users can

@@ -48,7 +48,7 @@ class MemberKeys:
     """The credentials of a member or an operator.
 
     Args:
-        origin: the file it was read from, as errors name it.
+        origin: the file that they were read from, for error messages.
         server: the server's public key.
     """
 

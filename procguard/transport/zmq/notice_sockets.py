@@ -49,7 +49,7 @@ class NoticeSockets:
         """Listen on the same address as ``beside``, and return the port. Port 0 picks a free one.
 
         Raises:
-            UsageError: the port is in use or not allowed; it names ``bind``.
+            UsageError: the port is in use or not allowed. The message names ``bind``.
         """
         return listen_together(self._sockets, beside, bind, port)
 

@@ -153,7 +153,7 @@ def listen_together(servers: Sequence[Socket], beside: Socket, bind: str, port: 
     The kernel distributes connections among them. Port 0 picks a free one.
 
     Raises:
-        UsageError: the port is in use or not allowed; it names ``bind``, which led to the address.
+        UsageError: the port is in use or not allowed. The message names ``bind``.
     """
     _check_port(port, LIGHTHOUSES_ADVICE)
     host = _last_endpoint(beside)[0]
